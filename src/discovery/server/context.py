@@ -1,4 +1,4 @@
-"""What a server offers to its endpoints: those of the core, and those that `install(server)` in a feature's `rpc.py` adds."""
+"""The parts of a server that endpoints can use, both the core's endpoints and those that a feature's `rpc.py` installs."""
 
 import logging
 import random
@@ -52,7 +52,10 @@ T = TypeVar("T")
 
 
 class Protection(Protocol):
-    """Rules of a feature whose data must not be reachable through the server port or snapshots, or by joining as a server."""
+    """Callbacks with which a feature keeps clients from reaching its data in ways that bypass the feature's own access checks.
+
+    These ways are the server port, snapshots, and joining the cluster as a server.
+    """
 
     def find_restriction(self) -> Restriction | None:
         """Return the rule for callers of the server port, or None if they need no cluster id."""
@@ -61,22 +64,31 @@ class Protection(Protocol):
         """Check a snapshot request that arrived at the server port. Raises `DiscoveryError`."""
 
     async def admit_snapshot(self, token: str, datacenter: str, *, via_socket_file: bool) -> str:
-        """Return the token with which to execute a snapshot request of this agent's HTTP API. Raises `DiscoveryError`."""
+        """Check a snapshot request from this agent's HTTP API, and return the token to execute it with.
+
+        Raises `DiscoveryError`.
+        """
 
     def may_join(self, server: ServerMember) -> bool:
-        """Return whether the leader may add a server, and log why not. The feature must have `starts_on_server` for this."""
+        """Return whether the leader may add this server to the cluster, and log the reason if it may not.
+
+        The feature must set `starts_on_server`, so that it is installed before servers join.
+        """
 
     def is_removed(self, server_id: ServerId) -> bool:
         """Return whether the Raft connections of a former server are refused."""
 
 
 class OtherComparison(NamedTuple):
-    """Result of the comparison in another Raft group, such as `range 7`. Its `id`s are those of the servers of the replicas."""
+    """Result of comparing the replicas of another Raft group, such as `range 7`.
+
+    Each `id` in the result is the ID of the server that holds the replica.
+    """
 
     name: str
     result: StateComparison
     repair: Callable[[str], Awaitable[None]]
-    """Repairs the replica on the server with this ID if it differs. Raises `DiscoveryError`."""
+    """Repairs the replica on the server with this ID if its state differs from the majority's. Raises `DiscoveryError`."""
 
 
 async def _compare_nothing() -> list[OtherComparison]:
@@ -103,13 +115,13 @@ class GroupContext:
     tasks: BackgroundTasks
     """Tasks that end when the replica stops."""
     add_leader_task: Callable[[Callable[[], Awaitable[None]]], None]
-    """Adds a task that runs while this replica leads. It starts again when it ends."""
+    """Adds a task that runs while this replica is the leader. If the task ends, it is started again."""
     on_applied: list[Callable[[], None]] = field(default_factory=list)
     """Functions to call after each pass that applies log entries."""
     admit_write: Callable[[Iterable[DirEntry]], Awaitable[None]] | None = None
     """Waits until the leader may propose writes of these entries. A feature sets it to slow writers down."""
     assign_virtual_ips: Callable[[], Awaitable[None]] = _do_nothing
-    """Waits until the services of the writes so far have their virtual IPs, if that is possible. The mesh sets it."""
+    """Waits until the services registered so far have their virtual IPs, as far as possible. The mesh feature sets it."""
     repeated_data: RepeatedData = field(default_factory=RepeatedData)
 
     def add_read(
@@ -122,9 +134,10 @@ class GroupContext:
         long: LongRead | None = None,
         selection: Selection | None = None,
     ) -> None:
-        """Add a blocking query of the store, with all consistency modes. Its result becomes the field `field` of the reply.
+        """Add an RPC method that reads the store, with support for blocking queries and all consistency modes.
 
-        `long` replaces `query` for long lists. `selection` applies the filter and the origin of a request.
+        The result of `query` becomes the reply's field `field`. `long` is used instead of `query` for long lists. `selection`
+        applies the request's filter expression and its sorting by distance.
         """
         read = StoreRead(field, long=query) if isinstance(query, LongRead) else StoreRead(field, query, long)
         self.dispatcher.add(method, Endpoint(rule, read=replace(read, selection=selection), allow_stale=True))
@@ -132,9 +145,10 @@ class GroupContext:
     def add_write(
         self, method: Method[Request, Any], validate: Callable[[Request], Any], *, rule: Rule, duration: Sample | None = None
     ) -> None:
-        """Add a method that the leader turns into one command, whose result is the reply.
+        """Add an RPC method that the leader turns into one log command. The command's result is the reply.
 
-        `validate` returns the command or raises `InvalidRequest`. It decides all that depends on clocks, chance or options.
+        `validate` returns the command or raises `InvalidRequest`. It must decide everything that depends on clocks, random
+        numbers or options, because all servers must apply the command in the same way.
         """
 
         async def write(request: Request) -> Any:
@@ -154,10 +168,11 @@ class GroupContext:
         is_write: bool = False,
         duration: Sample | None = None,
     ) -> None:
-        """Add a method that is neither a plain read nor a plain write. The leader executes it, with two exceptions.
+        """Add an RPC method with its own handler. By default the leader executes it.
 
-        `any_server`: each server executes it itself. `allow_stale`: each does if the request allows stale data. `is_write`: the
-        reply is the result of a command, so the leader needs no lease. `duration` measures the handler.
+        With `any_server`, the server that receives a request executes it. With `allow_stale`, that server does so if the request
+        allows stale data. `is_write` says that the reply is the result of a log command, so the leader need not confirm its
+        leadership first. `duration` records how long the handler takes.
         """
         timed = handler if duration is None else partial(_measure, handler, duration)
         self.dispatcher.add(method, Endpoint(rule, timed, any_server=any_server, allow_stale=allow_stale, is_write=is_write))
@@ -174,7 +189,7 @@ class GroupContext:
 
     @staticmethod
     def add_author(command: Any) -> Any:
-        """Return a command with the author of the current request, if it has that field."""
+        """Return the command with its author set to that of the current request, if the command has a field for the author."""
         if hasattr(command, "author") and command.author is None and (author := authors.get_author()):
             return replace(command, author=author)
         return command
@@ -203,16 +218,19 @@ class ServerContext(GroupContext):
     leader_link: LeaderLink
     datacenters: Datacenters
     primary: Primary | None
-    """None in the primary datacenter."""
+    """Link to the primary datacenter. None in the primary datacenter itself."""
     acl_replicator: AclReplicator | None
-    """None in the primary datacenter, and without ACLs."""
+    """Task that copies ACL data from the primary datacenter. None in the primary datacenter itself, and without ACLs."""
     tls: Tls | None
     dialer: Dialer
     rng: random.Random
     members: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool."""
     list_servers: Callable[[], list[ServerMember]]
-    """Returns the members that are accepted as servers of this datacenter. Any other member can have the tags of a server too."""
+    """Returns the gossip members that are confirmed as servers of this datacenter.
+
+    Tags alone prove nothing: anyone can copy them.
+    """
     set_gossip_tag: Callable[[str, str], None]
     """Sets a tag of this server in the LAN pool. An empty value removes it."""
     address_of: Callable[[ServerId], Address]
@@ -220,35 +238,44 @@ class ServerContext(GroupContext):
     name_of: Callable[[ServerId], str]
     """Returns the name of a server, or its address if gossip does not know it."""
     is_called_by_server: Callable[[], bool]
-    """Returns whether the present request comes from a server of this datacenter."""
+    """Returns whether the current request comes from a server of this datacenter."""
     save_backup: Callable[[ArchiveSink], Awaitable[None]]
     """Writes an archive of the state of this server without requiring a token. Never call it for a client."""
     replace_state: Callable[[Iterator[bytes], Iterable[str]], Awaitable[None]]
-    """Restores a verified snapshot with these capabilities on the leader, without requiring a token."""
+    """Replaces the state by a verified snapshot, given its chunks and the capabilities that it uses. Only on the leader.
+
+    It does not check any token.
+    """
     load_feature: Callable[[str], Awaitable[Any]]
     """Installs the `rpc.py` of the feature with this name if necessary, and returns what its `install` returned."""
     child_processes: ChildProcesses
-    """Add a process here to give it connections of the server port."""
+    """Registry of the child processes to which this server passes connections from its server port."""
     acl_deletions: Counter[tuple[str, str]] = field(default_factory=Counter)
     """Type and key of each ACL object whose deletion is proposed, but not applied yet."""
     on_reload: list[Callable[[Options], None]] = field(default_factory=list)
     """Functions to call with the agent's new configuration."""
     before_leave: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
-    """Functions to await before this server leaves the cluster, while it still does all its work. Each limits its own time."""
+    """Functions to await before this server leaves the cluster, while it is still fully working. Each needs its own timeout."""
     get_comparison: Callable[[], StateComparison] = StateComparison
     """Returns the last comparison of the servers' states. It is empty unless this server leads."""
     compare_other_groups: Callable[[], Awaitable[list[OtherComparison]]] = _compare_nothing
     """Compares the replicas of each Raft group that a feature runs."""
     restart_without_log: Callable[[float], Awaitable[None]] | None = None
-    """Makes the agent stop after some seconds, set its log and snapshots aside, and start again. None: it has no data directory.
+    """Makes the agent stop after the given seconds, set its log and snapshots aside, and start again.
 
-    Raises `RequestFailed` if it could not start again.
+    It raises `RequestFailed` if the agent would be unable to start again. It is None if the agent has no data directory.
     """
     command_authors: dict[str, Author | None] = field(default_factory=dict)
-    """Authors of the commands for agents that are in progress, by the `switched_by` that their agents will send."""
+    """Author of each command that is currently being sent to another node's agent.
+
+    The key is the value that the agent will send as `switched_by` when it syncs the resulting change to the catalog.
+    """
     protections: list[Protection] = field(default_factory=list)
     uncertified_endpoints: dict[Method[Any, Any], Callable[[Any], Awaitable[Any]]] = field(default_factory=dict)
-    """Handlers for agents that have no certificate yet, which check the token themselves. They need `starts_on_server`."""
+    """RPC handlers for agents that have no certificate yet. Each handler checks the token itself.
+
+    A feature that adds one must set `starts_on_server`.
+    """
 
     def find_restriction(self) -> Restriction | None:
         """Return the rule for callers of the server port, or None if they need no cluster id. At most one feature has one."""
@@ -258,7 +285,10 @@ class ServerContext(GroupContext):
         return None
 
     def get_presented_id(self) -> str:
-        """Return what this server presents to the others as its cluster id. Empty if none of them can require it."""
+        """Return the cluster id that this server sends with its calls to other servers, or `PENDING_ID` until it knows the id.
+
+        Return an empty string if no feature can restrict the server port, so that no server requires the id.
+        """
         return (self.replica.configuration.cluster_id or PENDING_ID) if self.protections else ""
 
     def find_other_servers(self) -> list[ServerMember]:

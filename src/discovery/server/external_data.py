@@ -12,7 +12,10 @@ from discovery.state.snapshot import Snapshot
 
 
 class Attachment(NamedTuple):
-    """Encoded snapshots that have `size` bytes in all. `chunks` raises `DiscoveryError` if it cannot deliver all of them."""
+    """Encoded snapshots of a feature's data that are appended to a backup. They have `size` bytes in total.
+
+    `chunks` raises `DiscoveryError` if it cannot deliver all of the bytes.
+    """
 
     size: int
     chunks: AsyncIterator[bytes]
@@ -22,13 +25,18 @@ class ExternalData(NamedTuple):
     """What a feature adds to saves and restores. All functions raise `DiscoveryError`, which fails the whole operation."""
 
     attach: Callable[[Snapshot], AbstractAsyncContextManager[Attachment]]
-    """Holds views of the data that belongs to a snapshot of the state. Raises `Moved` if a later snapshot is needed."""
-    restore: Callable[[Iterator[Iterator[bytes]]], AbstractAsyncContextManager[None]]
-    """Stores the data of an archive aside. The block replaces the state, and the exit waits until the data is in use.
+    """Captures the feature's data that matches a snapshot of the state, and holds it while the `with` block runs.
 
-    It gets all verified snapshots of the archive, with that of the state first, and must read them in a thread.
+    Raises `Moved` if the data has moved since that snapshot, so that the caller must take a new one.
+    """
+    restore: Callable[[Iterator[Iterator[bytes]]], AbstractAsyncContextManager[None]]
+    """Restores the feature's data from an archive, as a context manager.
+
+    Entering it stores the data without using it yet. The `with` block then replaces the server's state, and the exit waits until
+    the data is in use. The function gets all verified snapshots of the archive, the state's first, and must read them in a
+    thread.
     """
 
 
 FindExternalData: TypeAlias = Callable[[Collection[str]], Awaitable[ExternalData | None]]
-"""Returns the external data of a state that uses the capabilities with these names."""
+"""Returns the backup functions of the feature that stores data outside a state with these capabilities, or None."""

@@ -1,4 +1,4 @@
-"""Files of the other Raft groups, which a feature with `has_external_data` runs. Its `local_files.py` finds them."""
+"""Access to the files of the other Raft groups that a feature with `has_external_data` runs (its `local_files.py`)."""
 
 from collections.abc import Iterable, Sequence
 from importlib import import_module
@@ -14,15 +14,15 @@ class LocalFiles(Protocol):
     """Functions of a feature's `local_files.py`. They block, and raise `OSError` or `StorageError`."""
 
     def distrust(self, options: Options, raft_directory: Path) -> None:
-        """Record durably that the replicas of this server may have lost something, because its main log has.
+        """Record on disk that this server's replicas of other Raft groups may have lost data, because its main log has.
 
-        The main log shows its loss only until a leader has rebuilt it, so call this before the main group starts.
+        The main log shows its loss only until a leader has rebuilt it, so call this function before the main group starts.
         """
 
     def find_groups(self, directories: Sequence[Path]) -> dict[str, dict[Path, ServerId]]:
-        """Return the Raft directories in `directories` by the name of their group, if the first one has a replica of it.
+        """Find the replicas of other Raft groups in `directories`, but only of groups that have a replica in the first directory.
 
-        Each comes with the ID to use if its log has lost its own.
+        Return the replicas' Raft directories by group name. Each comes with the server ID to use if its log no longer has an ID.
         """
 
 

@@ -36,7 +36,7 @@ class ServerFeatures:
         """Install a feature once, and return what its `install` returned. Raises `ImportError` and `OSError`."""
         module = await load_module(f"{self._features[name].package}.rpc")
         if name not in self._installed:
-            # Its tasks must not inherit the caller of the request that needed it first.
+            # The feature's tasks must not inherit the context, such as the caller, of the request that first needed the feature.
             self._installed[name] = Context().run(self._install, module)
             self._waiting = {capability: other for capability, other in self._waiting.items() if other != name}
         return self._installed[name]
@@ -47,7 +47,10 @@ class ServerFeatures:
                 await self.load(name)
 
     async def load_method(self, method: str) -> None:
-        """Install the feature that has a method, and those that the state uses, because they may route it."""
+        """Install the feature that provides an RPC method.
+
+        Also install the features that the state uses, which may route the method.
+        """
         if method in self._by_method:
             await self.load(self._by_method[method])
         await self.load_used()
@@ -58,7 +61,10 @@ class ServerFeatures:
             await self.load(self._waiting[min(used)])
 
     async def find_external_data(self, capabilities: Collection[str]) -> ExternalData | None:
-        """Return the external data of a state that uses `capabilities`. At most one feature has such data."""
+        """Return the backup functions of the feature that stores data outside a state with these `capabilities`, or None.
+
+        At most one feature has such data.
+        """
         for name, feature in self._features.items():
             if feature.has_external_data and any(each.name in capabilities for each in feature.capabilities):
                 found: ExternalData = (await self.load(name)).external_data
@@ -66,7 +72,10 @@ class ServerFeatures:
         return None
 
     def notice_changes(self) -> None:
-        """Let `run` install the features that the state has begun to use. Call it after each pass of apply."""
+        """Wake `run` if the state has begun to use a feature that is not installed.
+
+        Call it whenever log entries have been applied.
+        """
         if not self._waiting.keys().isdisjoint(self._store.used_capabilities):
             self._is_needed.set()
 

@@ -44,13 +44,14 @@ class _Link(LeaderLink, BatchLink, Protocol):
 
 
 class Group(Generic[IdentitiesT]):
-    """Replica `server_id` at `address`, whose `storage` was opened in `directory`.
+    """One replica of a Raft group, with the parts that execute its requests. Its `storage` was opened in `directory`.
 
-    Create a `GroupContext` from its parts, add the endpoints, and call `attach` and `start`. The owner stops `raft_node`, `tasks`
-    and the leader's tasks, because their order depends on whether its port closes too.
+    To use it, create a `GroupContext` from its parts, add the endpoints, and call `attach` and `start`. The owner itself must
+    stop `raft_node`, `tasks` and the leader's tasks, because the right order depends on whether the owner's port closes too.
 
-    `create_identities` returns the resolver of tokens. `is_called_by_server` tells whether the present request comes from a
-    server. `explain_no_leader` gives the reason if this replica has no failure of its own. `Dispatcher` describes the rest.
+    `create_identities` returns the resolver of tokens. `is_called_by_server` returns whether the current request comes from a
+    server. `explain_no_leader` returns why there is no leader, and is used if this replica has no failure of its own.
+    `Dispatcher` describes the other arguments.
     """
 
     def __init__(
@@ -144,7 +145,10 @@ class Group(Generic[IdentitiesT]):
     def attach(
         self, context: GroupContext, duties: LeaderTasks, limits: PortLimits, failed: Callable[[BaseException], None]
     ) -> None:
-        """Add the parts that need the replica or the endpoints for keys. `failed` is called if the replica cannot continue."""
+        """Finish the setup with the parts that can be created only after this group and its key endpoints exist.
+
+        `failed` is called if the replica cannot continue.
+        """
         self._context, self._duties, self._limits = context, duties, limits
         self.keys = ServerKeys(context, self.guard, self._leader_link)
         hooks = self.replica.hooks
@@ -170,7 +174,7 @@ class Group(Generic[IdentitiesT]):
     # --- Requests at the server port, which have passed `PortGate` ---
 
     async def execute(self, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a request within the limits. Raises `DiscoveryError`."""
+        """Execute a request from the server port, subject to the rate limits. Raises `DiscoveryError`."""
         self._metrics.rpc_request.inc()
         try:
             if self._limits.is_enabled:
@@ -186,9 +190,11 @@ class Group(Generic[IdentitiesT]):
             raise
 
     async def _refuse_unless_local(self, method: Method[Any, Any]) -> None:
-        """Refuse a method for servers, also without ACLs, unless each server executes it itself and applies its rule.
+        """Refuse a client's call of a method that is only for servers, even without ACLs, unless the method is never forwarded.
 
-        The leader would take a forwarding server for the caller. In a range, such methods can make two groups serve a key.
+        If this server forwarded the call, the leader would take this server for the caller and accept it. In a range, such
+        methods could make two Raft groups serve the same key. A method that each server executes itself is checked by its own
+        rule.
         """
         await self._load_method(method)
         endpoint = self.dispatcher.endpoints.get(method)

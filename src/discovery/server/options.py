@@ -49,9 +49,9 @@ class ServerOptions(GroupOptions, frozen=True, kw_only=True):
     advertise_address: str
     port: int
     advertise_port: int = 0
-    """Port under which other agents reach `port`. 0: the same."""
+    """Port at which other agents reach this server, if that differs from `port`. 0 means that it is the same."""
     requires_address_proofs: bool = False
-    """Whether a known server moves only to an address that it has signed, see `replication/address_proofs.py`."""
+    """Whether a known server's new address is accepted only if the server has signed it (`replication/address_proofs.py`)."""
     bootstrap_expect: int
     initial_members: dict[str, Address] = {}
     """`host:port` of each expected server by name, if a majority of them may create the cluster."""
@@ -82,12 +82,13 @@ class Gossip(msgspec.Struct, frozen=True):
     fire: Callable[[str, bytes], None]
     """Broadcasts a user event, given its name and payload."""
     keyring: Callable[[KeyringRequest], Awaitable[list[KeyringResponse]]] = _no_keyrings
-    """Executes an operation on the pools of this server. With `local_only` or `forwarded`, only on the LAN pool."""
+    """Executes a keyring operation on this server's gossip pools. With `local_only` or `forwarded`, only on the LAN pool."""
     wan: WanPool = WanPool()
     rejected_peers: Callable[[], Mapping[str, str]] = dict
     """Returns the IP addresses whose messages gossip rejected recently, and the reasons."""
     wait_for_first_join: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
-    """Waits until `members` has those at the configured addresses, as far as they respond in time."""
+    """Waits until the first attempt to join the configured addresses has ended, so that `members` lists the agents that replied.
+    """
     set_tag: Callable[[str, str], None] = lambda name, value: None
     """Sets a tag of this server in the LAN pool. An empty value removes it."""
     set_cluster_id: Callable[[str, Mapping[str, str]], None] = lambda cluster_id, tags: None

@@ -20,11 +20,14 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 _BURST_FACTOR: Final = 10
 """Requests that may arrive at once, as a multiple of the rate. Consul has the same factor."""
 _MODERATE_SHARE: Final = 0.25
-"""Part of the rate up to which a client may use the reserve."""
+"""Largest fraction of the total rate that a client may use and still count as moderate. Only such clients use the reserve."""
 
 
 class _SharedRate:
-    """Rate for all clients together. Half of the burst is a reserve for moderate clients, which a fast one cannot use up."""
+    """Rate limit for all clients together. Half of the allowed burst is reserved for clients that send few requests.
+
+    So one fast client cannot use up the whole limit.
+    """
 
     def __init__(self, rate: float, now: float) -> None:
         burst = int(rate * _BURST_FACTOR) or 1
@@ -37,7 +40,7 @@ class _SharedRate:
         return self._bucket.try_acquire(now, 0 if is_moderate else self._reserve)
 
     def try_acquire_unreserved(self, address: str, now: float) -> bool:
-        """Count a request only if it does not need the reserve."""
+        """Count a request and return True, unless it would need the part of the burst that is reserved for moderate clients."""
         if not self._bucket.try_acquire(now, self._reserve):
             return False
         if self._shares is not None:
@@ -55,7 +58,7 @@ class RequestLimits:
         self._reset(options)
 
     def reconfigure(self, options: sections.RequestLimits) -> None:
-        """Apply new limits. Unchanged ones do not allow a new burst."""
+        """Apply new limits. A limit that has not changed keeps its count, so that a reload does not allow a new burst."""
         if options != self._options:
             self._reset(options)
 
@@ -67,12 +70,15 @@ class RequestLimits:
         self._writes = _SharedRate(options.write_rate, now)
 
     def check(self, method: Method[Any, Any], *, is_leader: bool, is_forwarded: bool = False) -> None:
-        """Count a request. `is_forwarded`: another server has limited its client. Raises `RequestLimitExceeded`."""
+        """Count a request, and raise `RequestLimitExceeded` if it must be refused.
+
+        `is_forwarded` says that the request comes from another server, which has already applied its limit for the client.
+        """
         if self.is_enabled and not (method.servers_only or method.startswith("Status.")):
             self._count(method, None if is_forwarded else client_address.get(), write=method.write, is_leader=is_leader)
 
     def try_acquire(self, address: str, *, write: bool) -> bool:
-        """Count a request of the fast path (`model.delegate.RequestLimit`)."""
+        """Count a request of the HTTP fast path, and return whether it is within the limits (`model.delegate.RequestLimit`)."""
         if self._options.mode == "enforcing":
             return (self._writes if write else self._reads).try_acquire_unreserved(address, self._clock.monotonic())
         if self.is_enabled:
@@ -100,7 +106,10 @@ async def wait_for_client(limit: ClientRateLimit, address: str, count: int = 1) 
 
 
 class PortLimits:
-    """Both kinds of limits, for the requests that arrive at the server port. `is_server` tells servers by their IP address."""
+    """The limit for each client and the limits for all clients together, applied to requests that arrive at the server port.
+
+    `is_server` returns whether an IP address belongs to a server.
+    """
 
     def __init__(self, limits: RequestLimits, client_rate: float, is_server: Callable[[str], bool]) -> None:
         self._limits = limits
@@ -112,12 +121,15 @@ class PortLimits:
         return self._limits.is_enabled or self._client_limit is not None
 
     async def admit(self, method: Method[Any, Any], *, is_leader: bool) -> None:
-        """Delay or refuse the present request. Raises `RequestLimitExceeded`."""
+        """Delay or refuse the current request if it exceeds a rate limit. Raises `RequestLimitExceeded`."""
         for refusal in (await self.admit_many(method, 1, is_leader=is_leader)).values():
             raise refusal
 
     async def admit_many(self, method: Method[Any, Any], count: int, *, is_leader: bool) -> dict[int, DiscoveryError]:
-        """Count requests, and wait until their client is within its limit. Return the error for each refused position."""
+        """Count a batch of requests, and wait until their client is within its limit.
+
+        Return the errors of refused ones by position.
+        """
         refusals: dict[int, DiscoveryError] = {}
         if not self.is_enabled:
             return refusals
@@ -154,7 +166,7 @@ class LimitedDelegate:
         return await self._server.call_watched(method, request)
 
     def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> None:
-        """Return None: a request may have to be refused."""
+        """Return None, so that the caller uses the normal path, on which the rate limits can refuse the request."""
 
     def holds_lease(self) -> bool:
         return self._server.holds_lease()

@@ -102,7 +102,10 @@ __all__ = ["Gossip", "Server", "ServerOptions"]
 
 _MIN_TRANSFER_SECONDS: Final = 2.0
 _MIN_REMOVAL_SECONDS: Final = 3.0
-"""Time limits for the steps of a stop. They grow with the election timeout, which allows for three round trips."""
+"""Minimum timeout for leaving the Raft configuration. The timeouts of a stop grow with the election timeout.
+
+The election timeout is long enough for three round trips.
+"""
 _REMOVAL_RETRY_SECONDS: Final = 0.1
 _DRAIN_TIMEOUT: Final = 3.0
 _PING_TIMEOUT: Final = 3.0
@@ -264,7 +267,10 @@ class Server:
         )
 
     async def _ask_leader_for_permissions(self, secret: str) -> Permissions:
-        """Raise `NoLeader` if there is none. The read is stale, so that a leader without a quorum still replies."""
+        """Fetch the permissions of a secret from the leader. Raises `NoLeader` if there is no leader.
+
+        The request is a stale read, so that even a leader without a quorum replies.
+        """
         replica = self.replica
         if not (address := replica.leader_address):
             raise NoLeader
@@ -352,7 +358,11 @@ class Server:
         return not is_port_open or (status == FAILED and self.autopilot.hooks.keeps_dead_servers())
 
     def _choose_cluster_id(self, address: str) -> str:
-        """Return the cluster id for a call. Only the servers that get it through Raft may see it, not all that gossip lists."""
+        """Return the cluster id to send with a call to `address`, or an empty string.
+
+        The id is secret. It is sent only to the leader and to the servers of the Raft configuration, which get it through Raft
+        anyway.
+        """
         if not (presented := self.context.get_presented_id()):
             return ""
         replica, server = self.replica, Address(split_child_address(address)[0])
@@ -367,7 +377,10 @@ class Server:
         await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT + self.connect_seconds)
 
     async def _ask_for_member(self, address: Address) -> OwnMember | None:
-        """Return what the server at `address` announces in gossip, or None if it does not tell. Raises like `_ping`."""
+        """Return what the server at `address` announces about itself in gossip, or None if its release does not say.
+
+        Raises `NoReply` and `RpcError`.
+        """
         request = BootstrapRequest(datacenter=self._options.datacenter, servers=[])
         timeout = _PING_TIMEOUT + self.connect_seconds
         try:
@@ -543,7 +556,7 @@ class Server:
         self._tasks.spawn(keep_running(self.identities.uses.save_regularly, lambda: self.store.acl.tokens.rows))
 
     async def _rebalance_datacenters(self) -> None:
-        """Spread requests to other datacenters over their servers, also over those that have returned."""
+        """Regularly choose new servers for calls to other datacenters, to spread the load and use servers that returned."""
         while True:
             await asyncio.sleep(self._rng.uniform(*_REBALANCE_SECONDS))
             self._forwarder.rebalance()
@@ -608,7 +621,10 @@ class Server:
             )
 
     async def _try_removal(self, request: RaftRemovePeerRequest) -> bool:
-        """Return False if no leader is ready, as for a few round trips after a transfer. Raises `DiscoveryError`."""
+        """Ask the leader once to remove this server from the Raft configuration. Raises `DiscoveryError`.
+
+        Return False if no leader is ready, which is normal for a few round trips after a transfer of leadership.
+        """
         try:
             if self._guard is None:
                 await self.call(methods.OPERATOR_RAFT_REMOVE_PEER_BY_ID, request)
@@ -703,7 +719,10 @@ class Server:
         self._start_bootstrap()
 
     async def probe(self, address: Address) -> None:
-        """Send an empty proposal, which has no effect on our servers and is unknown to Consul's. Raises `DiscoveryError`."""
+        """Send an empty bootstrap proposal to `address`, to find out what kind of server is there. Raises `DiscoveryError`.
+
+        The proposal has no effect on our servers, and Consul's servers do not know the method.
+        """
         request = BootstrapRequest(datacenter=self._options.datacenter, servers=[])
         await as_discovery_errors(self._pool.call(address, methods.STATUS_BOOTSTRAP, request, timeout=_PROBE_TIMEOUT))
 
@@ -712,7 +731,7 @@ class Server:
             self._tasks.spawn(self._bootstrap.maybe_create_cluster())
 
     async def _repeat_bootstrap(self) -> None:
-        """Repeat the attempt until there is a cluster: a server that did not reply may reply the next time."""
+        """Try to create the cluster at intervals until it exists, because a server that did not reply may reply the next time."""
         while self.replica.is_uninitialized or self.replica.awaits_first_election:
             self.maybe_bootstrap()
             await asyncio.sleep(_BOOTSTRAP_INTERVAL)

@@ -29,10 +29,10 @@ from .access.guard import Guard
 from .external_data import FindExternalData
 
 _MAX_DOWNLOADS: Final = 4
-"""Archives that clients receive at once. Each keeps the rows in memory that are changed or deleted meanwhile."""
+"""Maximum number of archives that clients download at once. Each download keeps the old versions of changed rows in memory."""
 _QUEUE_SECONDS: Final = 60.0
 _MOVE_WAIT_SECONDS: Final = 120.0
-"""Time for which a save begins again because external data is moving."""
+"""Maximum time for which a save is retried while data is moving between Raft groups."""
 _MOVE_RETRY_SECONDS: Final = 0.2
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -85,7 +85,10 @@ class ArchiveReceiver:
             await asyncio.shield(asyncio.to_thread(_close, writer, file))
 
     def _create_file(self) -> tuple[ArchiveFile, BinaryIO]:
-        """Return both ends of a file without a name, so that not even a crash leaves it behind."""
+        """Create a temporary file, and return a writer and a reader for it.
+
+        It is unlinked at once, so a crash leaves nothing behind.
+        """
         writer = ArchiveFile(self._directory / f"restore-{runtime.create_uuid()}.tmp")
         try:
             return writer, writer.path.open("rb")
@@ -114,7 +117,7 @@ class SnapshotArchive:
     """Saves and restores the state of any datacenter. Forwards requests that this server cannot execute itself.
 
     `no_leader_reason` explains why there is no leader. An archive contains all tokens, so `guard` requires the permission to
-    change them. None: there are no access control lists. Received archives are stored in `directory`.
+    change tokens. `guard` is None if ACLs are disabled. Received archives are stored in `directory`.
     """
 
     def __init__(
@@ -146,9 +149,10 @@ class SnapshotArchive:
         self._downloads = asyncio.Semaphore(_MAX_DOWNLOADS)
 
     async def save(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
-        """Write an archive of the state to `sink`. With `stale`, any server may write its own state.
+        """Write an archive of the state to `sink`.
 
-        One that is not current does so only without a leader, when its state may be all that is left.
+        With `stale`, any server may write its own state. A server whose state is not up to date does so only if there is no
+        leader, because its state may then be all that is left.
         """
         stale = stale and (self._replica.condition.stale_reads == "own" or not self._replica.known_leader)
         if datacenter not in ("", self._datacenter):
@@ -175,11 +179,10 @@ class SnapshotArchive:
             self._downloads.release()
 
     async def save_own_state(self, sink: ArchiveSink) -> None:
-        """Write an archive of the state of this server to `sink`. The caller checks permissions and consistency.
+        """Write an archive of this server's state to `sink`. The caller checks permissions and consistency.
 
-        The state is encoded twice, because the archive begins with its size. So a backup needs neither memory nor disk space.
-
-        Raises `RequestFailed`.
+        The archive begins with its size, so the state is encoded twice: once to measure it, and once to send it. That way the
+        archive need not be held in memory or on disk. Raises `RequestFailed`.
         """
         deadline = runtime.monotonic() + _MOVE_WAIT_SECONDS
         while True:
@@ -191,7 +194,10 @@ class SnapshotArchive:
             await asyncio.sleep(_MOVE_RETRY_SECONDS)
 
     async def _try_to_save(self, sink: ArchiveSink) -> None:
-        """Write an archive. Raises `RequestFailed`, and before it has started `sink` also `Moved`."""
+        """Make one attempt to write an archive.
+
+        Raises `RequestFailed`, or `Moved` if nothing was written and a retry may succeed.
+        """
         position, view = await self._snapshots.capture()
         drops, rate = self._store.drops, MinimumRate()
 

@@ -1,4 +1,4 @@
-"""Request with its identity, as the rules see it, and the type of a rule."""
+"""The types `Rule`, which says what an RPC method requires of a token, and `Call`, the request that a rule examines."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final, NoReturn, TypeVar
@@ -24,7 +24,10 @@ _CALLER_FIELDS: Final[dict[str, Any]] = {
     **{name: getattr(QueryOptions(), name) for name in QueryOptions.__struct_fields__ if name != "filter"},
     "source": QuerySource(),
 }
-"""Fields of a request that do not affect its result, with their empty values. A list is sorted by distance after its read."""
+"""Fields of a request that do not affect which data is read, each with its empty value.
+
+Sorting by distance is among them, because a list is sorted after it has been read.
+"""
 
 
 def identify_query(request: Any) -> bytes:
@@ -35,10 +38,10 @@ def identify_query(request: Any) -> bytes:
 
 
 class Call(msgspec.Struct, frozen=True):
-    """Request with a valid token, and the state that decides about it.
+    """A request with the identity of its valid token, and the store against which its permissions are checked.
 
-    `requires_key_list`: whether a list of keys needs the access `list` (`enable_key_list_policy`). A filter that reads the store
-    has to await `finish_entry` before.
+    `requires_key_list` says whether listing keys needs the access `list` (`enable_key_list_policy`). A filter must await
+    `finish_entry` before it reads the store.
     """
 
     identity: Identity
@@ -57,7 +60,10 @@ class Call(msgspec.Struct, frozen=True):
         self.identity.require(resource, access, name)
 
     def require_stored(self, resource: str, access: Access, name: str, requested: str = "") -> None:
-        """Like `require`, for a name from the store. The error contains it only if it equals the `requested` name."""
+        """Raise `PermissionDenied` if the token lacks this permission for a name that was looked up in the store.
+
+        The error contains the name only if it equals the `requested` name, so that it reveals nothing new.
+        """
         self.identity.require_stored(resource, access, name, requested)
 
     def refuse(self, resource: str, access: Access, name: str = "", *, is_prefix: bool = False) -> NoReturn:
@@ -69,11 +75,14 @@ class Call(msgspec.Struct, frozen=True):
         return all(self.identity.authorizer.allows_all(resource, Access.READ) for resource in resources)
 
     def mark_filtered(self, reply: ReplyT, **fields: Any) -> ReplyT:
-        """Return `reply` with filtered fields."""
+        """Return a copy of `reply` in which `fields` replace the unfiltered values, marked as filtered by ACLs."""
         return self.report_filtering(replace(reply, **fields), True)
 
     def report_filtering(self, reply: ReplyT, is_filtered: bool) -> ReplyT:
-        """Return `reply` with the statement whether something is missing. Requests without a token do not learn that."""
+        """Return `reply` with `results_filtered_by_acls` set to `is_filtered`.
+
+        For a request without a token it is always False.
+        """
         is_reported = is_filtered and not self.identity.is_anonymous
         return reply if reply.results_filtered_by_acls == is_reported else replace(reply, results_filtered_by_acls=is_reported)
 
@@ -83,21 +92,24 @@ def _allow(_call: Call) -> None:
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True):
-    """Rule for one RPC method.
+    """Access rule for one RPC method.
 
-    `check` raises `PermissionDenied`. So may `find_refusals`, which pauses in long requests. It returns the reply to a request
-    with refused operations, or None if there are none. `filter` removes from a reply what the token may not see. `prepare`
-    returns the request to execute, if `filter` or the endpoint needs a different one. For methods that are open, not even the
-    token is checked. `servers_only`: only servers of this datacenter may call the method. `checks_itself`: the endpoint checks
-    the token, because the permission depends on the object that it finds. This applies to the methods of the access control
-    lists.
-
-    `may_hide` is for queries that select by a name or value, and tells whether the token's rules could hide a result. It
-    replaces what `filter` reports, which would confirm a guess. It returns None if the query is no guess about hidden objects.
-    `redact` removes hidden names from the text of an `InvalidRequest` that the endpoint raises.
-
-    A filtered query has at least the index of the last change to its permissions. `keeps_index` turns that off: for a method
-    that never waits, or whose index is a position in the change feed or does not belong to this Raft group.
+    - `check` raises `PermissionDenied` if the token may not make the request.
+    - `find_refusals` checks long requests, and pauses while it does. It may raise `PermissionDenied` too. If single operations
+      are refused, it returns the reply that lists them. Otherwise it returns None.
+    - `prepare` returns the request to execute, if `filter` or the endpoint needs a different one than the client sent.
+    - `filter` removes from a reply what the token may not see.
+    - `may_hide` is for queries that select by a name or value. Reporting that `filter` has removed something would confirm that
+      the guessed name exists. So the reply reports what `may_hide` returns instead: whether the token's rules could hide a
+      result. It returns None if the query cannot be used for such a guess.
+    - `redact` removes hidden names from the text of an `InvalidRequest` that the endpoint raises.
+    - `is_open`: anyone may call the method, and not even the token is checked.
+    - `servers_only`: only servers of this datacenter may call the method.
+    - `checks_itself`: the endpoint checks the token, because the permission depends on the object that it finds. This applies to
+      the methods of the access control lists.
+    - `keeps_index`: the reply keeps its own index. Normally the index of a filtered reply is raised to that of the last change to
+      the token's permissions. That is turned off for a method that never waits, or whose index is a position in the change feed
+      or belongs to another Raft group.
     """
 
     check: Callable[[Call], None] = _allow
@@ -129,12 +141,18 @@ OPERATOR_WRITE: Final = Rule(check=requires(OPERATOR, WRITE))
 
 
 def when_selecting(has_selector: Callable[[Any], object], *resources: str) -> Callable[[Call], bool | None]:
-    """Return `Rule.may_hide` for a list of `resources`. `has_selector` tells whether the request selects a part of it."""
+    """Return a function for `Rule.may_hide`, which tells whether the token's rules could hide rows from a list of `resources`.
+
+    `has_selector` returns whether a request selects only a part of the list. For other requests the function returns None.
+    """
     return lambda call: not call.sees_all(resources) if has_selector(call.request) else None
 
 
 def keep(field: str, is_visible: Callable[[Call, Any], bool], *resources: str) -> Callable[[Call, Any], Awaitable[Any]]:
-    """Return a filter for a reply with a list. `is_visible` decides by read access to `resources`."""
+    """Return a filter that keeps only the items in the reply's list `field` for which `is_visible` is true.
+
+    `is_visible` must depend only on read access to `resources`. It is skipped for a token that may read all of them.
+    """
 
     async def filter_reply(call: Call, reply: Any) -> Any:
         items = getattr(reply, field)

@@ -53,7 +53,10 @@ async def filter_service_nodes(call: Call, reply: r.IndexedServiceNodes) -> r.In
 
 
 async def _filter_service_query(call: Call, reply: ReplyT, field: str, is_visible: Callable[[Call, Any], bool]) -> ReplyT:
-    """Filter the instances of a service. Its proxies and gateways are visible only to tokens that may read the service too."""
+    """Remove the instances that the token may not see from the reply to a query for one service.
+
+    The service's proxies and gateways are visible only to tokens that may read the service itself too.
+    """
     request: r.ServiceSpecificRequest = call.request
     if call.sees_all((NODE, SERVICE)):
         return reply
@@ -64,7 +67,7 @@ async def _filter_service_query(call: Call, reply: ReplyT, field: str, is_visibl
 
 
 def may_hide_instances(call: Call) -> bool | None:
-    """Implement `Rule.may_hide` for the instances or checks of a service."""
+    """Return whether the token's rules could hide instances or checks of the requested service (see `Rule.may_hide`)."""
     return instances.may_hide_instances(call.identity.authorizer, call.request)
 
 
@@ -72,7 +75,10 @@ def may_hide_instances(call: Call) -> bool | None:
 
 
 def may_hide_on_node(call: Call) -> bool | None:
-    """Implement `Rule.may_hide` for the services or checks of a node, which a request may name by a prefix of its ID."""
+    """Return what to report about hidden results for a query about one node, without revealing whether the node exists.
+
+    The request may name the node by a prefix of its ID. None means that the filter's own report is safe (see `Rule.may_hide`).
+    """
     name: str = call.request.node
     if not call.allows(NODE, READ, name):
         return True

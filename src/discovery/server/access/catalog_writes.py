@@ -20,7 +20,7 @@ from .call import WRITE, Call
 
 
 class _Catalog:
-    """Catalog as `RegistrationRules` reads it."""
+    """Adapter that gives `RegistrationRules` the lookups in the catalog that it needs."""
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
@@ -80,7 +80,10 @@ async def find_refused_registrations(call: Call) -> r.RegisterManyResponse | Non
 
 
 def _require_registration(call: Call, rules: RegistrationRules, request: r.RegisterRequest) -> Steps[None]:
-    """Require the permissions for a registration. A node that does not change needs none. Yields so that the caller can pause."""
+    """Raise `PermissionDenied` unless the token may make this registration. Yields between checks, so that the caller can pause.
+
+    Write access to the node is needed only if the registration changes the node.
+    """
     if call.store.catalog.changes_node(request):
         require_node_change(call, request.node, request.id)
     if request.service is not None:
@@ -92,7 +95,7 @@ def _require_registration(call: Call, rules: RegistrationRules, request: r.Regis
 
 
 def require_node_change(call: Call, name: str, node_id: str) -> None:
-    """Require write access to a node, and to the one that has its id at present, because it would be removed."""
+    """Require write access to the node `name`, and to the node that currently has `node_id`, which the write would remove."""
     present = call.store.catalog.nodes.find_by_id(node_id) if node_id else None
     if present is not None and present.node != name and _is_renamed(call, present, name):
         call.require(NODE, WRITE, name)
@@ -103,10 +106,11 @@ def require_node_change(call: Call, name: str, node_id: str) -> None:
 
 
 def _is_renamed(call: Call, node: Node, name: str) -> bool:
-    """Return whether gossip reports that the agent of a node has returned under a free name. Its token may cover only that name.
+    """Return whether gossip shows that the agent of `node` has restarted under the unused name `name`.
 
-    This permits no more than a false report that the agent has left: the node loses its services. Such a report has no effect on
-    a running server, so the leader alone renames servers.
+    The agent's token may cover only the new name, so it needs no permission for the old one. A forger gains no more by this than
+    by a false report that the agent has left: the node loses its services. Such a report has no effect on a running server, so
+    the result is False for servers, which only the leader renames.
     """
     catalog = call.store.catalog
     if not isinstance(call.request, r.RegisterRequest) or catalog.find_service(node.node, CONSUL_SERVICE) is not None:
@@ -123,7 +127,8 @@ def _is_renamed(call: Call, node: Node, name: str) -> bool:
 def check_deregistration(call: Call) -> None:
     """Require the permissions for a deregistration. Raises `PermissionDenied` and `InvalidRequest`.
 
-    Without permission for the node, an unknown service or check is an error, which agents expect after they have removed one.
+    If the token may not write the node, an unknown service or check raises `InvalidRequest`. Agents expect that error for a
+    service or check that is already removed.
     """
     request: r.DeregisterRequest = call.request
     if not call.allows(NODE, WRITE, request.node):

@@ -21,7 +21,7 @@ def check_entry_read(call: Call) -> None:
 
 
 async def filter_entry(call: Call, reply: r.IndexedConfigEntries) -> r.IndexedConfigEntries:
-    """Require read access to the stored name too, which may differ in letter case from the requested one."""
+    """Require read access to a configuration entry's stored name, which may differ in letter case from the requested name."""
     for entry in reply.entries:
         if entry["Name"] != call.request.name and entry["Kind"] not in PUBLIC_KINDS:
             call.require_stored(*find_read_permission(entry["Kind"], entry["Name"]))

@@ -1,4 +1,4 @@
-"""Application of the rules to each request that this server executes."""
+"""Access checks for each request that this server executes, and filtering of the reply."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from copy import copy
@@ -35,9 +35,9 @@ def refuse_caller(method: str) -> NoReturn:
 class Guard:
     """Checks requests before they are executed, and filters the replies.
 
-    `finish_entry` is awaited before each decision, because the store may be half changed. `is_called_by_server` returns whether
-    the present request comes from a server of this datacenter. `is_main_group`: whether the indexes of `store` can be compared
-    with those of tokens.
+    `finish_entry` is awaited before each decision, because a log entry may be half applied. `is_called_by_server` returns whether
+    the current request comes from a server of this datacenter. `is_main_group` is True if `store` belongs to the Raft group that
+    stores the tokens, so that its indexes can be compared with theirs.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Guard:
         if rule.find_refusals is not None and (refusals := await rule.find_refusals(call)) is not None:
             return WatchedReply(refusals)
         prepared = rule.prepare(call) if rule.prepare is not None else request
-        # It is taken before the read, so that the result has all changes up to it.
+        # This index is taken before the read, so that the result has all changes up to it.
         lowest_index = self._find_lowest_index(rule, call)
         if getattr(request, "min_query_index", 0):
             watched = None
@@ -112,15 +112,18 @@ class Guard:
         return WatchedReply(filtered, watched.watch, shared)
 
     def _find_lowest_index(self, rule: Rule, call: Call) -> int:
-        """Return the lowest index of the reply. Without a filter there is none: that of one key must equal its `ModifyIndex`."""
+        """Return the minimum index for a filtered reply: the index at which the token's permissions last changed.
+
+        Return 0 if the index must not be raised. For example, the index of a read of one key must equal the key's `ModifyIndex`.
+        """
         is_raised = self._is_main_group and rule.filter and not rule.keeps_index and isinstance(call.request, QueryOptions)
         return call.identity.changed_index if is_raised else 0
 
     def check_now(self, rule: Rule, request: Any) -> Identity | None:
-        """Check a request whose rule has no filter, and return its token. Raises `PermissionDenied`.
+        """Check a request without waiting, and return the identity of its token. Raises `PermissionDenied`.
 
-        No entry may be half applied.
-        Return None if `execute` has to decide, because another datacenter may know the token, or the rule changes the request.
+        The rule must have no filter, and no log entry may be half applied. Return None if the caller must use `execute` instead,
+        because another datacenter may know the token, or because the rule changes the request.
         """
         call = self._identify_now(request.token, request)
         if call is None:
@@ -136,7 +139,10 @@ class Guard:
         return [None if entry is None or entry.key in hidden else entry for entry in entries] if hidden else entries
 
     def _identify_now(self, token: str, request: Any = None) -> Call | None:
-        """Return None if this server cannot use the token. `execute` then finds it elsewhere, or reports the error."""
+        """Return the request with the identity of its token, or None if this server cannot resolve the token from its own state.
+
+        After None, `execute` looks for the token elsewhere, or reports the error.
+        """
         try:
             identity = self._resolver.find(token)
         except DiscoveryError:
@@ -172,9 +178,11 @@ class Guard:
 async def _translate_index(
     run: Callable[..., Awaitable[WatchedReply[Any]]], method: Method[Any, Any], request: Any, changed_index: int, *details: Any
 ) -> Any:
-    """Return the request with an index of the data, for a query whose index is not above the last change of its permissions.
+    """Adjust a blocking query whose index is at most `changed_index`, the index of the last change to its permissions.
 
-    With its own index it would share no result, and would seem to come from before a restore.
+    A query with a lower index has missed that change, so it returns at once. An equal index may come from the token and not from
+    the data, so the query waits with the data's index instead. Otherwise it could not share results with other queries, and would
+    seem to come from before a restore.
     """
     at_once = replace(request, max_query_time=1)
     if request.min_query_index < changed_index:
@@ -188,7 +196,10 @@ async def _translate_index(
 async def _filter_once(
     filter_reply: Callable[[Call, Any], Awaitable[Any]], call: Call, reply: Any, shared: SharedResult
 ) -> tuple[Any, SharedResult | None]:
-    """Filter a shared result once for all tokens with equal permissions. Return the reply, and the identity of its list."""
+    """Filter a result that several queries share, and do so only once for all tokens with equal permissions.
+
+    Return the filtered reply, and the handle under which the encodings of its list are shared, or None if they are not.
+    """
 
     async def compute() -> tuple[Any, SharedResult] | None:
         filtered = await filter_reply(call, reply)

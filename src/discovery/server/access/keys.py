@@ -1,7 +1,7 @@
-"""Rules for keys, and for the markers in the KV store that remove services from their agents.
+"""Access rules for keys, and for markers: reserved keys that tell an agent to remove one of its services.
 
-A marker has the effect of a deregistration (`model.deregister_everywhere`), so it needs the same permission, and none for keys.
-Nothing else can be stored under their names.
+A marker has the effect of a deregistration (`model.deregister_everywhere`). So writing it needs the permission to deregister the
+service, and no permission for keys. Nothing but markers can be stored under the reserved keys.
 """
 
 from typing import Any, Final
@@ -20,7 +20,7 @@ from .catalog_writes import require_deregistration, require_on_node
 
 _DELETIONS: Final = ("delete", "delete-cas")
 _MAX_UNKNOWN_ID_LENGTH: Final = 256
-"""Longest service ID in a marker for an instance that the catalog lacks."""
+"""Maximum length of the service ID in a deregistration marker for an instance that is not in the catalog."""
 _MAX_CLOCK_ERROR_SECONDS: Final = 3600
 
 
@@ -29,13 +29,19 @@ def sees_key(call: Call, key: str) -> bool:
 
 
 def _owns_marker(call: Call, key: str) -> bool:
-    """Return whether `key` is a marker of a node that the token may write. Others must not learn the IDs of its services."""
+    """Return whether `key` is a deregistration marker for a node that the token may write.
+
+    Other tokens must not see the marker, because its key contains the ID of one of the node's services.
+    """
     marker = _parse_marker(call, key)
     return marker is not None and call.allows(NODE, WRITE, marker[0])
 
 
 def _parse_marker(call: Call, key: str) -> tuple[str, str] | None:
-    """Return the node and the service id of a marker. The prefix of all markers of a node has an empty service id."""
+    """Return the node and the service id that a deregistration marker's key names, or None for an ordinary key.
+
+    For the prefix that all markers of a node share, the service id is empty.
+    """
     marker = parse_marker_key(key)
     node = call.store.catalog.find_node(marker[0]) if marker is not None else None
     return marker if marker is None or node is None else (node.node, marker[1])
@@ -77,7 +83,10 @@ def _is_valid_marker(call: Call, entry: DirEntry, node: str, service_id: str) ->
 
 
 def _find_limit(call: Call, entry: DirEntry) -> str:
-    """Return the name of the only service that the marker `entry` may remove. Empty: it is no marker, or may remove any."""
+    """Return the name of the only service that the deregistration marker `entry` may remove.
+
+    Return an empty string if there is no such limit, for example because the token may write the node or `entry` is not a marker.
+    """
     marker = _parse_marker(call, entry.key)
     service = call.store.catalog.find_service(*marker) if marker and not call.allows(NODE, WRITE, marker[0]) else None
     return service.service if service is not None else ""
@@ -94,7 +103,7 @@ def require_tree_write(call: Call, prefix: str) -> None:
 
 
 def require_list(call: Call, prefix: str) -> None:
-    """Require the access `list`, if the configuration demands it."""
+    """Require the `list` permission for a key prefix, if `enable_key_list_policy` is set."""
     if call.requires_key_list and not call.allows(KEY, Access.LIST, prefix) and not _owns_marker(call, prefix):
         call.refuse(KEY, Access.LIST, prefix)
 
@@ -115,7 +124,10 @@ def check_apply(call: Call) -> None:
 
 
 def limit_marker(call: Call) -> r.KVSRequest:
-    """Limit a marker to the service that `check_apply` has permitted: on the agent, another one may have its ID."""
+    """Return the request, with a deregistration marker restricted to the service name that `check_apply` has permitted.
+
+    On the agent, a different service may have the same ID, and the token must not remove that service.
+    """
     request: r.KVSRequest = call.request
     service = _find_limit(call, request.dir_ent)
     return replace(request, dir_ent=replace(request.dir_ent, value=build_limited_value(service))) if service else request
@@ -130,7 +142,7 @@ def check_list_keys(call: Call) -> None:
 
 
 def may_hide_below(call: Call, prefix: str) -> bool | None:
-    """Implement `Rule.may_hide` for the keys with a prefix."""
+    """Return whether the token's rules could hide keys under `prefix` (see `Rule.may_hide`)."""
     return not call.identity.authorizer.allows_tree(READ, prefix) if prefix else None
 
 
@@ -142,7 +154,10 @@ async def filter_entries(call: Call, reply: r.IndexedDirEntries) -> r.IndexedDir
 
 
 def prepare_list_keys(call: Call) -> Any:
-    """Request whole keys: those that the token may read decide which folders it sees."""
+    """Return the request without its separator, unless the token may read all keys.
+
+    The filter needs the whole keys, because a token sees a folder only if it may read a key in that folder.
+    """
     request: r.KeyListRequest = call.request
     if not request.seperator or call.identity.authorizer.allows_all(KEY, READ):
         return request

@@ -1,7 +1,21 @@
-"""Policies and roles that a token of the primary datacenter has, and that replication has not copied.
+"""Policies and roles that are fetched from the primary datacenter because replication has not copied them yet.
 
-They are fetched together with the token, with its own secret, and are valid as long as it is. Otherwise they would count as
-deleted, and the token would lack their permissions and their denials.
+The primary datacenter owns all policies and roles, the *originals*. A secondary datacenter decides about requests with its
+*copies* of them, which arrive with a delay. A token that is fetched from the primary datacenter can therefore link to a policy
+that has no copy yet.
+
+The rule: whenever a server fetches a token, it also fetches the token's policies and roles that have no copy. It uses the token's
+own secret for that, so it does not depend on the replication token. An original is used until its copy arrives, or until the
+token is fetched again. For example:
+
+1. An operator creates the policy `deny-payments` and a token with that policy in the primary datacenter.
+2. A client uses the token in a secondary datacenter at once. The server fetches the token, finds no copy of the policy, and
+   fetches the original.
+3. The server decides about the request with the rules of the original.
+4. Replication copies the policy. The server forgets the original, so that later changes and a deletion of the copy take effect.
+
+It would be wrong to treat a policy without a copy as deleted. The token would lack the policy's permissions, and also its
+denials, so it could get access that it must not have.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
@@ -21,7 +35,10 @@ _CAPACITY: Final = 16_384
 
 
 class MissingCopies:
-    """Originals by the secrets of their tokens. `call_primary` executes a request in the primary datacenter."""
+    """Policies and roles that were fetched from the primary datacenter because replication has not copied them yet.
+
+    They are stored by the secret of the token that needs them. `call_primary` executes a request in the primary datacenter.
+    """
 
     def __init__(self, store: StateStore, call_primary: Callable[[Method[Any, Any], Any], Awaitable[Any]]) -> None:
         self._store = store
@@ -33,14 +50,20 @@ class MissingCopies:
         return self._originals.get(secret, NO_ORIGINALS)
 
     async def call(self, datacenter: str, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a request of `RemoteTokens`. If it reads a token, also fetch what is missing for that."""
+        """Execute a request in the primary datacenter.
+
+        If it returns a global token, also fetch its uncopied policies and roles.
+        """
         reply: Reply = await self._call_primary(method, request)
         if isinstance(reply, a.TokenResponse) and reply.token is not None and not reply.token.local:
             await self._fetch_originals(a.build_token_row(reply.token))
         return reply
 
     def drop_copied(self) -> None:
-        """Forget the originals that have a copy now, so that its deletion takes effect. Call it after each pass of apply."""
+        """Forget the fetched policies and roles that replication has now copied, so that a deletion of the copy takes effect.
+
+        Call this method whenever log entries have been applied.
+        """
         acl = self._store.acl
         if acl.version is not self._version:
             self._version = acl.version
@@ -72,7 +95,10 @@ class MissingCopies:
 
 
 async def _read_own(read: Callable[[list[str]], Awaitable[Iterable[Any]]], ids: list[str]) -> dict[str, Any]:
-    """Return objects by id, except those that the token no longer has. An old copy of a role may still name them."""
+    """Fetch a token's policies or roles by id, and leave out those that the primary datacenter refuses to return.
+
+    It refuses ids that no longer belong to the token. An outdated copy of a role may still name such ids.
+    """
     try:
         return {row.id: row for row in await read(ids)} if ids else {}
     except DiscoveryError as error:

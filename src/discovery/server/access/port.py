@@ -1,8 +1,23 @@
 """Access to the server port while a feature protects its data without ACLs (`context.Protection`).
 
-Certificates and addresses do not tell servers from other callers then: clients may have certificates of the same authority, and
-any host can gossip that it is a server. So a caller must present the cluster id, which only the servers know. Raft connections
-always need it (`replication/peer_access.py`).
+The *server port* is the port on which agents call RPC methods. A feature can have its own users and passwords, as etcd's API
+does. Without ACLs, a client could avoid that login by calling the same data through the server port.
+
+The *cluster id* is a random secret that only the servers know. A *restriction* is a feature's demand to close the port, with a
+list of methods that stay open.
+
+The rule: while there is a restriction, a caller must present the cluster id for every other method. Kinds of connections that
+cannot carry the id are refused. For example:
+
+1. An operator enables etcd's authentication, so the feature returns a restriction.
+2. Callers without the id that are still waiting for a reply are disconnected, so that they see no later changes.
+3. A client calls `KVS.Get` on the server port without the id, and gets "Permission denied".
+4. A follower forwards a request to the leader. It presents the id, so the leader executes the request.
+
+Certificates and addresses would not tell servers from other callers: clients may have certificates of the same authority, and any
+host can gossip that it is a server.
+
+Raft connections need the cluster id even without a restriction (`replication/peer_access.py`).
 """
 
 import hmac
@@ -21,17 +36,17 @@ from discovery.transport.rpc.server import RpcServer
 from discovery.transport.tls_handshake import HandshakeRefused
 
 PENDING_ID: Final = "pending"
-"""What a server presents until it has the id. It gets an error after which it tries again."""
+"""Value that a server sends in place of the cluster id until it has learned the id. The receiver makes it try again later."""
 
 _CHECKED_TYPES: Final = (connection_types.RPC, connection_types.RPC_MULTIPLEXED, connection_types.SNAPSHOT, connection_types.RAFT)
-"""Connections on which a caller can present the id."""
+"""Types of connections on which a caller can present the cluster id."""
 
 
 class Restriction(msgspec.Struct, frozen=True):
-    """Rule that only `open_methods` need no cluster id. `reason` explains it to callers and operators.
+    """Rule that callers of the server port need the cluster id for all methods except `open_methods`.
 
-    `is_provisional`: the server cannot tell yet whether the rule applies. It refuses too, because it would add its own cluster
-    id to the calls that it forwards.
+    `reason` explains the rule to callers and operators. `is_provisional` means that the server cannot tell yet whether the rule
+    applies. The server refuses calls in that case too, because it would add its own cluster id to the calls that it forwards.
     """
 
     open_methods: frozenset[str]
@@ -40,7 +55,7 @@ class Restriction(msgspec.Struct, frozen=True):
 
 
 class PortGate:
-    """Checks of one process. `get_restriction` returns None while the port is open to all."""
+    """Checks whether callers may use the server port of one process. `get_restriction` returns None while it is open to all."""
 
     def __init__(
         self, get_restriction: Callable[[], Restriction | None], get_cluster_id: Callable[[], str], log: logging.Logger
@@ -56,7 +71,10 @@ class PortGate:
         return hmac.compare_digest(presented.encode(errors="replace"), self._get_cluster_id().encode())
 
     def check_call(self, name: str, presented: str) -> None:
-        """Check a call whose caller has presented this cluster id, or none. Raises `PermissionDenied` and `NoLeader`."""
+        """Refuse a call of the method `name` if it needs the cluster id and `presented` is not that id.
+
+        Raises `PermissionDenied`, or `NoLeader` if the caller should try again.
+        """
         if self.is_cluster_id(presented) or (rule := self._get_restriction()) is None or name in rule.open_methods:
             return
         if rule.is_provisional:
@@ -67,9 +85,9 @@ class PortGate:
         raise PermissionDenied(f"Permission denied: {rule.reason}")
 
     def end_refused_calls(self, rpc: RpcServer) -> bool:
-        """Disconnect the waiting callers without the cluster id if there is a new rule, and return whether there is one.
+        """Disconnect waiting callers that lack the cluster id if a new restriction has begun. Return whether one has begun.
 
-        Call it whenever the rule may have changed.
+        Call this method whenever the restriction may have changed.
         """
         previous, self._enforced = self._enforced, self._get_restriction()
         if is_new := self._enforced not in (None, previous):
@@ -77,6 +95,6 @@ class PortGate:
         return is_new
 
     def check_connection(self, type_byte: int) -> None:
-        """Refuse a connection that has no place for the cluster id, unless the port is open. Raises `HandshakeRefused`."""
+        """Raise `HandshakeRefused` if the port is restricted and this type of connection cannot carry the cluster id."""
         if type_byte not in _CHECKED_TYPES and (rule := self._get_restriction()) is not None:
             raise HandshakeRefused(rule.reason)

@@ -1,7 +1,23 @@
-"""Tokens as the primary datacenter knows them, for the servers of the other datacenters.
+"""Lookup of tokens in the primary datacenter, for the servers of the other datacenters.
 
-While the primary datacenter cannot be reached, known tokens stay valid, unless `acl.down_policy` is `deny`. With that policy,
-the copies of a token, its policies and its roles are also compared with their originals, because replication may have stopped.
+The primary datacenter owns the *global* tokens, which are valid in all datacenters. A server that has no replicated copies of
+them must ask the primary datacenter. Asking for every request would be slow, and would stop this datacenter during an *outage*,
+that is, while the primary datacenter cannot be reached.
+
+The rule: a fetched token is cached for `acl.token_ttl`. After that time the server fetches it again. If that fails,
+`acl.down_policy` decides: with `deny` the request fails, and otherwise the cached token stays valid. For example, with
+`extend-cache` and a TTL of 30 seconds:
+
+1. A request has a token that is not cached. The server fetches the token and caches it.
+2. The link to the primary datacenter fails. Requests within the 30 seconds use the cached token.
+3. A later request starts a refresh, waits for at most a second, and then uses the cached token. A request with a token that is
+   not cached fails.
+4. The link returns. The next refresh finds that the token was deleted meanwhile, and the server refuses it from then on.
+
+With `async-cache`, the request of step 3 does not wait at all.
+
+With `deny`, it would not be enough to trust replicated copies, because replication may have stopped unnoticed. So the copies of a
+token, its policies and its roles are compared with the originals once in each TTL (`require_current_copies`).
 """
 
 import asyncio
@@ -25,7 +41,7 @@ from .sources import list_sources
 
 _CAPACITY: Final = 16_384
 _REFRESH_WAIT_SECONDS: Final = 1.0
-"""Time for which requests wait for the primary datacenter if they can use a cached token instead."""
+"""Maximum time that a request waits for the primary datacenter to refresh a token before it uses the cached token."""
 
 
 class CallDatacenter(Protocol):
@@ -34,7 +50,10 @@ class CallDatacenter(Protocol):
 
 
 class _Known(msgspec.Struct, frozen=True, gc=False):
-    """Token, or None if the secret was unknown, which counts only in an outage. `fetched` is seconds since 1970."""
+    """Cached answer of the primary datacenter for one secret. `fetched` is its time in seconds since 1970.
+
+    `token` is None if the secret was unknown. Such an answer is reused only while the primary datacenter cannot be reached.
+    """
 
     token: TokenRow | None
     fetched: float
@@ -52,9 +71,12 @@ class RemoteTokens:
         self._clock = clock
         self._known: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
         self._compared: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
-        """Tokens whose copies were equal to the originals. Later changes of a copy come from the primary datacenter."""
+        """Tokens whose replicated data was found equal to that of the primary datacenter, by secret, with the time of the check.
+
+        A later change of a copy needs no new check, because it comes from the primary datacenter.
+        """
         self._refreshes: dict[str, tuple[float, asyncio.Task[None]]] = {}
-        """Running queries for cached tokens with their monotonic start times, the oldest first."""
+        """Running refreshes of cached tokens by secret, each with its monotonic start time. The oldest comes first."""
 
     async def find(self, secret: str) -> TokenRow | None:
         """Return the global token of a secret, or None if there is none. It may have expired. Raises `DiscoveryError`."""
@@ -68,7 +90,7 @@ class RemoteTokens:
             return (await self._fetch(secret)).token
         if secret not in self._refreshes:
             self._refreshes[secret] = runtime.monotonic(), start_task(self._refresh(secret), expected=(DiscoveryError,))
-        # The oldest query counts, so that an outage costs one wait for all tokens.
+        # The wait counts from the oldest running refresh, so that an outage costs one wait for all tokens together.
         seconds = next(iter(self._refreshes.values()))[0] + _REFRESH_WAIT_SECONDS - runtime.monotonic()
         if seconds > 0 and self._options.down_policy != "async-cache":
             await asyncio.wait([self._refreshes[secret][1]], timeout=seconds)
@@ -115,7 +137,7 @@ class RemoteTokens:
             if {role.id: role.hash for role in roles} != {role.id: role.hash for role in acl.linked(role_ids, acl.roles)}:
                 return False
             policy_ids.update(link.id for role in roles for link in role.policies or ())
-        # Its rules never change, so operators can still repair the replication.
+        # The global management policy is not compared: its rules never change, and operators need it to repair the replication.
         wanted = sorted(policy_ids - {GLOBAL_MANAGEMENT_ID})
         if not wanted:
             return True
@@ -153,5 +175,8 @@ class RemoteTokens:
 
 
 def _list_grants(token: TokenRow, acl: AccessControl, datacenter: str) -> set[str]:
-    """Return the rules of a token. Its links cannot be compared: a copy keeps those to deleted policies and roles."""
+    """Return the texts of all rules that a token has, so that a replicated token can be compared with its original.
+
+    Comparing their links would not work, because a copy keeps its links to deleted policies and roles.
+    """
     return {source.rules for source in list_sources(acl, token, datacenter)}

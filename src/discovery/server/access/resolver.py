@@ -1,7 +1,7 @@
-"""Resolver of servers: from the secret in a request to the token and its permissions.
+"""Lookup on a server from the secret in a request to the token and its permissions.
 
-A change takes effect with its log entry. Results are cached with the rows that they were made from, so that a lookup needs to
-compare only two of them. Tokens with the same policies share their authorizer.
+A change of a token or policy takes effect as soon as its log entry is applied. Each result is cached together with the token's
+row and the version of the ACL data, so a lookup only has to compare those two. Tokens with the same policies share an authorizer.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from .sources import NO_ORIGINALS, list_sources
 from .token_use import TokenUseLog
 
 _CAPACITY: Final = 65_536
-"""Number of tokens whose permissions are cached."""
+"""Maximum number of tokens whose permissions are cached."""
 _MIN_CAPACITY: Final = 64
 _FROZEN_RECHECK_SECONDS: Final = 30.0
 _AT_LEADER: Final = ("leader", "leader, or own")
@@ -39,7 +39,7 @@ _NEVER: Final = float("inf")
 
 
 class _Resolved(msgspec.Struct, frozen=True, gc=False):
-    """Identity with the rows that it was made from. `expires` is seconds since 1970."""
+    """Cached identity, with the token row and ACL version from which it was computed. `expires` is seconds since 1970."""
 
     token: TokenRow
     version: object
@@ -53,12 +53,14 @@ def is_expired(token: TokenRow, now: float) -> bool:
 
 
 class ServerIdentityResolver:
-    """Resolver of one server (`acl.identity.IdentityResolver`).
+    """Finds the token and the permissions for a secret on one server (`acl.identity.IdentityResolver`).
 
-    `log` records refusals, and `uses` the tokens of requests. `clock` returns seconds since 1970.
-    `wait_for_state` returns when the store may be read: in the middle of a replay, it lacks valid tokens and has revoked ones.
-    `find_source` returns which state may check tokens (`replication.condition`). If that is the leader's, `ask_leader` returns
-    the permissions of a secret, or raises `NoLeader`. `primary` is None in the primary datacenter.
+    - `log` records refused requests, and `uses` records when each token was used. `clock` returns seconds since 1970.
+    - `wait_for_state` returns when the store may be read. While a restarted server applies its log, the store lacks valid tokens
+      and has revoked ones.
+    - `find_source` returns whose state may check tokens (`replication.condition`). If that is the leader's state, `ask_leader`
+      returns the permissions of a secret, or raises `NoLeader`.
+    - `primary` looks up tokens in the primary datacenter. It is None in that datacenter itself.
     """
 
     def __init__(
@@ -115,9 +117,9 @@ class ServerIdentityResolver:
         raise TokenUnknown(needs_bootstrap=self._needs_bootstrap())
 
     async def resolve_token(self, secret: str) -> TokenRow | None:
-        """Return the token of a secret in this datacenter, or None. It may have expired. The store may be read afterwards.
+        """Return the token that has this secret, or None. The token may have expired.
 
-        Raises `DiscoveryError` if the token cannot be checked now.
+        After the call, the caller may read the store at once. Raises `DiscoveryError` if the token cannot be checked now.
         """
         await self._require_state()
         stored = self._store.acl.find_token(secret)
@@ -151,9 +153,9 @@ class ServerIdentityResolver:
             )
 
     def find(self, secret: str) -> Identity:
-        """Return the identity of a secret from the own state, which must not be half applied.
+        """Return the identity of a secret from this server's state, without waiting. No log entry may be half applied.
 
-        Raises `TokenUnknown`, even if the leader or the primary datacenter has to be asked.
+        Raises `TokenUnknown` for an unknown secret, and whenever only the leader or the primary datacenter could decide.
         """
         if not self.enabled:
             return EVERYONE
@@ -210,13 +212,16 @@ class ServerIdentityResolver:
         return list(list_sources(self._store.acl, token, self._datacenter, originals))
 
     def authorize(self, accessor: str, rules: list[str]) -> Authorizer:
-        """Return the authorizer for the text of all rules that a token has."""
+        """Return the authorizer that decides by `rules`, the texts of all rules of the token with this accessor."""
         authorizer = self._authorizers.get(rules)
         return ReportingAuthorizer(authorizer, accessor, self.log) if self._options.report_only else authorizer
 
 
 class _PermissionsWatch:
-    """Watch that calls `callback` when a token gets other permissions or is deleted. As a closure it would refer to itself."""
+    """Watch that calls `callback` when a token's permissions change or the token is deleted.
+
+    It is a class because a closure would refer to itself, and so form a reference cycle.
+    """
 
     def __init__(self, find: Callable[[], Identity], store: StateStore, secret: str, callback: Callable[[], None]) -> None:
         self._find = find

@@ -12,7 +12,7 @@ from discovery.state.tables import Table
 
 
 class Originals(NamedTuple):
-    """Policies and roles of the primary datacenter by id, which stand in for missing copies."""
+    """Policies and roles fetched from the primary datacenter, by id. They are used until replication has copied them."""
 
     policies: dict[str, AclPolicy]
     roles: dict[str, AclRole]

@@ -22,14 +22,14 @@ _decoder: Final = msgspec.json.Decoder(TokenUse)
 
 
 class TokenUseLog:
-    """Times at which tokens were last used. `now` is that of the start, in seconds since 1970.
+    """Times at which tokens were last used. The record is stored in `file`, if that is given.
 
-    The record is stored in `file`, if that is given.
+    `now` is the time at which the server starts, in seconds since 1970.
     """
 
     def __init__(self, now: float, file: Path | None = None, log: logging.Logger | None = None) -> None:
         self.last_uses: dict[str, float] = {}
-        """Seconds since 1970 by accessor. The resolver writes here for each request."""
+        """Time of each token's last use in seconds since 1970, by accessor. The resolver updates it for each request."""
         self._since = now
         self._file = file
         self._log = log or logging.getLogger(__name__)
@@ -54,7 +54,10 @@ class TokenUseLog:
         self.last_uses = stored.last_uses or {}
 
     async def save_regularly(self, existing: Callable[[], Container[str]]) -> None:
-        """Save the record every hour, without tokens that do not exist any more. `existing` returns the others."""
+        """Save the record every hour, and drop deleted tokens from it.
+
+        `existing` returns the accessors of all existing tokens.
+        """
         while True:
             await asyncio.sleep(_SAVE_SECONDS)
             present = existing()

@@ -17,7 +17,7 @@ from discovery.tasks import runtime
 
 MIN_LIFETIME: Final = Duration.from_seconds(60)
 MAX_LIFETIME: Final = Duration.from_seconds(100 * 365 * 24 * 3600)
-"""Limit that keeps the time of the expiry within 64 bits."""
+"""Maximum lifetime of a token. It keeps the expiry time within 64 bits."""
 _RESERVED: Final = "00000000-0000-0000-0000-0000000000"
 _ROLE_NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}")
 _POLICY_NAME: Final = re.compile(r"(?=.{1,128}\Z)[A-Za-z0-9_-]+/?[A-Za-z0-9_-]*")
@@ -103,9 +103,9 @@ def _find_expiry(token: AclToken, now: int) -> int:
 
 
 def update_token(acl: AccessControl, token: AclToken, now: int) -> TokenRow:
-    """Return the changed row of an existing token. Its secret, its lifetime and its origin cannot change.
+    """Return the updated row of an existing token. Raises `InvalidRequest`.
 
-    Raises `InvalidRequest`.
+    The token's secret, its expiry time, its auth method and whether it is local cannot change.
     """
     accessor = token.accessor_id
     _require_accessor(accessor)
@@ -124,7 +124,7 @@ def update_token(acl: AccessControl, token: AclToken, now: int) -> TokenRow:
 
 
 def _complete(acl: AccessControl, row: TokenRow, token: AclToken) -> TokenRow:
-    """Fill in what a client can change in a token."""
+    """Return `row` with the fields that a client may set, such as the description and the policies, taken from `token`."""
     if token.rules:
         raise InvalidRequest("Rules cannot be specified for this token")
     check_identities(token, "token", is_local=token.local)
@@ -159,7 +159,10 @@ def _resolve_links(
 
 
 def _merge_services(identities: Iterable[ServiceIdentity]) -> tuple[ServiceIdentity, ...]:
-    """Return one identity for each service. It applies in all datacenters only if none of those for the service names one."""
+    """Merge the service identities that name the same service into one, which has the datacenters of all of them.
+
+    The merged identity applies in all datacenters only if none of the originals names a datacenter.
+    """
     merged: dict[str, set[str]] = {}
     for identity in identities:
         merged.setdefault(identity.service_name, set()).update(identity.datacenters or ())
@@ -207,7 +210,10 @@ def check_policy_deletion(policy: AclPolicy) -> None:
 
 
 def check_role_change(role: AclRole) -> None:
-    """Raise `InvalidRequest` for the record of a revoked secret, which would become valid again without it."""
+    """Raise `InvalidRequest` if the role is the record of a revoked management secret, which clients must not change.
+
+    Without that record, the secret could become valid again (`leader/revocations.py`).
+    """
     if role.name.startswith(REVOCATION_PREFIX):
         raise InvalidRequest(
             "This role records a revoked management secret, and cannot be changed or deleted. To use the secret again, create a"

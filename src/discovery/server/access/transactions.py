@@ -44,7 +44,7 @@ async def _find_errors(call: Call) -> list[r.TxnError]:
 
 
 def _check(call: Call, op: r.TxnOp, rules: RegistrationRules) -> None:
-    """Check an operation. What the verb `get` returns is filtered afterwards."""
+    """Check the permission for one operation of a transaction. The results of `get` operations are filtered afterwards."""
     if op.kv is not None:
         _check_key(call, op.kv)
     elif op.node is not None and op.node.verb != "get":
@@ -79,7 +79,7 @@ async def filter_read_results(call: Call, reply: r.TxnReadResponse) -> r.TxnRead
 
 
 def may_hide(call: Call) -> bool:
-    """Implement `Rule.may_hide` for a transaction that only reads."""
+    """Return whether the token's rules could hide results of a read-only transaction (see `Rule.may_hide`)."""
     return any(_may_hide_result(call, op) for op in call.request.ops)
 
 

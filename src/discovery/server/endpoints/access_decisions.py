@@ -1,4 +1,7 @@
-"""`Internal.AccessDecisions` and `Internal.TokenUse`: what all servers have recorded about requests. Each of them decides."""
+"""`Internal.AccessDecisions` and `Internal.TokenUse`: the access decisions and token uses that servers have recorded.
+
+Every server checks requests and keeps its own record, so these methods collect the records of all servers.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable

@@ -41,7 +41,7 @@ class AclDisabled(DiscoveryError):
 
 
 class AclService:
-    """Functions of the `ACL` methods on one server. All methods raise `AclDisabled` without access control lists."""
+    """Shared functions for the handlers of the `ACL` methods on one server. All handlers raise `AclDisabled` if ACLs are off."""
 
     def __init__(self, server: ServerContext) -> None:
         self.server = server
@@ -73,7 +73,7 @@ class AclService:
         read: Callable[[AccessControl, QueryT], QueryResult[Any]],
         access: Access | None = READ,
     ) -> None:
-        """Add a blocking query whose result is the field `field` of the reply. `access` None: it needs no permission."""
+        """Add a blocking query whose result becomes the reply's field `field`. If `access` is None, it needs no permission."""
 
         async def handle(_: AclService, request: QueryT) -> Any:
             result = await self.query(request, lambda _: read(self.acl, request), access)
@@ -84,7 +84,7 @@ class AclService:
     def add_write(
         self, method: Method[RequestT, Reply], write: Callable[["AclService", RequestT], Awaitable[Reply]], *, in_primary: bool
     ) -> None:
-        """Add a method that needs `acl:write`. `in_primary`: the primary datacenter owns its objects."""
+        """Add a method that needs `acl:write`. With `in_primary`, other datacenters forward it to the primary datacenter."""
 
         async def handle(_: AclService, request: RequestT) -> Reply:
             if in_primary and not self.is_primary:
@@ -109,7 +109,7 @@ class AclService:
 
     @property
     def has_local_tokens(self) -> bool:
-        """Whether this datacenter stores tokens. If not, the primary one has all of them."""
+        """Whether this datacenter stores tokens. If it does not, all tokens are in the primary datacenter."""
         return self.is_primary or self.options.replicate_tokens
 
     async def authorize(self, request: Request, access: Access) -> Identity:
@@ -123,10 +123,11 @@ class AclService:
         return identity
 
     async def write(self, command: AclSet) -> Any:
-        """Store one object, and return it as it is stored. Raises `DiscoveryError`, with status 409 during its deletion.
+        """Store one ACL object, and return it as stored. Raises `DiscoveryError`, with status 409 if it is being deleted.
 
         `AclSet` creates an object that is missing. So an update that follows a deletion in the log would undo that deletion,
-        although the object still existed when the update was checked. Callers must not wait between their check and this call.
+        although the object still existed when the update was checked. Callers must not `await` anything between their check and
+        this call.
         """
         keys = [
             *(("token", token.accessor) for token in command.tokens),
@@ -158,7 +159,7 @@ class AclService:
             self.server.acl_deletions -= keys
 
     def find_caller(self, request: Request) -> TokenRow:
-        """Return the token of the caller from the own state. Raises `TokenUnknown`."""
+        """Return the caller's token from this server's state. Raises `TokenUnknown`."""
         token = self.acl.find_token(request.token or ANONYMOUS_SECRET)
         if token is None or is_expired(token, runtime.time()):
             raise TokenUnknown
@@ -175,7 +176,7 @@ class AclService:
     async def query(
         self, request: QueryOptions, read: Callable[[Identity | None], QueryResult[T]], access: Access | None = READ
     ) -> QueryResult[T]:
-        """Run a blocking query. The permission is checked again before each repetition. `access` None: none is needed."""
+        """Run a blocking query, and check the caller's `access` to the ACLs before each read. With None, nothing is checked."""
 
         async def run() -> QueryResult[T]:
             identity = None if access is None else await self.authorize(request, access)
@@ -186,5 +187,5 @@ class AclService:
 
 
 def summarize(stub_type: type[StubT], row: object) -> StubT:
-    """Return the fields of `row` that a list shows."""
+    """Return a `stub_type` with the fields of `row` that lists of tokens or policies show."""
     return stub_type(**{name: getattr(row, name) for name in stub_type.__struct_fields__})

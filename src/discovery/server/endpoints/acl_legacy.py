@@ -34,7 +34,7 @@ def install(service: AclService) -> None:
 
 
 def _show(row: TokenRow) -> LegacyToken | None:
-    """Return a token as the old endpoints show it, or None if they cannot."""
+    """Return a token in the form of the ACL API before Consul 1.4, or None if that form cannot represent the token."""
     # The copy in a secondary datacenter has no type.
     kind = row.legacy_type or (MANAGEMENT if GLOBAL_MANAGEMENT.id in row.policies else CLIENT if row.legacy_rules else "")
     if not kind:
@@ -80,7 +80,7 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
 
 
 def _get(acl: AccessControl, request: a.LegacyReadRequest) -> QueryResult[list[LegacyToken]]:
-    """Return the token with a secret, which needs no permission: the caller knows it."""
+    """Return the token that has the requested secret. This needs no permission, because the caller already knows the secret."""
     row = acl.find_token(request.acl)
     shown = None if row is None or is_expired(row, runtime.time()) else _show(row)
     return acl.read([] if shown is None else [shown], TOKENS)

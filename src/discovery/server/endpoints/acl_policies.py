@@ -49,7 +49,7 @@ def _list_policies(acl: AccessControl, _request: a.PolicyListRequest) -> QueryRe
 
 
 def _resolve_policies(service: AclService, acl: AccessControl, request: a.PolicyBatchRequest) -> QueryResult[list[AclPolicy]]:
-    """Return policies of the caller's own token, for agents that decide themselves."""
+    """Return the requested policies of the caller's own token. Agents use this to evaluate permissions themselves."""
     token = service.find_caller(request)
     own = {*token.policies, *(link.id for role in acl.linked(token.roles, acl.roles) for link in role.policies or ())}
     _require_own(service, token, request.policy_ids or (), own)
@@ -80,7 +80,7 @@ async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) ->
 
 
 def _require_own(service: AclService, token: TokenRow, wanted: Iterable[str], own: Iterable[str]) -> None:
-    """Refuse ids that do not belong to the caller's token, unless it may read everything."""
+    """Raise `PermissionDenied` if a `wanted` policy or role is not among the token's `own`, unless the token has `acl:read`."""
     if not set(wanted) <= set(own):
         service.resolver.find(token.secret).require(ACL, READ)
 
@@ -105,7 +105,7 @@ def _show_roles(acl: AccessControl, request: a.RoleBatchRequest) -> list[AclRole
 
 
 def _resolve_roles(service: AclService, acl: AccessControl, request: a.RoleBatchRequest) -> QueryResult[list[AclRole]]:
-    """Return roles of the caller's own token, for agents that decide themselves."""
+    """Return the requested roles of the caller's own token. Agents use this to evaluate permissions themselves."""
     token = service.find_caller(request)
     _require_own(service, token, request.role_ids or (), token.roles)
     return QueryResult(0, _show_roles(acl, request), (ROLES,))

@@ -34,7 +34,7 @@ async def _read_status(service: AclService, _request: a.ReplicationStatusRequest
 
 
 async def _bootstrap(service: AclService, request: a.BootstrapTokensRequest) -> a.AclToken:
-    """Create the first management token. A file in the data directory of the leader allows another one."""
+    """Create the first management token. A reset file in the leader's data directory allows the bootstrap to be repeated."""
     if not service.is_primary:
         raise AclDisabled
     await service.server.access_duty.wait_until_ready()
@@ -67,9 +67,10 @@ def _read_reset_index(service: AclService, file: Path) -> int:
 
 
 async def _authorize(service: AclService, request: a.AuthorizeRequest) -> list[a.AuthorizationResult]:
-    """Check the permissions of the caller's token. For other tokens, the caller needs `acl:read`.
+    """Return whether a token has each of the requested permissions.
 
-    Report mode does not change the results, and does not record them.
+    The token is the caller's own, unless the request names another one, for which the caller needs `acl:read`. In the mode that
+    only reports refusals instead of enforcing them, the results are the same, and are not recorded.
     """
     queries = request.requests or ()
     if len(queries) > a.MAX_AUTHORIZATIONS:

@@ -26,7 +26,7 @@ from discovery.tasks import join_in_steps, runtime
 from .acl_base import AclService
 
 HIDDEN: Final = "<hidden>"
-"""Secret of a token in replies to callers who may not see it."""
+"""Text that replaces a token's secret in replies to callers who may not see the secret."""
 
 
 def install(service: AclService) -> None:
@@ -65,7 +65,10 @@ async def _read(service: AclService, request: a.TokenReadRequest) -> a.TokenResp
 
 
 def _show(service: AclService, row: TokenRow | None, identity: Identity | None) -> tuple[a.AclToken | None, bool]:
-    """Return a token as the caller may see it, and whether its secret is hidden. None: the caller knows the secret."""
+    """Return a token as the caller may see it, and whether its secret was hidden. A missing or expired token gives None.
+
+    `identity` is None if the caller has looked the token up by its secret, which then need not be hidden.
+    """
     if row is None or is_expired(row, runtime.time()):
         return None, False
     token = service.acl.show_token(row)
@@ -127,7 +130,10 @@ async def _list(service: AclService, request: a.TokenListRequest) -> a.TokenList
 
 
 async def _read_permissions(service: AclService, request: a.PermissionsRequest) -> a.Permissions:
-    """Return what an agent needs to decide about requests with a secret. The secret itself is the permission for it."""
+    """Return the rules of the token with the request's secret, so that a client agent can check requests itself.
+
+    Knowing the secret is the only permission needed.
+    """
 
     secret = request.token or ANONYMOUS_SECRET
 

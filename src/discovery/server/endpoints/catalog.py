@@ -242,7 +242,7 @@ async def _register_by_transaction(server: ServerContext, command: c.Register) -
 
 
 def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
-    """Refuse to add an agent's services to a node that has its name, but not its address. Raises `InvalidRequest`.
+    """Raise `InvalidRequest` if an agent adds services to a node that has the agent's name but a different address.
 
     After a false report that the agent has left, any member can take its name, and so can a token for that name in another letter
     case. The error makes the agent register its node again.
@@ -257,7 +257,10 @@ def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
 
 
 async def _remove_other_spelling(server: ServerContext, request: r.RegisterRequest) -> None:
-    """Deregister a node whose letter case changes with a token for only the new spelling, which must not get its services."""
+    """Deregister the stored node if the request changes the letter case of its name, and the token may not write the old name.
+
+    Otherwise a token for `WEB1` could take over the services of the node `web1`.
+    """
     node = server.store.catalog.find_node(request.node)
     if node is None or node.node == request.node or request.skip_node_update:
         return
@@ -267,7 +270,10 @@ async def _remove_other_spelling(server: ServerContext, request: r.RegisterReque
 
 
 def _list_replaced_sessions(store: StateStore, request: r.RegisterRequest) -> list[Session]:
-    """Return the sessions of a failed machine whose name an agent with another ID takes. That agent removes the old services."""
+    """Return the sessions of a failed node if an agent with a different node ID is registering under its name.
+
+    The caller destroys these sessions. The new agent removes the old services itself.
+    """
     node, health = store.catalog.find_node(request.node), store.catalog.find_check(request.node, SERF_CHECK_ID)
     if node is None or health is None or request.skip_node_update or not is_registered_by_agent(request.node_meta):
         return []
@@ -276,7 +282,7 @@ def _list_replaced_sessions(store: StateStore, request: r.RegisterRequest) -> li
 
 
 async def wait_for_virtual_ips(server: GroupContext, services: Iterable[NodeService | None]) -> None:
-    """Let a read after the reply show the virtual IPs of the registered instances."""
+    """Wait until newly registered instances have their virtual IPs, so that a read right after the registration shows them."""
     if any(service is not None and connect_name(service) for service in services):
         await server.assign_virtual_ips()
 
@@ -289,7 +295,10 @@ async def _deregister(server: ServerContext, request: r.DeregisterRequest) -> r.
 
 
 async def _correct_author(server: ServerContext, request: r.RegisterRequest | r.DeregisterRequest) -> None:
-    """Name who has asked for a change of the catalog. An agent syncs with a token that need not be theirs."""
+    """Set the recorded author of a catalog change to the user who caused it.
+
+    An agent syncs its services with a token that need not be that user's, so the request's own token would name the wrong author.
+    """
     if not request.received_by:
         authors.set_author(None)
     elif request.switched_by.startswith(COMMAND_PREFIX):
@@ -319,7 +328,10 @@ def _validate_register(store: StateStore, request: r.RegisterRequest, *, is_sync
 
 
 def find_new_mistake(store: StateStore, node: str, service: NodeService) -> str:
-    """Return an error in the mesh settings of an instance, or an empty string. A stored error may be written again."""
+    """Return a mistake in the mesh settings of an instance, or an empty string.
+
+    A mistake that the stored instance already has is ignored, so that the instance can be registered again.
+    """
 
     def list_mistakes(each: NodeService) -> list[str]:
         port = each.port or find_default_port(each.ports)
@@ -332,7 +344,10 @@ def find_new_mistake(store: StateStore, node: str, service: NodeService) -> str:
 
 
 def refuse_new_protections(store: StateStore, node: str, service: NodeService | None) -> None:
-    """Raise `InvalidRequest` if an instance has a protection that proxies lack, and that its stored version does not have."""
+    """Raise `InvalidRequest` if an instance newly asks for a security setting that our proxies do not enforce.
+
+    A setting that the stored version of the instance already has is accepted.
+    """
     if service is not None and service.proxy != NO_PROXY:
         stored = store.catalog.find_service(node, service.id or service.service)
         refuse_added_protections(find_service_gaps(service), find_service_gaps(stored))
@@ -353,7 +368,10 @@ def _normalize_check(check: HealthCheck, node: str) -> HealthCheck:
 
 
 def validate_check_id(check: HealthCheck) -> None:
-    """Raise `InvalidRequest` for a reserved ID with another purpose: the leader removes nodes with `serfHealth` but no agent."""
+    """Raise `InvalidRequest` if a check misuses an ID that is reserved for the agent.
+
+    For example, the leader removes a node that has the check `serfHealth` but no agent.
+    """
     check_id = check.check_id or check.name
     if misuses_reserved_id(check_id, check.service_id):
         raise InvalidRequest(f'Check ID "{check_id}" is reserved for the agent. Choose another ID.')
@@ -484,12 +502,12 @@ def _catalog_read(
     is_long: Callable[[StateStore, Any], bool] = lambda store, request: True,
     convert: Callable[[list[Any]], Any] = lambda items: items,
 ) -> LongRead:
-    """Return a read of the rows of all nodes."""
+    """Return the definition of a read that covers all nodes, and whose result may be too long to build in one step."""
     return LongRead(lambda s, q: query(s.catalog_reads, q), lambda s, q: s.catalog.node_rows.build_outdated(), is_long, convert)
 
 
 def _services(store: StateStore, q: r.DCSpecificRequest) -> QueryResult[Chunks[dict[str, list[str]]]]:
-    """Return the names of the services with their tags. The result is the only item of the list."""
+    """Return the names of the services with their tags, as one dictionary that is the only item of the result's chunks."""
     if q.node_meta_filters:
         return store.catalog_reads.services_on_nodes(q.node_meta_filters)
     result = store.catalog_reads.services()

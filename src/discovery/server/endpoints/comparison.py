@@ -1,11 +1,11 @@
 """Comparison of the states of all servers after the same log entry, and the repair of a server that differs.
 
-Raft makes the logs equal only while servers keep what they have stored, and it never looks at the states. The leader compares
-them regularly, and keeps the result in its memory. `state_digests.py` has the part of each server. Each Raft group
-compares its own replicas, and the leader of the main group combines the results.
+Raft keeps the logs equal only as long as servers keep what they have stored, and it never looks at the states. So the leader
+regularly asks each server for *digests*, which are hashes of its tables (`state_digests.py`), and keeps the result in memory.
+Each Raft group compares its own replicas, and the leader of the main group combines the results.
 
-A repaired server starts again without its log, so the rule for lost logs applies (`raft/core.py`). It receives the state of the
-leader, which must therefore be one of the majority.
+To repair a server is to restart it without its log, so the rule for lost logs applies (`raft/core.py`). The server then receives
+the leader's state. So the leader must be among the majority that agrees, or else hands over its leadership first.
 """
 
 import asyncio
@@ -48,13 +48,13 @@ FIRST_SECONDS: Final = 60.0
 """Time from an election to the first comparison."""
 INTERVAL_SECONDS: Final = 300.0
 _PAUSE_FACTOR: Final = 30
-"""Shortest pause after a comparison, as a multiple of its duration."""
+"""Minimum pause after a comparison, as a multiple of the time that the comparison took."""
 _MAX_PAUSE_SECONDS: Final = 3600.0
 _MAX_ATTEMPTS: Final = 5
 _MAX_DIGEST_CALLS: Final = 120
-"""Limits the wait for a server whose thread never ends."""
+"""Maximum number of calls that wait for one server's digests, in case its computation never ends."""
 _RESTART_SECONDS: Final = 1.0
-"""Time in which the response to a repair can still pass through the agent that restarts."""
+"""Delay before a server restarts for a repair, so that the response to the repair request can still pass through it."""
 
 
 class Send(Protocol):
@@ -63,9 +63,9 @@ class Send(Protocol):
 
 
 class GroupComparer:
-    """Part of one replica of any Raft group. Its leader calls `compare` and `rebuild`, while it holds `lock`.
+    """Compares and repairs the replicas of one Raft group. Each replica has one instance.
 
-    `restart` makes this replica start again without its log.
+    The leader calls `compare` and `rebuild` while it holds `lock`. `restart` makes this replica start again without its log.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class GroupComparer:
         group.add_endpoint(methods.STATUS_REBUILD, self._start_again, rule=SERVERS_ONLY, any_server=True)
 
     async def compare(self) -> StateComparison:
-        """Compare the states as they are after this call. Raises `NoLeader`."""
+        """Compare the states of all replicas at a log entry that includes all writes before this call. Raises `NoLeader`."""
         request, outcomes = await self._capture_all()
         captured = [server_id for server_id, reason in outcomes.items() if not reason]
         results = await _collect(captured, lambda server_id: self._read_digests(server_id, request))
@@ -98,10 +98,12 @@ class GroupComparer:
         return comparison
 
     async def _capture_all(self) -> tuple[DigestRequest, dict[ServerId, str]]:
-        """Make the servers capture their states. Return the request, and for each server why it has not, or an empty text.
+        """Make all servers take a copy of their state at the same log entry.
 
-        While clients write, a server may be past the leader's last entry when the request arrives. The next attempt then names
-        a later entry. If the log never reaches that one, the writes have paused, and the last entry will do.
+        Return the request that names the entry, and for each server an error text, which is empty on success.
+
+        While clients write, a server may already be past the leader's last entry when the request arrives. The next attempt then
+        names a later entry. If the log never reaches that entry, the writes have paused, and the last entry is used.
         """
         replica, lead = self._replica, 0
         for _ in range(_MAX_ATTEMPTS):
@@ -143,7 +145,7 @@ class GroupComparer:
             raise RequestFailed("it does not reply to the leader") from None
 
     def _evaluate(self, raft_index: int, outcomes: Mapping[ServerId, Digests | str]) -> StateComparison:
-        """Return the result from the digests of each server, or the reason why it has none."""
+        """Return which servers agree with the majority. `outcomes` has each server's digests, or the reason why it has none."""
         peers = self._replica.configuration.servers
         digests = {peer.id: found for peer in peers if not isinstance(found := outcomes.get(peer.id, ""), str)}
         majority = _find_majority(digests, self._replica.configuration.voters())
@@ -168,7 +170,7 @@ class GroupComparer:
         await self._call(methods.STATUS_REBUILD, order, ServerId(server_id))
 
     async def _start_again(self, request: DigestRequest) -> Empty:
-        """Start again without the log, if the request follows from the last comparison. Raises `DiscoveryError`."""
+        """Restart this replica without its log, if the request refers to the last comparison. Raises `DiscoveryError`."""
         await self._digests.read(request)
         if not request.cluster_id:
             raise RequestFailed("the server cannot be repaired, because it has no cluster id")
@@ -177,7 +179,10 @@ class GroupComparer:
 
 
 class StateComparer:
-    """Endpoints for operators and leader task of one server. Their result for a server includes its replicas of other groups."""
+    """Operator endpoints and leader task that compare the states of the servers.
+
+    The result for a server includes its replicas of other Raft groups.
+    """
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server
@@ -222,14 +227,17 @@ class StateComparer:
             return self._last
 
     async def _compare_groups(self) -> tuple[StateComparison, list[OtherComparison]]:
-        """Return the results of the main group and of the others, and keep their combination. Raises `NoLeader`."""
+        """Compare the main Raft group and all other groups, store the combined result, and return the parts.
+
+        Raises `NoLeader`.
+        """
         others = await self._server.compare_other_groups()
         main = await self._main.compare()
         self._last = reduce(_include, others, main)
         return main, others
 
     async def _repair(self, request: RepairRequest) -> ComparedServer:
-        """Compare the states, and rebuild each replica of a server that differs from the majority of its group."""
+        """Compare the states, and rebuild those replicas on the requested server that differ from the majority of their group."""
         async with self._main.lock:
             main, others = await self._compare_groups()
             target = select_for_repair(self._last, request.node)
@@ -249,7 +257,7 @@ class StateComparer:
 
 
 def _include(comparison: StateComparison, other: OtherComparison) -> StateComparison:
-    """Return the comparison in which each server has the worse of its own result and that of its replica in another group."""
+    """Merge another Raft group's comparison into `comparison`. Each server gets the worse of its two results."""
     servers = {each.id: each for each in comparison.servers}
     for replica in other.result.servers:
         if (server := servers.get(replica.id)) is None:
@@ -264,7 +272,10 @@ def _include(comparison: StateComparison, other: OtherComparison) -> StateCompar
 
 
 def select_for_repair(comparison: StateComparison, name_or_id: str) -> ComparedServer:
-    """Return the result of a server. Raises `InvalidRequest` unless it differs from a majority."""
+    """Return the comparison result of the server to repair.
+
+    Raises `InvalidRequest` unless it differs from an agreeing majority.
+    """
     target = next((each for each in comparison.servers if fold(name_or_id) in (fold(each.id), fold(each.node))), None)
     if target is None:
         raise InvalidRequest(f'server "{name_or_id}" was not found in the Raft configuration; expected a node name or an ID')

@@ -1,4 +1,4 @@
-"""Reads and writes of the keys of several requests at once. All unusual cases are left to the dispatcher."""
+"""Fast path that executes several reads or writes of keys at once. It leaves all unusual cases to the dispatcher."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol
@@ -25,11 +25,11 @@ from .kv import require_writable, validate_kv
 _NOT_EXECUTED: Final = (NoLeader, Moved, type(None))
 _NOT_READ: Final = (*_NOT_EXECUTED, SendAlone)
 _MAX_VALUE_BYTES: Final = 4096
-"""Limit for the values that are proposed together, so that the largest group of requests fits into a block."""
+"""Maximum size of a value that is written in a batch, so that even the largest batch fits into one log entry."""
 
 
 def is_key_batch(method: Method[Any, Any], requests: Sequence[Any]) -> bool:
-    """Return whether a batch has writes of keys, or reads of keys with one consistency."""
+    """Return whether a batch consists of key writes, or of key reads that all have the same consistency mode."""
     if method is methods.KVS_GET:
         return len({(each.allow_stale, each.require_consistent) for each in requests}) == 1
     return method is methods.KVS_APPLY
@@ -39,7 +39,10 @@ class BatchLink(Protocol):
     """Connection of a follower to its leader, for several requests at once."""
 
     async def call_many(self, address: Address, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
-        """Return the reply or the exception of each request. `NoLeader`: it was certainly not executed."""
+        """Execute requests at the leader, and return the reply or the exception of each.
+
+        `NoLeader` means that the request was certainly not executed.
+        """
 
 
 class ServerKeys:
@@ -72,7 +75,10 @@ class ServerKeys:
     async def execute_batch(
         self, method: Method[Any, Any], requests: Sequence[Any], refusals: Mapping[int, DiscoveryError]
     ) -> list[object]:
-        """Return the outcome of each request for which `is_key_batch`. Those at the positions of `refusals` are not executed."""
+        """Execute a batch that `is_key_batch` has accepted, and return the reply or the exception of each request.
+
+        `refusals` has errors by position in the batch. Those requests are not executed, and get their error as the outcome.
+        """
         admitted = [each for position, each in enumerate(requests) if position not in refusals]
         execute = self.write_keys if method.write else self.read_batch
         outcomes: list[object] = list(await execute(admitted)) if admitted else []

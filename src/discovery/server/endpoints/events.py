@@ -1,4 +1,4 @@
-"""Methods that work through gossip: user events and encryption keys. Also the changes for the event stream of the HTTP API."""
+"""RPC methods that work through gossip (user events and encryption keys), and the method behind the HTTP event stream."""
 
 import asyncio
 from functools import partial
@@ -47,7 +47,7 @@ def install(server: ServerContext, gossip: Gossip) -> None:
 
 
 def install_changes(server: GroupContext) -> None:
-    """Add the method of the event stream, which every Raft group with keys has."""
+    """Add the RPC method that returns changes for the event stream. Every Raft group that stores keys has this method."""
     server.add_endpoint(
         methods.INTERNAL_CHANGES,
         partial(_get_changes, server),
@@ -112,7 +112,10 @@ async def _get_changes(server: GroupContext, request: ChangesRequest) -> Changes
 
 
 async def _filter_changes(call: Call, reply: ChangesReply) -> ChangesReply:
-    """Remove hidden changes. An object that the token could see under an earlier name counts as deleted."""
+    """Remove the changes that the token may not see.
+
+    If a change hides an object that the token could see under its earlier name, report the object as deleted.
+    """
     former, reply = reply.former, msgspec.structs.replace(reply, former=None)
     if call.sees_all((KEY, NODE, SERVICE)):
         return reply

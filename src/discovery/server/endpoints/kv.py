@@ -29,7 +29,7 @@ from .catalog import find_new_mistake, refuse_new_protections, validate_check_id
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 _FREE_REPEATS: Final = 4
-"""Times that a transaction may return the same data, however large it is."""
+"""Number of times that a transaction may always return the same data. Beyond it, limits on the size apply."""
 
 Prepare = Callable[[c.KV | c.Txn], Awaitable[Any]]
 """Returns the command to propose for a lock or a transaction. The lock-delays are checked afterwards."""
@@ -114,15 +114,20 @@ async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) 
 
 
 async def _wait_for_holders(server: GroupContext) -> None:
-    """Wait until the store is current, because a lock may be refused before the log. Raises `NoLeader`."""
+    """Wait until the store shows the current holders of locks. Raises `NoLeader`.
+
+    The leader may refuse a lock without writing to the log, and must not do so on outdated data.
+    """
     await server.dispatcher.wait_until_readable()
     await server.replica.finish_entry()
 
 
 def _may_skip_delay(server: GroupContext, wanted: DirEntry, has_all_sessions: bool) -> bool:
-    """Return whether a lock must be refused now, because a write before it in the log may end the session of its holder.
+    """Return whether a lock must be refused now, because proposing it could bypass a lock-delay.
 
-    The log knows no lock-delays, so the lock would succeed there. A lock for a missing session gets its error from the log.
+    Another session holds the key, and a write that is not applied yet may end that session. Lock-delays are not checked when the
+    log is applied, so the lock would then succeed at once. A lock for a session that does not exist is still proposed, and gets
+    its error when it is applied.
     """
     entry, session = server.store.kv.rows.get(wanted.key), fold(wanted.session)
     if entry is None or entry.session in ("", session) or not session:
@@ -135,9 +140,10 @@ def _may_free_locks(op: r.TxnOp) -> bool:
 
 
 def require_writable(store: StateStore, verb: str, entry: DirEntry) -> None:
-    """Raise the error with which a store that serves only a part of all keys would refuse a write, such as `Moved`.
+    """Raise an error such as `Moved` if this Raft group may not write the key, before the write reaches the log.
 
-    A group that has given away its keys may stop at any moment. The outcome of a write in its log would then be unknown.
+    A group that has handed its keys to another group may stop at any moment. The outcome of a write in its log would then be
+    unknown.
     """
     if store.kv.owner is not None:
         store.kv.owner.check_write(verb, entry.key, entry.value)
@@ -154,9 +160,10 @@ def validate_kv(request: r.KVSRequest, author: Author | None = None) -> c.KV:
 
 
 def _validate_operations(store: StateStore, request: r.TxnRequest | r.TxnReadRequest) -> None:
-    """Raise `InvalidRequest` for an operation that the store would skip, such as one of Consul's on a session.
+    """Raise `InvalidRequest` for an operation that the store would silently skip, such as Consul's operations on sessions.
 
-    Raise `TooLarge` if the transaction would return the same data many times. It is read before the token filters it.
+    Raise `TooLarge` if the transaction would return the same data many times. The data is read before the token's filter applies,
+    so even a token without permissions could cause that work.
     """
     trees = [op.kv.dir_ent.key for op in request.ops if op.kv is not None and op.kv.verb == "get-tree"]
     if len(trees) > _FREE_REPEATS and (count := max(sum(map(key.startswith, trees)) for key in trees)) > _FREE_REPEATS:

@@ -25,7 +25,7 @@ COORDINATE_DIMENSIONS: Final = 8
 
 
 def install(server: ServerContext, describe_progress: Callable[[ServerId], str]) -> None:
-    """Add the methods. `describe_progress` returns how far a server is behind."""
+    """Add the operator's RPC methods. `describe_progress` returns a text that says how far a server is behind the leader."""
     server.add_endpoint(
         methods.OPERATOR_RAFT_GET_CONFIGURATION,
         partial(_get_raft_configuration, server, describe_progress),

@@ -36,19 +36,19 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 _log = RateLimitedLog(logging.getLogger(__name__))
 _MAX_SILENCE_SECONDS: Final = 1.0
-"""Time after which a failover passes a silent server. DNS clients wait only a few seconds."""
+"""Time after which a failover gives up on a server that does not reply. DNS clients wait only a few seconds."""
 _HIDDEN: Final = "<hidden>"
 _NEAR_AGENT: Final = "_agent"
 _NEAR_ADDRESS: Final = "_ip"
 _MAX_SEARCHED: Final = 10
-"""Number of nearest instances among which the origin itself is moved to the front."""
+"""Number of nearest instances that are searched for one on the `Near` node itself, which is then moved to the front."""
 
 
 class PreparedQueryExecutor:
     """Finds the instances for a prepared query.
 
-    `forward_to_datacenter` calls another datacenter. `reachable_datacenters` returns the others that can be called, nearest
-    first. `guard` removes the instances that the token may not see. None: there are no access control lists.
+    `forward_to_datacenter` calls another datacenter. `reachable_datacenters` returns the other datacenters that can be called,
+    nearest first. `guard` removes the instances that the token may not see. It is None if ACLs are disabled.
     """
 
     def __init__(
@@ -69,7 +69,10 @@ class PreparedQueryExecutor:
         self._guard = guard
 
     async def execute(self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExecuteResponse:
-        """Return the healthy instances here or in a failover datacenter. Index and leader of the response are not set."""
+        """Return the healthy instances in this datacenter, or else in a failover datacenter.
+
+        The caller must still set the response's index and its information about the leader.
+        """
         matching, is_filtered = await self._find_instances(query, request)
         healthy = _filter_healthy(matching, query.service)
         nodes, is_panic = apply_panic_threshold(matching, healthy)
@@ -78,7 +81,10 @@ class PreparedQueryExecutor:
         return local if healthy else await self._fail_over(query, request, local)
 
     async def execute_remote(self, request: r.PreparedQueryExecuteRemoteRequest) -> r.PreparedQueryExecuteResponse:
-        """Execute a query of another datacenter, in random order and without failover."""
+        """Execute a query that another datacenter has sent for failover.
+
+        Return the instances in random order, without further failover.
+        """
         query = request.query
         matching, is_filtered = await self._find_instances(query, request)
         selection = apply_panic_threshold(matching, _filter_healthy(matching, query.service))
@@ -101,9 +107,9 @@ class PreparedQueryExecutor:
     async def _find_instances(
         self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest | r.PreparedQueryExecuteRemoteRequest
     ) -> tuple[list[CheckServiceNode], bool]:
-        """Return the instances with the right tags and metadata in random order, and `results_filtered_by_acls`.
+        """Return the instances with the right tags and metadata in random order, and the value for `results_filtered_by_acls`.
 
-        The token of the query decides which are visible. If it has none, that of the request does.
+        The token stored in the query decides which instances are visible. If the query has no token, the request's token decides.
         """
         wanted = query.service
         if not wanted.service:
@@ -128,7 +134,10 @@ class PreparedQueryExecutor:
         return matching, is_filtered
 
     def _sort(self, nodes: list[CheckServiceNode], near: str, request: r.PreparedQueryExecuteRequest) -> list[CheckServiceNode]:
-        """Sort by distance from the origin that the request or else the query names. The origin itself comes first."""
+        """Sort instances by their distance from the node that the request names, or else from the query's `near` node.
+
+        An instance on that node itself comes first.
+        """
         source = request.source
         if source.datacenter not in ("", self._datacenter):
             return nodes
@@ -160,7 +169,11 @@ class PreparedQueryExecutor:
     async def _fail_over(
         self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest, local: r.PreparedQueryExecuteResponse
     ) -> r.PreparedQueryExecuteResponse:
-        """Return the first response with a healthy instance, or else the first with instances of a service in panic."""
+        """Try the failover datacenters in order, and return the first response with a healthy instance.
+
+        If there is none, return the first response of a service in panic, which lists unhealthy instances because too few are
+        healthy.
+        """
         fallback, is_filtered = local, local.results_filtered_by_acls
         tried = 0
         for datacenter in self._failover_datacenters(query.service):
@@ -383,12 +396,12 @@ def _validate_query_ttl(text: str) -> None:
 
 
 def _is_named(query: PreparedQuery) -> bool:
-    """Return whether a query has a name, or is a template for all names that begin with its own."""
+    """Return whether a query can be found by name: it has a name, or it is a template, which matches names by prefix."""
     return bool(query.name or query.template.type)
 
 
 def _check_apply(call: Call) -> None:
-    """Require write access to the new name and the present one."""
+    """Require write access to the prepared query's new name and to its current name."""
     request: r.PreparedQueryRequest = call.request
     if request.query is None:
         return
@@ -399,7 +412,7 @@ def _check_apply(call: Call) -> None:
 
 
 async def _report_to_caller(call: Call, reply: r.PreparedQueryExecuteResponse) -> r.PreparedQueryExecuteResponse:
-    """Hide from a request without a token that instances are missing, also if the query has its own token."""
+    """Do not tell a request without a token that ACLs have hidden instances, even if the query has its own token."""
     return call.report_filtering(reply, reply.results_filtered_by_acls)
 
 

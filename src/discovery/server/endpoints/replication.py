@@ -1,4 +1,8 @@
-"""Methods about the replication from the primary datacenter: the origin of a state, the report, and the operator's consent."""
+"""RPC methods about the replication from the primary datacenter.
+
+They return the marks that identify this cluster (`leader/primary.py`), report the state of the replication, and let an operator
+accept a primary datacenter that has been replaced.
+"""
 
 from contextlib import suppress
 from functools import partial
@@ -16,7 +20,11 @@ from discovery.server.context import ServerContext, answer
 from discovery.server.leader.primary import NotPrimary, list_token_marks
 
 _PARTIAL: Final = "partial-"
-"""Start of the only mark of a datacenter that was promoted without all copies. Its anonymous token may be a copy."""
+"""Prefix of the identifying mark of a datacenter that became the primary one before it had copied everything.
+
+Such a datacenter must not pass for the former primary one. So it shows only this mark, and not that of its anonymous token, which
+may be a copy.
+"""
 
 
 def install(server: ServerContext) -> None:
@@ -28,7 +36,7 @@ def install(server: ServerContext) -> None:
 
 
 async def _read_origin(server: ServerContext, _request: Request) -> Origin:
-    """Return the marks of this state. The first call stores one, so that later backups have it."""
+    """Return the marks by which secondary datacenters recognize this cluster. The first call stores them, for later backups."""
     if server.primary is not None:
         raise NotPrimary(server.primary.name)
     if (stored := server.store.origin.get()).is_partial:
@@ -43,7 +51,10 @@ async def _read_origin(server: ServerContext, _request: Request) -> Origin:
 
 
 def _mark_cluster(server: ServerContext) -> str:
-    """Return a mark that is the same again after the restore of a backup without one. The id itself is a secret."""
+    """Return a hash of the cluster id, by which secondary datacenters can recognize this cluster. The id itself is a secret.
+
+    The hash stays the same if this cluster restores a backup that has no stored mark.
+    """
     if not (cluster_id := server.replica.configuration.cluster_id):
         raise RequestFailed(f"the servers of {server.options.datacenter} have not created their cluster id yet")
     return "raft-" + sha256(f"origin {cluster_id}".encode()).hexdigest()[:32]

@@ -81,7 +81,7 @@ async def _apply(server: ServerContext, ttl_min: Duration, request: r.SessionReq
         session = Session(id=request.session.id)
         if not session.id:
             raise InvalidRequest("Must provide ID")
-        # Destroying an unknown session is no error and needs no permission, so it must not reach the log.
+        # Destroying an unknown session is not an error and needs no permission, so it must not reach the log.
         await server.dispatcher.wait_until_readable()
         await server.replica.finish_entry()
         if server.store.sessions.get(session.id).value is None:

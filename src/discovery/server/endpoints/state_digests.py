@@ -1,7 +1,7 @@
-"""Digests of the state of this replica after one log entry, which the leader compares (`comparison.py`).
+"""Digests (hashes) of this replica's state after one log entry, which the leader compares (`comparison.py`).
 
-The leader names an entry that the replicas have not applied yet, or their last one. So a comparison writes nothing to the log.
-The state is captured as for a snapshot, and a thread computes the digests while later entries are applied.
+The leader names an entry that the replicas have not applied yet, or their last entry. So a comparison writes nothing to the log.
+The state is copied as for a snapshot, and a thread computes the digests while later entries are applied.
 """
 
 import asyncio
@@ -22,22 +22,25 @@ from discovery.state.snapshot import Snapshot
 from discovery.tasks import run_in_steps, runtime
 
 RELEASE: Final = f"{__version__} with msgspec {msgspec.__version__}"
-"""What must be equal on two servers, so that equal states certainly have equal digests."""
+"""Versions of this program and its encoder. Equal states certainly have equal digests only if these versions are equal."""
 WAIT_SECONDS: Final = 5.0
-"""Time for which one call waits for its entry, or for the digests."""
+"""Maximum time that one call waits for the requested log entry to be applied, or for the digests to be computed."""
 _PREPARE_SECONDS: Final = 0.02
 _BATCH_PAUSE: Final = 0.002
-"""Seconds, several times what a batch takes. The thread competes with the event loop for the interpreter lock."""
+"""Seconds to pause after hashing each batch of rows, which is several times what a batch takes.
+
+The hashing thread competes with the event loop for the interpreter lock.
+"""
 
 
 class _Computation(msgspec.Struct):
     request: DigestRequest
     task: asyncio.Task[dict[str, str]] | None = None
-    """None until the state is captured."""
+    """Task that computes the digest of each table. None until the state has been copied."""
 
 
 class StateDigests:
-    """Handlers for the calls of the leader. Each capture ends the previous one."""
+    """Handlers for the leader's requests to compute digests of the state. A new request replaces the previous one."""
 
     def __init__(self, group: GroupContext) -> None:
         self._replica, self._store, self._tasks = group.replica, group.store, group.tasks
@@ -45,9 +48,10 @@ class StateDigests:
         group.on_applied.append(self._capture_if_due)
 
     def check(self, request: DigestRequest) -> None:
-        """Raise `DiscoveryError` unless this replica has its log, and the caller is a server.
+        """Raise `DiscoveryError` if this replica is still waiting for its log, or if the caller is not a server.
 
-        Every process on the machine of a server has its address, but only servers know the cluster id.
+        The caller must present the cluster id. Its address would prove nothing, because every process on a server's machine has
+        it.
         """
         replica = self._replica
         if replica.server_id in replica.find_rebuilding_servers():
@@ -84,7 +88,7 @@ class StateDigests:
         return DigestReply(digests=task.result() if task.done() and not task.cancelled() else {})
 
     async def _prepare(self) -> None:
-        """Do the slow part of a capture in steps, for the changes so far."""
+        """Do the slow preparation for copying the state ahead of time and with pauses, so that the copy itself is quick."""
         await self._replica.finish_entry()
         await run_in_steps(self._store.catalog.node_rows.build_outdated())
 

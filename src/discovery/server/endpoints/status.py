@@ -29,7 +29,10 @@ def install(server: ServerContext) -> None:
 
 
 async def _get_delays(server: ServerContext, request: Empty) -> DelaysReply:
-    """Return the delays of the leader. Wait neither for an election nor for a quorum, which may be their cause."""
+    """Return the periods in which the leader was delayed by its event loop, its disk or its followers.
+
+    Do not wait for an election or a quorum, because their absence may be the cause of the delays.
+    """
     if server.replica.leader_id == server.replica.server_id:
         return server.replica.delays.report()
     if not server.replica.leader_address:

@@ -3,10 +3,13 @@
 The wait is 5 minutes by default and at most 10. A random time of up to a sixteenth is added, so that clients do not return all at
 once. After the wait, the client gets the unchanged result. Source: Consul's documentation of blocking queries.
 
-If a snapshot restore replaces the whole state, all waiting queries return at once, because indexes may be lower afterwards. A
-later query with an index of the replaced state returns after a short wait, so that a client that keeps its index does not spin.
+Indexes can go backwards, and a client must not wait for an index that may never come:
 
-An index that the leader has not reached is from another cluster. Such a query returns with the next change of its result.
+- If a restore replaces the whole state, all waiting queries return at once.
+- A later query with an index from before the restore returns after a short wait. Without that wait, a client that keeps its old
+  index would send requests in a tight loop.
+- An index that even the leader has not reached comes from another cluster. Such a query returns with the next change of its
+  result.
 """
 
 import asyncio
@@ -26,7 +29,7 @@ T = TypeVar("T")
 
 _REPLACED_INDEX_SECONDS: Final = 1.0
 _FROZEN_SECONDS: Final = 2.0
-"""Longest wait for a change of a frozen state. The next query of the client may reach a leader again."""
+"""Maximum wait of a blocking query on a server whose state cannot follow the log. The client's next query may reach a leader."""
 
 
 async def _no_wait() -> None:
@@ -95,7 +98,10 @@ class BlockingQueries:
         wait: float,
         confirm: Callable[[], Awaitable[None]] | None = None,
     ) -> QueryResult[T]:
-        """Run a query like `run` that may have to wait before it reads from the store, but not afterwards."""
+        """Run a blocking query like `run`, but with an asynchronous `query`.
+
+        `query` may `await` before it reads from the store. It must not do so afterwards, or a change could be missed.
+        """
         result = await query()
         if min_index == 0 or result.index > min_index:
             return result
@@ -131,7 +137,11 @@ class BlockingQueries:
         return result
 
     async def _is_from_other_cluster(self, index: int, deadline: float) -> bool:
-        """Return whether the leader has not reached `index`. If only this server lags, the client must not get older data."""
+        """Return whether `index` is higher than any that the leader has reached, and so comes from another cluster.
+
+        This server catches up with the leader first. If it merely lags, the client must keep waiting, and must not get older
+        data.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
                 return await self._catch_up() and index > self._store.index

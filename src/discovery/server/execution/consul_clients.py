@@ -1,6 +1,7 @@
-"""Calls of Consul's agents, for the methods whose bodies differ from ours (`wire.consul_forms`), and those that only Consul has.
+"""Translation of RPC calls from Consul's agents, for methods that only Consul has or whose bodies differ from ours.
 
-Each is translated to our methods, so the rules for tokens, forwarding and blocking queries are theirs.
+`wire.consul_forms` converts the bodies. Each call becomes one or more calls of our own methods, so it follows their rules for
+tokens, forwarding and blocking queries.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ from discovery.wire import consul_forms as forms
 from discovery.wire.consul_forms import Document
 
 _NO_FILTER: Final[Document] = {"Filter": ""}
-"""For methods that ignore the filter in Consul, but are translated to one that applies it."""
+"""Fields that clear a request's filter. They are used if Consul's method ignores the filter, but ours would apply it."""
 _GO_TIME: Final = re.compile(rb"CreatedAt(?:\xaf|\xc4\x0f|\xd9\x0f)\x01")
 _NEWEST_KNOWN_RELEASE: Final = (1, 16, 4)
 """Release that is assumed for a caller if no agent of this datacenter runs Consul."""
@@ -45,7 +46,7 @@ class _Call:
         self.dispatch = dispatch
 
     async def read(self, shape: type[msgspec.Struct] = Empty) -> Document:
-        """Return the request. Raises `DecodeError`, also if it does not fit `shape`."""
+        """Decode and return the request. Raises `DecodeError` if it is malformed or does not fit `shape`."""
         return await _read(self.body, shape)
 
     async def execute(self, name: str, request: Document) -> Any:
@@ -130,7 +131,10 @@ class _ListAllRequest(msgspec.Struct, rename="pascal"):
 
 
 async def _list_all_entries(call: _Call) -> bytes:
-    """Return the entries of the requested kinds. Consul 1.8 names none, and fails on those that it does not know."""
+    """Return the configuration entries of the requested kinds.
+
+    Consul 1.8 names no kinds, and fails on kinds that it does not know, so it gets only the kinds of that release.
+    """
     request = await call.read(_ListAllRequest) | _NO_FILTER
     kinds = set(request.get("Kinds") or consul_intentions.KINDS_OF_1_8)
     reply = await call.execute("ConfigEntry.List", {**request, "Kind": ""})
@@ -159,7 +163,10 @@ class _OlderUpstreams(msgspec.Struct, rename="pascal"):
 
 
 async def _resolve_service(call: _Call) -> bytes:
-    """Return the central configuration. Agents before 1.15 name upstreams in one of two older fields, each with its own reply."""
+    """Return the central configuration of a service.
+
+    Consul's agents before 1.15 name the upstreams in one of two older fields, and each field needs its own form of the reply.
+    """
     request = await call.read(_OlderUpstreams)
     ids = [each.get("ID", "") for each in request.get("UpstreamIDs", ()) if each]
     older = [] if request.get("UpstreamServiceNames") else ids or request.get("Upstreams", [])
@@ -188,10 +195,11 @@ async def _get_chain(call: _Call) -> Any:
 
 
 async def _list_intentions(has_tag_on_all_servers: Callable[[str], bool], call: _Call) -> Document:
-    """Return the intentions in the form of the caller.
+    """Return the intentions in the form that the caller's release of Consul expects.
 
-    Since 1.9, a new secondary datacenter copies them as entries, after it has found the table of 1.8 (`Legacy`) empty at an
-    index that its entries have reached. Requests without that field come from callers that store or show this table.
+    Since 1.9, a new secondary datacenter first asks for the old table of intentions, by setting `Legacy`. If that table is empty
+    at an index that its configuration entries have reached, it copies intentions as entries. So that request gets an empty list
+    with index 1. Requests that lack the field `Legacy` come from callers that store or show the old table, and get that form.
     """
     request = await call.read()
     if request.get("Legacy"):
@@ -222,7 +230,7 @@ async def _list_legacy_intentions(call: _Call, request: Document) -> Document:
 
 
 async def _find_by_derived_id(call: _Call, request: Document, intention_id: object) -> Document | None:
-    """Return the intention without an ID that Consul 1.8 knows by this one, or None."""
+    """Return the intention for an ID that we derived for Consul 1.8, because the intention has no ID of its own, or None."""
     if consul_intentions.may_be_derived(intention_id):
         query = {name: request.get(name, "") for name in ("Datacenter", "Token")}
         rows: list[Document] = (await call.execute("Intention.List", query))["Intentions"]
@@ -280,9 +288,9 @@ async def _get_intention(call: _Call) -> Any:
 async def _match_intentions(members: Callable[[], Iterable[Member]], call: _Call) -> Any:
     """Return the intentions by which Consul's agents decide about connections.
 
-    They take the JWT requirement of an entry from each of its intentions. Sources of other clusters are left out: none can
-    connect, and releases before 1.13 would take them for local services. The request does not show which conditions
-    the agent enforces, so its release is taken from gossip.
+    The JWT requirement of a configuration entry is copied to each of its intentions, where the agents expect it. Intentions with
+    a source in another cluster are left out: no such source can connect, and releases before 1.13 would take it for a local
+    service. The request does not show which conditions the agent can enforce, so the agent's release is taken from gossip.
     """
     request = await call.read()
     reply = await call.execute("Intention.Match", request)
@@ -368,7 +376,10 @@ async def _read_expanded_token(own_datacenter: str, access: AccessOptions, node_
 
 
 def _is_consul_read(body: bytes) -> bool | None:
-    """Return True for the read of a Consul agent, or None if the body does not tell: ours equal those of Consul 1.8."""
+    """Return True if a read request certainly comes from a Consul agent, or None if its body does not show that.
+
+    The requests of our agents have the same fields as those of Consul 1.8.
+    """
     return None if b"\xaeMustRevalidate" in body and b"\xb8AllowNotModifiedResponse" not in body else True
 
 

@@ -18,7 +18,7 @@ from discovery.wire.protobuf import Message, encode_message
 
 _TRUST_BUNDLES_PATH: Final = "/hashicorp.consul.internal.peering.PeeringService/TrustBundleListByService"
 _NO_BUNDLES: Final = encode_message({1: 1})
-"""Reply with the index 1."""
+"""Encoded reply that lists no trust bundles and has the index 1."""
 _MAX_WAIT_SECONDS: Final = 600.0
 
 Transfer = Callable[[TransferLeaderRequest], Awaitable[TransferLeaderResponse]]
@@ -37,9 +37,9 @@ async def _transfer_leader(transfer: Transfer, message: bytes, call: Call) -> by
 
 
 async def _list_trust_bundles(admit: Callable[[], Awaitable[None]], message: bytes, call: Call) -> bytes:
-    """Return no bundles, because there are no peers. That needs no token.
+    """Return an empty list of trust bundles, because cluster peering is not supported. The call needs no token.
 
-    The agent of each sidecar repeats this call without a pause, so a call with an index must wait.
+    Consul's agents repeat this call without a pause for each sidecar, so a call with an index must wait before it returns.
     """
     call.hold(len(message))
     with report_errors():

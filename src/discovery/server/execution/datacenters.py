@@ -75,7 +75,7 @@ class Datacenters:
         return sorted(distances, key=lambda datacenter: (statistics.median(distances[datacenter]), datacenter))
 
     def has_tag_on_all_servers(self, tag: str, servers: Iterable[ServerMember]) -> bool:
-        """Return whether the other datacenters see this gossip tag on all these `servers` of the own one that have not left."""
+        """Return whether all `servers` of this datacenter have `tag` in the WAN pool, not counting those that have left it."""
         names = {f"{server.name}.{self._own}" for server in servers}
         return all(tag in member.tags for member in self._pool.members() if member.name in names and member.status != LEFT)
 

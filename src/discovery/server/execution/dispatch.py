@@ -1,22 +1,39 @@
 """Dispatch of RPC methods on a server: decides where a request is executed, and how recent the data of a read must be.
 
-Path of a request, after `sizes` has checked its fields, and `selection` has taken its filter and its origin out of it:
+A request can arrive at any server. But only the leader can write, and the state of any server may be outdated without the server
+knowing it. So each request takes this path, after `sizes` has checked its fields, and `selection` has set aside its filter and
+its sorting by distance:
 
 1. A request for a different datacenter is forwarded there.
 2. A request for keys that another Raft group stores goes to `Dispatcher.key_router`.
-3. A follower forwards the request to the leader, unless any server may execute it.
+3. A follower forwards the request to the leader, unless the method or the consistency mode lets a follower execute it.
 4. With access control lists, `access.guard` checks the token on the server that executes the request.
 5. A read queries the state store. All other methods have a handler. `server.context.ServerContext` adds both kinds.
 
-Consistency modes of reads (`Dispatcher.may_read`):
+The leader's *lease* is a short time after a quorum has answered its heartbeats, during which no other leader can be elected. The
+*hold time* is how long a request waits for a leader before it fails with `NoLeader`.
+
+The consistency mode of a read decides which server may answer it (`Dispatcher.may_read`):
 
 - stale: any server replies at once from its own state, if its condition allows that (`replication.condition`).
-- default: the leader replies from its state while it holds the lease. Without a lease, a quorum must confirm its leadership
-  first. A deposed leader thus returns no old data, as long as the clocks are as accurate as the lease assumes. A follower
-  executes a blocking query itself after it has caught up with the leader, so that identical ones share their results there.
-  At a server that loses the leader or its leadership, such a query moves to the next leader, or fails.
+- default ("leader" in the code): the leader replies from its state while it holds the lease. Without a lease, a quorum must first
+  confirm its leadership. So a deposed leader returns no old data, as long as the clocks are as accurate as the lease assumes. A
+  follower executes a blocking query itself after it has caught up with the leader, so that identical queries share their results
+  there. If the server loses its leader or its leadership, such a query moves to the next leader, or fails.
 - consistent: the leader replies after a quorum has confirmed its leadership (ReadIndex). A follower replies itself after it has
-  caught up with such a confirmation (`follower_reads`), except to blocking queries.
+  caught up with such a confirmation (`follower_reads`), but it forwards consistent blocking queries.
+
+For example, a read in the default mode arrives at follower B just as leader A is cut off:
+
+1. B forwards the read to A, and gets no reply.
+2. B's known leader changes, so B cancels the call, and waits for a new leader within the hold time.
+3. C is elected. B forwards the read to C, which checks the token and replies.
+
+A write is sent again only after `NoLeader`, which means that it was certainly not executed. Repeating it after any other failure
+could execute it twice.
+
+It would not be enough to let every server that believes it leads answer reads. In the example, A believes that for a while, and
+could return data that C has already changed.
 """
 
 import asyncio
@@ -129,7 +146,8 @@ class Dispatcher:
         self._long_reads = LongReadLimit()
         self._shared = SharedResults()
         self._partial_reads = {read.method for read in store.schema.key_reads if read.merge and not read.is_feed}
-        """Methods that return the keys of this group, instead of raising `Moved`, if other groups have further ones."""
+        """Read methods, such as lists by prefix, that return only this Raft group's part of the keys instead of raising `Moved`.
+        """
         self.endpoints: dict[str, Endpoint] = {}
         self.key_router: KeyRouter | None = None
 
@@ -159,7 +177,10 @@ class Dispatcher:
         return (await self.call_watched(method, request)).reply
 
     async def call_watched(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
-        """Execute a request where it belongs. Raises `NoLeader` after the hold time, and any `DiscoveryError` of the method."""
+        """Execute a request on this server, or forward it to the leader, Raft group or datacenter that is responsible.
+
+        Raises `NoLeader` if no leader is found within the hold time, and any `DiscoveryError` of the method.
+        """
         datacenter = getattr(request, "datacenter", "")
         if not (method.servers_only or is_small(request)) and datacenter in ("", self.datacenter):
             await run_in_steps(check_sizes(self._store.catalog, request))
@@ -196,7 +217,10 @@ class Dispatcher:
         return WatchedReply(await resume_query(partial(router.call, method), reduce_wait(request, runtime.monotonic() - started)))
 
     async def _load_router(self, method: Method[Any, Any]) -> KeyRouter | None:
-        """Return the router of a method. The state may have begun to need one while the request waited, as during a restart."""
+        """Return the router that sends a method's requests to other Raft groups, or None. Install its feature if necessary.
+
+        The state may have begun to need a router while the request waited, for example during a restart.
+        """
         await self._load_method(method)
         return self.key_router if self.key_router is not None and method in self.key_router.methods else None
 
@@ -207,10 +231,11 @@ class Dispatcher:
         request: Any,
         needs_leader: bool,
     ) -> Reply:
-        """Execute a request by `run` instead of its endpoint, but with the endpoint's access rule. Raises `DiscoveryError`.
+        """Check a request with its endpoint's access rule, but execute it by calling `run`. Raises `DiscoveryError`.
 
-        If this server may lack changes of tokens, it forwards the request to the leader. Stale reads and requests without
-        `needs_leader` use its own tokens instead, as long as it may answer stale reads.
+        If this server may have missed changes of tokens, it forwards the request to the leader. There are two exceptions: stale
+        reads, and requests for which `needs_leader` is False. They are checked with this server's tokens, as long as it may
+        answer stale reads.
         """
 
         async def run_unwatched(method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
@@ -287,9 +312,10 @@ class Dispatcher:
         return reply
 
     async def read_many(self, method: Method[Any, Reply], requests: Sequence[Any], consistency: Consistency) -> list[Any]:
-        """Execute short reads of the local store, whose rule has no filter, with one check of the consistency.
+        """Execute several short reads of the local store with a single check of the consistency.
 
-        Return the reply or the error of each, or None if it needs `call`.
+        The method's access rule must have no filter. Return the reply or the error for each request, or None for a request that
+        the caller must execute with `call` instead.
         """
         endpoint, guard = self.endpoints[method], self._guard
         assert endpoint.read is not None
@@ -359,9 +385,9 @@ class Dispatcher:
                 await self._wait_for_leader(deadline)
 
     async def _execute_blocking(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply]:
-        """Execute a blocking query in the default mode here while this server leads or keeps up, and else at the leader.
+        """Execute a blocking query in the default consistency mode. Raises `NoLeader` after the hold time.
 
-        Raises `NoLeader` after the hold time.
+        The query runs on this server while it leads or keeps up with the leader. Otherwise it is forwarded to the leader.
         """
         replica, watches, clock = self._replica, self._store.watches, asyncio.get_running_loop().time
         restores, hold_until = watches.restores, clock() + self._hold_time
@@ -389,9 +415,12 @@ class Dispatcher:
         raise NoLeader("this server has stopped")
 
     async def _forward_to_leader(self, method: Method[Any, Reply], request: Any, deadline: float) -> WatchedReply[Reply] | None:
-        """Forward a request to the leader, and wait for one until `deadline`. Return None if this server becomes the leader."""
+        """Forward a request to the leader, waiting until `deadline` if there is none.
+
+        Return None if this server becomes leader.
+        """
         # A suspended leader returns no error. The read would wait until gossip reports its failure, long after the election.
-        # A write must not move, and `transport.rpc.silent_servers` ends it.
+        # A write must not be repeated at the next leader. `transport.rpc.silent_servers` ends its wait.
         may_move = self._is_query(method) and not is_blocking(request)
         while not self._replica.leader_ready:
             address = self._replica.leader_address
@@ -426,7 +455,7 @@ class Dispatcher:
             with suppress(NoLeader):
                 if (forwarded := await self._forward_while_frozen(method, request)) is not None:
                     return forwarded
-            # The own state is all that is left, but a client must not go back to it from newer data.
+            # Only this server's state is left, but a client that has seen newer data must not get older data.
             is_older = getattr(request, "min_query_index", 0) > self._store.index
             # A refusal of the token would make client agents drop the permissions and replies that they keep for an outage.
             if is_older or (self._guard is not None and replica.find_token_source() == "leader"):
@@ -438,9 +467,10 @@ class Dispatcher:
         return WatchedReply(reply.reply) if replica.condition.is_frozen else reply
 
     async def _forward_while_frozen(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply] | None:
-        """Forward a stale read to the leader. Return None or raise `NoLeader` if there is none.
+        """Forward a stale read to the leader, because this state cannot follow the log.
 
-        Wait for an election only if the last leader has outlasted the state, because the state has missed nothing otherwise.
+        Return None or raise `NoLeader` if there is no leader. Wait for an election only if the last leader continued to work
+        after this state stopped. Otherwise the state has missed nothing, and can answer the read.
         """
         replica = self._replica
         seconds = min(replica.last_contact(), self._hold_time) - replica.measure_silence()
@@ -520,7 +550,10 @@ class Dispatcher:
     async def _read_long(
         self, read: LongRead, request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery | None
     ) -> Reading:
-        """Read a long list with pauses. It contains the state at one moment. Later writes fire the watch."""
+        """Read a long list in steps, so that other tasks can run. The list shows the state at one moment.
+
+        Writes after that moment fire the watch of the result.
+        """
         store = self._store
 
         async def query() -> QueryResult[Chunks[Any]]:

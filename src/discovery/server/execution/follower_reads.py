@@ -18,9 +18,9 @@ from discovery.server.replication.replica import Replica
 from discovery.tasks import BackgroundTasks, get_scheduler, runtime
 
 _TIMEOUT_SECONDS: Final = 0.5
-"""Time after which the reads are forwarded instead, because the follower is far behind.
+"""Maximum time that a follower tries to catch up before it forwards the waiting reads to the leader instead.
 
-It counts from the reply of the leader, and is extended by the time that this reply took, which grows with the distance.
+The time counts from the leader's reply. The duration of that call is added, so that distant followers get more time.
 """
 _NOTIFIED_AT_ONCE: Final = 32
 _CHECK_SECONDS: Final = 1.0
@@ -28,7 +28,10 @@ _CHECK_SECONDS: Final = 1.0
 
 
 class FollowerReads:
-    """Barrier for the consistent reads of a follower. `request_index` calls the leader at an address."""
+    """Lets consistent reads wait until this follower has caught up with the leader.
+
+    `request_index` asks the leader at an address for the log index that the follower must reach.
+    """
 
     def __init__(
         self,
@@ -41,7 +44,10 @@ class FollowerReads:
         self._tasks = tasks
         self._lock = asyncio.Lock()
         self._next: asyncio.Task[bool] | None = None
-        """Round that has not sent its request yet. Only this one is valid for a read that arrives now."""
+        """Task that will ask the leader for its commit index, but has not sent the request yet.
+
+        A read that arrives now can join only this task, because the reply to an earlier request may miss recent writes.
+        """
         self._callbacks: dict[Callable[[], None], None] = {}
         self._is_checking = False
 
@@ -66,7 +72,7 @@ class FollowerReads:
                 self._callbacks.popitem()[0]()
 
     async def _notify(self) -> None:
-        """Call the callbacks. There may be thousands, and each makes a query start again."""
+        """Call the callbacks of `on_behind`, with pauses. There may be thousands, and each makes a query start again."""
         for number, callback in enumerate(list(self._callbacks), 1):
             if callback in self._callbacks:
                 del self._callbacks[callback]

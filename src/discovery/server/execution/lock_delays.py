@@ -13,11 +13,11 @@ from discovery.tasks import runtime
 
 MAX_DELAY: Final = 60.0
 _MAX_EXPIRED: Final = 10_000
-"""Number of keys at which expired delays are deleted."""
+"""Number of stored lock-delays above which the expired ones are deleted."""
 
 
 class LockDelays:
-    """Keys that cannot be locked at present."""
+    """Keys that cannot currently be locked, because the session that held their lock has just ended."""
 
     def __init__(self, replica: Replica, store: StateStore) -> None:
         self._replica = replica
@@ -25,7 +25,10 @@ class LockDelays:
         self._until: dict[str, float] = {}
 
     def update(self) -> None:
-        """Start the delays of the locks that were released since the last call. Call it after each pass of apply."""
+        """Start the delays of the locks that were released since the last call.
+
+        Call it whenever log entries have been applied.
+        """
         released = self._store.take_released_locks()
         if self._replica.applied_index <= self._replica.recovered_index:
             # These sessions ended before this server started, at unknown times.
@@ -45,9 +48,10 @@ class LockDelays:
         return {key: int((until - now) * 1e9) for key, until in self._until.items() if until > now}
 
     def is_delayed(self, key: str) -> bool:
-        """Return whether a key cannot be locked now. Raises `Moved` if it cannot be written here.
+        """Return whether a key has a lock-delay now. Raises `Moved` if this Raft group may not write the key.
 
-        A key that is about to become writable may get a delay at that moment, which a lock proposed now would skip.
+        A key that is moving to this group may bring a delay with it, and a lock that is proposed before then would bypass that
+        delay.
         """
         if (owner := self._store.kv.owner) is not None:
             owner.check_write("unlock", key, None)

@@ -1,8 +1,9 @@
-"""Filter and order that a read request names. Consul's agents leave both to the servers; ours apply them themselves.
+"""Filter expressions and sorting by distance for reads. Consul's agents leave both to the servers; ours apply them themselves.
 
-The first server that receives the request applies them to the reply for the plain request. So an expression sees only what the
-token may read, queries with different expressions share one read, and the leader or the other datacenter may have a release
-that ignores them. Only the order of a reply from another datacenter is left to that one, which has the coordinates.
+The first server that receives the request removes the filter and the *origin*, which is the node from which distances are
+measured. It executes this *plain* request, and then filters and sorts the reply. So an expression sees only what the token may
+read, and queries with different expressions share one read. It also works if the leader or the other datacenter runs a release
+that ignores filters. Only a reply from another datacenter is sorted there, because that datacenter has the coordinates.
 
 Source: the RPC endpoints of Consul. Its other methods ignore `Filter` and `Source`, although its agents send them.
 """
@@ -29,10 +30,11 @@ _HEALTH_FILTERS: Final = {1: f"not Checks.Status == {CRITICAL}", 2: f"not Checks
 
 
 class Selection(msgspec.Struct, frozen=True):
-    """Way in which a method applies the filter and the origin of a request.
+    """Describes how the reply of one RPC method is filtered by an expression and sorted by distance.
 
-    `filter` takes the request and the plain reply, and returns the reply. `node_of` returns the node of a row, if the method
-    sorts by distance. `find_source` returns the method and the request whose reply `filter` takes, if the own one lacks the data.
+    `filter` takes the request and the unfiltered reply, and returns the filtered reply. `node_of` returns the node of a row, if
+    the method sorts by distance. `find_source` is set if the method's own reply lacks fields that an expression can use. It
+    returns a different method and request, whose reply `filter` then gets.
     """
 
     filter: Callable[[Any, Any], Awaitable[Any]]
@@ -41,7 +43,7 @@ class Selection(msgspec.Struct, frozen=True):
 
 
 def filter_rows(field: str, row_type: type) -> Callable[[Any, Any], Awaitable[Any]]:
-    """Return `Selection.filter` for a reply with a list. The fields of `row_type` are the selectors."""
+    """Return a function that filters a reply's list `field` by the request's expression on the fields of `row_type`."""
 
     async def filter_reply(request: QueryOptions, reply: Any) -> Any:
         return replace(reply, **{field: await apply_filter(request.filter, row_type, getattr(reply, field))})
@@ -50,7 +52,7 @@ def filter_rows(field: str, row_type: type) -> Callable[[Any, Any], Awaitable[An
 
 
 async def filter_instances(request: Any, reply: IndexedCheckServiceNodes) -> IndexedCheckServiceNodes:
-    """Implement `Selection.filter` for instances with their checks. Raises `InvalidRequest`."""
+    """Filter service instances by the request's expression and by its health filter. Raises `InvalidRequest`."""
     nodes = await apply_filter(request.filter, CheckServiceNode, reply.nodes)
     if kind := request.health_filter_type:
         if kind not in _HEALTH_FILTERS:
@@ -60,7 +62,7 @@ async def filter_instances(request: Any, reply: IndexedCheckServiceNodes) -> Ind
 
 
 def has_selection(request: object, datacenter: str) -> bool:
-    """Return whether a request has a filter, or an origin by which a server of `datacenter` sorts."""
+    """Return whether a request has a filter expression, or asks a server of `datacenter` to sort the result by distance."""
     return isinstance(request, QueryOptions) and bool(_has_filter(request) or _find_origin(request, datacenter))
 
 
@@ -84,7 +86,10 @@ async def read_selected(
     datacenter: str,
     coordinates: Coordinates,
 ) -> WatchedReply[Any]:
-    """Execute the plain request by `call`, then filter and sort `field` of its reply. Raises `DiscoveryError`."""
+    """Execute the request without its filter and sorting by `call`, then filter and sort the reply's list `field`.
+
+    Raises `DiscoveryError`.
+    """
     origin, has_filter = _find_origin(request, datacenter), _has_filter(request)
     plain = replace(request, source=QuerySource()) if origin else request
     if has_filter:

@@ -1,10 +1,11 @@
-"""Limits of requests that depend on the catalog. `model.sizes` has the limits of single fields.
+"""Size limits of requests that depend on what the catalog contains. `model.sizes` has the limits of single fields.
 
-A request may repeat a value above a limit if the catalog already has it. Otherwise an agent could no longer report the status of
-a check that an earlier release has stored, and an operator could not deregister it.
+A request may contain a value above a limit if the catalog already has that value. Otherwise an agent could no longer report the
+status of a check that an earlier release has stored, and an operator could not deregister the check.
 
-Some data of a registration is repeated. Each check stores the tags of its service, and each instance is returned and touched
-together with its node and the checks of the node. `RepeatedData` limits these products, of which one factor may be stored.
+Some data of a registration is multiplied. Each check stores the tags of its service, and each instance is returned together with
+its node and the node's checks. For example, 100 kB of node metadata on a node with 1,000 instances make 100 MB. `RepeatedData`
+limits such products, even if one of the factors is already in the catalog.
 """
 
 from collections import Counter
@@ -24,13 +25,17 @@ from discovery.state.store import StateStore
 from discovery.tasks import run_in_steps
 
 _MIN_ROW_BYTES: Final = 256
-"""Size that each change counts at least, because it touches all instances of its node however small it is."""
+"""Minimum size that is counted for a change of a node or its checks. Even a tiny change touches all instances of the node."""
 _FREE_NODE_BYTES: Final = 16_384
-"""Data of a node that is not counted, so that a usual update of a check is accepted with any number of instances."""
+"""Bytes of a node's data that do not count towards the limit, so that a usual check update passes with any number of instances.
+"""
 _FREE_INSTANCES: Final = 1
-"""New instances that are not counted, so that an agent can always register a service."""
+"""Number of new instances per node that do not count towards the limit, so that an agent can always register a service."""
 _MAX_REREAD_BYTES: Final = 64 << 20
-"""Limit for the repeated results of a transaction. With the default settings, one that reads keys over HTTP cannot reach it."""
+"""Maximum bytes that a transaction may return by reading the same objects repeatedly.
+
+With the default settings, a transaction that reads keys over HTTP cannot reach this limit.
+"""
 
 
 def check_sizes(catalog: Catalog, request: Any) -> Generator[None, None, None]:
@@ -47,7 +52,7 @@ def check_sizes(catalog: Catalog, request: Any) -> Generator[None, None, None]:
 
 
 def _list_stored_excess(catalog: Catalog, request: object) -> Generator[None, None, list[object]]:
-    """Return the values above a limit in the rows of the catalog that a request names."""
+    """Return the oversized values that the catalog already has in the rows that a request names. The request may repeat them."""
     values: list[object] = []
     seen: set[int] = set()
     for each in _list_registrations(request):
@@ -116,7 +121,7 @@ def check_repeated_reads(store: StateStore, ops: Sequence[r.TxnOp]) -> None:
 
 
 class _Additions(NamedTuple):
-    """What a request adds to the catalog. The counters are by folded node name."""
+    """Amount of data that a request adds to the catalog. The counters are keyed by the case-folded node name."""
 
     tag_bytes: int
     node_bytes: Counter[str]
@@ -124,14 +129,20 @@ class _Additions(NamedTuple):
 
 
 class RepeatedData:
-    """Limit for the data that the registrations of one request repeat. Requests that are not applied yet count as stored."""
+    """Limit for registration data that is multiplied, such as a node's metadata, which is returned with each of its instances.
+
+    Requests that were accepted but are not applied yet count as if they were stored.
+    """
 
     def __init__(self) -> None:
         self._pending: list[_Additions] = []
 
     @asynccontextmanager
     async def admit(self, catalog: Catalog, request: object) -> AsyncIterator[None]:
-        """Return the context in which the leader writes a registration or a transaction. Raises `TooLarge`."""
+        """Check a registration or transaction against the limit, and count its data while the `with` block writes it.
+
+        Raises `TooLarge`.
+        """
         if is_small(request):
             yield
             return
@@ -149,7 +160,10 @@ class RepeatedData:
             self._pending.remove(added)
 
     def _count_for_node(self, catalog: Catalog, node: str, added: _Additions) -> int:
-        """Return the bytes of the node's new data in all its instances, and of its other data in the new instances."""
+        """Return how many bytes a request adds by repeating a node's data in each instance on the node.
+
+        That is the node's new data times all its instances, plus its existing data times the new instances.
+        """
         total = 0
         if (new_bytes := added.node_bytes[node] - _FREE_NODE_BYTES) > 0:
             instances = len(catalog.services.by_node[node]) + sum(each.instances[node] for each in (added, *self._pending))

@@ -19,7 +19,7 @@ from discovery.transport.rpc.backlog import caller_backlog
 from .selection import Selection
 
 _MAX_READS: Final = 4
-"""All reads share one processor, so more of them would only need more memory."""
+"""Maximum number of long lists that are read at once. They share one processor, so more would only use more memory."""
 _MAX_READS_PER_CLIENT: Final = 2
 _LARGE_ROWS: Final = 4096
 """Length above which a list counts as a large response before it is encoded."""
@@ -31,10 +31,10 @@ def _no_steps(_store: StateStore, _request: object) -> Steps[None]:
 
 
 class LongRead(msgspec.Struct, frozen=True):
-    """Read of a list that may be too long to be read at once.
+    """Read of a list that may be too long to build without pausing for other tasks.
 
-    `prepare` does the work in steps that the store needs first. `query` then returns the list in chunks. `is_long`: whether this
-    request needs it. `convert` returns the value of the reply for the complete list.
+    `is_long` returns whether a request needs this kind of read. `prepare` does any slow work that the store needs first, in
+    steps. `query` then returns the list in chunks. `convert` turns the complete list into the value for the reply.
     """
 
     query: Callable[[StateStore, Any], QueryResult[Chunks[Any]]]
@@ -48,9 +48,10 @@ def _no_short_read(_store: StateStore, _request: object) -> QueryResult[Any]:
 
 
 class StoreRead(msgspec.Struct, frozen=True):
-    """Read method. `query` runs on the store, and its result is the field `field` of the reply.
+    """RPC method that only reads the store. The result of `query` becomes the reply's field `field`.
 
-    `long` replaces `query` for long lists. Without `selection`, the method ignores the filter and the origin of a request.
+    `long` is used instead of `query` for long lists. Without `selection`, the method ignores filter expressions and does not sort
+    by distance.
     """
 
     field: str
@@ -60,7 +61,7 @@ class StoreRead(msgspec.Struct, frozen=True):
 
 
 class LongReadLimit:
-    """Slots for the reads of long lists. A client with thousands of reads delays only itself."""
+    """Limit on how many long lists are read at once. A client that sends thousands of such reads delays only itself."""
 
     def __init__(self) -> None:
         self._slots = asyncio.Semaphore(_MAX_READS)
@@ -68,7 +69,7 @@ class LongReadLimit:
 
     @asynccontextmanager
     async def acquire(self) -> AsyncIterator[None]:
-        """Wait for a slot, and until an RPC client has read its previous lists."""
+        """Wait until another long list may be read. For an RPC client, also wait until it has received its previous lists."""
         backlog = caller_backlog.get()
         own_slots = self._client_slots.setdefault(client_address.get(), asyncio.Semaphore(_MAX_READS_PER_CLIENT))
         while True:
@@ -81,7 +82,10 @@ class LongReadLimit:
 
 
 async def join_rows(chunks: Chunks[Any]) -> list[Any]:
-    """Return the rows of all chunks, with pauses. Raises `LimitReached`."""
+    """Join the chunks into one list, pausing for other tasks.
+
+    Raises `LimitReached` if the memory for large responses is used up.
+    """
     pauses, share = Pauses(), response_share.get()
     rows: list[Any] = []
     for chunk in chunks:

@@ -23,10 +23,11 @@ async def propose(replica: Replica, command: Command) -> None:
 
 
 async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command]]) -> list[str]:
-    """Execute groups of commands in order, and return the errors of refused commands, which do not stop the others.
+    """Execute groups of commands in order, and return the errors of refused commands. A refusal does not stop the others.
 
-    Each group is in one log entry, so no reader and no later leader sees a part of it. All share one entry if they fit,
-    because a denial may move from one object to another. Raises `NoLeader` and `OutcomeUnknown`.
+    Each group is in one log entry, so no reader and no later leader sees only a part of it. If all groups fit, they share one
+    entry: a rule that denies access may move from one object to another, and must not be missing in between. Raises `NoLeader`
+    and `OutcomeUnknown`.
     """
     errors, proposed = [], []
     commands = [command for group in groups for command in group]
@@ -44,9 +45,9 @@ async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command]]) 
 
 
 def choose_copy_wait_ns(length: int) -> int:
-    """Return how long a blocking query of a secondary datacenter may wait for a change of a list with `length` objects.
+    """Return how long replication waits for a change of a list with `length` objects before it compares the whole list anyway.
 
-    The index does not reveal a restore of the primary datacenter between two queries, or a change of the copies. So the whole
-    list is compared after this time, whatever its index is.
+    The list's index does not reveal everything. The primary datacenter may be restored between two queries, or the copies may
+    change.
     """
     return int(min(_MIN_COPY_WAIT_SECONDS + length / _COMPARED_PER_SECOND, _MAX_COPY_WAIT_SECONDS) * 1e9)

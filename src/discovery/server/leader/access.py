@@ -29,12 +29,15 @@ _RETRY_SECONDS: Final = 0.1
 _WARN_AFTER_SECONDS: Final = 60.0
 READY_TIMEOUT: Final = 5.0
 REMOVAL_INTERVAL: Final = 30.0
-"""Seconds between two removals of expired tokens. They are unknown from the moment at which they expire."""
+"""Seconds between two removals of expired tokens. An expired token is refused at once, even before it is removed."""
 _BATCH: Final = 1000
 
 
 class AccessDuty:
-    """Task of the leader. `servers` returns the gossip members that are accepted as servers."""
+    """Leader task that creates the built-in and configured ACL objects, and removes expired tokens.
+
+    `servers` returns the gossip members that are accepted as servers.
+    """
 
     def __init__(
         self,
@@ -81,13 +84,19 @@ class AccessDuty:
             raise RequestFailed(f"ACLs cannot be changed yet: set acl.enabled on all servers ({names})") from None
 
     def find_unprepared(self) -> list[str]:
-        """Return the names of the other servers without access control lists, which may be unable to read their commands."""
+        """Return the names of the other servers that have ACLs disabled.
+
+        They may be unable to read log commands that change ACLs.
+        """
         servers, peers = self._servers(), self._replica.configuration.ids()
         others = (server for server in servers if server.id != self._replica.server_id and is_current(server, peers))
         return sorted(server.name for server in others if not server.access_control)
 
     async def _wait_for_servers(self) -> None:
-        """Wait until all servers can read the commands. If some are in the log already, all servers have read them."""
+        """Wait until all servers have ACLs enabled, so that they can read ACL commands.
+
+        Return at once if the state has policies.
+        """
         await self._replica.finish_entry()
         if self._store.acl.policies.rows:
             return
@@ -103,9 +112,10 @@ class AccessDuty:
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def close_bootstrap_if_set_up(self) -> None:
-        """Give ACLs that were set up without a bootstrap in this cluster a bootstrap index, so that only a reset allows one.
+        """Record a bootstrap if the ACLs were set up without one in this cluster. Raises `DiscoveryError`.
 
-        A secondary datacenter gets it at once, because its copies may not show later that it was one. Raises `DiscoveryError`.
+        Otherwise any client could get a management token by calling the bootstrap. Afterwards, that needs the reset file. A
+        secondary datacenter records the bootstrap at once, because after a promotion its data may not show that it was set up.
         """
         await self._replica.finish_entry()
         acl = self._store.acl
@@ -117,7 +127,7 @@ class AccessDuty:
         await propose(self._replica, c.AclDelete(tokens=[unusable.accessor]))
 
     async def _create_objects(self) -> None:
-        """Create what is missing: policies, the token of requests without one, and the configured management token."""
+        """Create the built-in policies, the anonymous token and the configured tokens, if they are missing."""
         await self._replica.finish_entry()
         acl = self._store.acl
         policies = [
@@ -128,7 +138,7 @@ class AccessDuty:
         anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=runtime.time_ns())
         tokens = [] if ANONYMOUS_ACCESSOR in acl.tokens.rows else [anonymous]
         if policies or tokens:
-            # One command, because `_is_new` takes policies without this token for copies.
+            # Both go into one command, because `_is_new` treats policies without the anonymous token as replicated copies.
             await propose(self._replica, c.AclSet(policies=policies, tokens=tokens))
         for key, secret in self._options.initial_tokens.items():
             if secret and self._store.acl.find_token(secret) is None:
@@ -167,13 +177,16 @@ class AccessDuty:
         if existing is not None:
             return
         token = create_management_token(secret, INITIAL_DESCRIPTION, runtime.time_ns())
-        # The first one replaces the bootstrap, which is then no longer possible.
+        # The first management token counts as the bootstrap, so that no client can bootstrap afterwards.
         command = c.AclSet(tokens=[token]) if self._store.acl.bootstrap_index else c.AclBootstrap(token)
         await propose(self._replica, command)
         self._log.info("management token created from the configuration", extra=fields(accessor=token.accessor))
 
     async def report_unreadable_policies(self) -> None:
-        """Name the policies that refuse all requests. Only Consul accepts them, and a restored snapshot may contain them."""
+        """Log each policy whose rules cannot be parsed, because all requests with such a policy are refused.
+
+        We do not accept such rules, but Consul does, so a restored snapshot may contain them.
+        """
         for policy in list(self._store.acl.policies.rows.values()):
             try:
                 await asyncio.to_thread(parse, policy.rules, strict=False)

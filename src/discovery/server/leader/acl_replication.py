@@ -1,10 +1,14 @@
 """Replication of policies, roles and global tokens from the primary datacenter. It runs on the leader of each other datacenter.
 
-A blocking query on each list of the primary datacenter reports changes. Each round compares the whole list with the copies, by
-content, because a restore brings back old indexes. Deletions come first, so no write that fails can hold back a revocation.
+A blocking query on each list of the primary datacenter reports changes. A *round* then compares the whole list with the local
+copies, and writes the differences in this order:
 
-The primary datacenter owns all names and secrets: an object that has the name or the secret of a new copy loses it. Each step
-leaves a state from which any later round can continue.
+1. It deletes the copies whose originals are gone. Deletions come first, so that a failing write cannot delay a revocation.
+2. It stores the objects that are new or differ. If a local object has the name or the secret of such an object, the local object
+   loses it, because the primary datacenter owns all names and secrets.
+
+Each step leaves a state from which any later round can continue. Objects are compared by content. Comparing their indexes would
+miss changes, because a restore brings back old indexes.
 """
 
 import asyncio
@@ -51,7 +55,7 @@ class _TokenList(msgspec.Struct, frozen=True):
 
 
 class AclReplicator:
-    """Task of the leader of a secondary datacenter."""
+    """Leader task of a secondary datacenter that copies policies, roles and global tokens from the primary datacenter."""
 
     def __init__(
         self, *, replica: Replica, store: StateStore, options: AccessOptions, primary: Primary, log: logging.Logger
@@ -64,7 +68,10 @@ class AclReplicator:
         self._waits_ns: dict[str, int] = {}
         """Duration of the next blocking query of each list."""
         self._compared: dict[str, int] = {}
-        """Result of `_identify_pair` by accessor, for the tokens whose copy is current although its hash differs."""
+        """Tokens whose copy was found up to date despite a different hash, so that they are not fetched again.
+
+        The key is the accessor. The value is the result of `_identify_pair`, which changes if the copy or the original changes.
+        """
         copiers = [
             Copier("policies", self._list_policies, self._store_policies, _WARNING, _PACING),
             Copier("roles", self._list_roles, self._store_roles, _WARNING, _PACING),
@@ -98,7 +105,7 @@ class AclReplicator:
             await tasks.cancel_all()
 
     async def catch_up(self, method: str, request: object, reply: object) -> None:
-        """Wait for the copy of a write that the primary datacenter has executed."""
+        """Wait until a write that the primary datacenter has executed has been replicated to this datacenter."""
         if method in (methods.ACL_POLICY_SET, methods.ACL_POLICY_DELETE):
             await self._replications["policies"].catch_up()
         elif method in (methods.ACL_ROLE_SET, methods.ACL_ROLE_DELETE):
@@ -181,7 +188,7 @@ class AclReplicator:
         return own_hash == stub.hash or self._compared.get(stub.accessor_id) == _identify_pair(stub, own_hash)
 
     async def _copy_tokens(self, accessors: list[str]) -> list[str]:
-        """Read and store tokens. Return the errors of those that were not stored."""
+        """Fetch tokens from the primary datacenter and store them. Return the errors for the tokens that could not be stored."""
         request = a.TokenBatchReadRequest(accessor_ids=accessors, **self._request())
         reply = await self._primary.call(methods.ACL_TOKEN_BATCH_READ, request)
         acl = await self._read_state()
@@ -202,7 +209,10 @@ class AclReplicator:
         return [_HIDDEN, *errors] if reply.redacted else errors
 
     def _delete_colliding(self, copy: a.TokenRow, acl: AccessControl) -> list[list[Command]]:
-        """Return the deletion of another token with the secret of `copy`. A global one returns with its new secret."""
+        """Return the commands that delete a different token that has the secret of `copy`, if there is such a token.
+
+        If the deleted token is global, replication copies it again with its new secret.
+        """
         holder = acl.find_token(copy.secret)
         for row in {each.accessor: each for each in (holder, acl.tokens.rows.get(copy.accessor)) if each}.values():
             if row.local:
@@ -231,7 +241,10 @@ def _is_global(token: a.TokenRow | None) -> bool:
 
 
 def _is_current_policy(copy: a.AclPolicy | None, stub: a.AclPolicyStub) -> bool:
-    """Return whether a policy need not be read. Consul's hash is the same if text moves from one field to the next."""
+    """Return whether the copy of a policy matches the primary datacenter's summary `stub`, so that it need not be fetched.
+
+    Equal hashes are not enough, because Consul's hash stays the same if text moves from one field to the next.
+    """
     names = ("hash", "name", "description", "datacenters")
     return copy is not None and bool(stub.hash) and all(getattr(copy, name) == getattr(stub, name) for name in names)
 
@@ -241,9 +254,10 @@ def _without_link_names(role: a.AclRole) -> a.AclRole:
 
 
 def _free_names(copies: Sequence[Linked], find_by_name: Callable[[str], Linked | None], deleted: set[str]) -> list[Linked]:
-    """Return `copies`, preceded by the remaining rows that have their names, under names that no client can choose.
+    """Return the rows to store: first, renamed versions of other rows that hold the names of `copies`, and then `copies`.
 
-    Such a row keeps its effect, which may be a denial, until its own new version is stored.
+    A renamed row gets a name that no client can choose. It is not deleted, because it may deny access, and must keep that effect
+    until its own new version is stored.
     """
     renamed = []
     for copy in copies:
@@ -254,17 +268,20 @@ def _free_names(copies: Sequence[Linked], find_by_name: Callable[[str], Linked |
 
 
 def _add_known_secrets(hidden: Iterable[a.TokenRow], acl: AccessControl) -> Iterator[tuple[str, a.TokenRow]]:
-    """Yield the tokens that were copied before, by accessor. A token keeps its secret from its creation on."""
+    """Yield the accessor and row of each token in `hidden` whose hidden secret can be filled in from its earlier copy.
+
+    This is safe because a token's secret never changes.
+    """
     for row in hidden:
         if (copy := acl.tokens.rows.get(row.accessor)) is not None and not copy.local and copy.created == row.created:
             yield row.accessor, replace(row, secret=copy.secret)
 
 
 def _identify_pair(original: a.AclToken | a.AclTokenStub, own_hash: bytes) -> int:
-    """Return a number that changes with a token of the primary datacenter, and with its copy.
+    """Return a fingerprint that changes if either a token of the primary datacenter or its local copy changes.
 
-    Consul's hash lacks the secret, for which the time of creation stands. All hashes include links to deleted policies and roles,
-    which a copy does not get, and which a restore makes valid again.
+    The tokens' own hashes are not enough. Consul's hash omits the secret, so the creation time is used in its place. And all
+    hashes include links to deleted policies and roles, which a copy does not get, and which a restore can make valid again.
     """
     links = (tuple(link.id for link in each or ()) for each in (original.policies, original.roles))
     return hash((own_hash, original.hash, original.modify_index, int(original.create_time), *links))

@@ -50,10 +50,11 @@ class AutopilotOptions(msgspec.Struct, frozen=True, kw_only=True):
     settings: AutopilotConfig = DEFAULTS
     """Initial configuration. The first leader stores it in the state, which then takes precedence."""
     expected_servers: int = 0
-    """`bootstrap_expect`, from which the default of `min_quorum` follows."""
+    """Value of `bootstrap_expect`, from which the default of `min_quorum` is derived."""
     health_interval: float = 2.0
     interval: float = 10.0
-    """Time between two passes that may promote, demote or remove servers. A non-voter that becomes stable starts one at once."""
+    """Time between two checks that may promote, demote or remove servers. A non-voter that becomes stable starts a check at once.
+    """
     heartbeat_interval: float = 0.1
     """Interval of Raft heartbeats. The last contact to a healthy follower may be this long ago."""
 
@@ -63,7 +64,7 @@ class _HealthRecord(msgspec.Struct):
 
     healthy: bool
     since: float
-    """Time of the event loop in seconds."""
+    """Time at which the health last changed, in seconds of the event loop's clock."""
     since_wall: datetime
 
 
@@ -88,12 +89,12 @@ class AutopilotHooks:
     keeps_dead_servers: Callable[[], bool] = lambda: False
     """Whether dead servers stay in the Raft configuration until an operator removes them, even if gossip forgets them."""
     keeps_votes: Callable[[], bool] = lambda: False
-    """Whether a voter stays one although gossip calls it a read replica."""
+    """Whether a voter keeps its vote even though its gossip tags now declare it a non-voting read replica."""
     may_promote: Callable[[ServerId], bool] = lambda server_id: True
     skips_stabilization: Callable[[ServerId], bool] = lambda server_id: False
     """Whether a server gets its vote as soon as it is healthy."""
     awaits_members: Callable[[], float] = lambda: 0.0
-    """Seconds for which nodes that gossip does not know still stay in the catalog."""
+    """Returns the remaining seconds for which nodes stay in the catalog even though gossip does not know them."""
 
 
 @dataclass
@@ -101,7 +102,7 @@ class OtherGroups:
     """State of the further Raft groups that a feature runs on the servers. Only the leader calls these functions."""
 
     explain_need: Callable[[ServerId], str] = lambda server_id: ""
-    """Why a group cannot have a majority without this server, and what to do. Empty: the server may be removed."""
+    """Returns why a Raft group would lack a majority without this server, and what to do. Empty if the server may be removed."""
     are_healthy: Callable[[], bool] = lambda: True
     list_failure_tolerances: Callable[[], Iterable[int]] = tuple
 
@@ -111,7 +112,10 @@ def _find_stable_non_voters(observations: Iterable[Observation]) -> set[ServerId
 
 
 class Autopilot:
-    """`servers` returns the gossip members that are accepted as servers."""
+    """Leader task that tracks the health of the servers, and promotes, demotes and removes them.
+
+    `servers` returns the gossip members that are accepted as servers.
+    """
 
     def __init__(
         self,
@@ -131,12 +135,12 @@ class Autopilot:
         self._log = log
         self._health: dict[str, _HealthRecord] = {}
         self._replicas_since: dict[ServerId, float] = {}
-        """Times since when gossip has called servers read replicas, by id."""
+        """Time since which gossip has listed each server as a non-voting read replica, by server id."""
         self._needed_replicas: tuple[ServerId, ...] = ()
         self.hooks = AutopilotHooks()
         self.other_groups = OtherGroups()
         self.refusal = ""
-        """Reason why the last pass has not removed dead servers, or an empty string."""
+        """Reason why autopilot's last check did not remove the dead servers, or an empty string."""
 
     @property
     def settings(self) -> AutopilotConfig:
@@ -146,7 +150,7 @@ class Autopilot:
     # --- Changes ---
 
     async def run(self) -> None:
-        """Run until cancelled. The stable time of all servers starts again."""
+        """Run until cancelled. Each start resets the time for which the servers count as having been healthy."""
         self._health.clear()
         if self._store.autopilot.get().value is None:
             await self._replica.propose(c.AutopilotChange(self._options.settings))
@@ -168,7 +172,7 @@ class Autopilot:
                 await self._run_pass(observations)
 
     def _list_overridden_keys(self) -> list[str]:
-        """Return the keys that the operator has configured, and whose stored value differs."""
+        """Return the configured autopilot options that have no effect, because the value stored in the state differs."""
         configured = self._options.settings
         defaults = (DEFAULTS, msgspec.structs.replace(DEFAULTS, min_quorum=self._options.expected_servers))
         return [
@@ -226,7 +230,7 @@ class Autopilot:
     # --- Health ---
 
     def observe(self) -> list[Observation]:
-        """Return the present state of all servers of the Raft configuration, and update the metrics."""
+        """Return the current state of all servers of the Raft configuration, and update the metrics."""
         members = {member.id: member for member in self._servers()}
         settings = self.settings
         servers = self._replica.configuration.servers
@@ -271,9 +275,9 @@ class Autopilot:
         return Observation(server, member, status, last_contact, last_index, health.since_wall, meta, problem)
 
     def _may_vote(self, server: Server, member: ServerMember | None, settings: AutopilotConfig) -> bool:
-        """Return whether a server may vote. A voter that restarts as a read replica is demoted after the stabilization time.
+        """Return whether a server may vote. A voter that restarts as a read replica keeps its vote for the stabilization time.
 
-        A live voter refutes forged tags before that.
+        If the tag that declares it a read replica was forged, the real server corrects it in gossip within that time.
         """
         if member is None or member.voter:
             self._replicas_since.pop(server.id, None)

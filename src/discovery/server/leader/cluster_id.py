@@ -17,7 +17,7 @@ _WARN_AFTER_SECONDS: Final = 60.0
 
 
 class ClusterIdCreator:
-    """Task of the leader. `have_connected` returns whether all of these servers have connected to this one."""
+    """Leader task that creates the cluster id. `have_connected` returns whether all given servers have connected to this one."""
 
     def __init__(self, *, replica: Replica, have_connected: Callable[[Collection[ServerId]], bool], log: logging.Logger) -> None:
         self._replica = replica
@@ -42,7 +42,10 @@ class ClusterIdCreator:
         await asyncio.Event().wait()
 
     async def _create(self) -> None:
-        """Write a random id. Another membership change may be in progress, then the next attempt succeeds."""
+        """Write a random cluster id.
+
+        If that is refused because another membership change is in progress, the caller tries again.
+        """
         try:
             await self._replica.set_cluster_id(runtime.create_secret(16).hex())
         except (NoLeader, OutcomeUnknown):

@@ -1,4 +1,7 @@
-"""Rounds of one replication from the primary datacenter: their order, their lag, and their errors."""
+"""Loop that replicates one kind of data from the primary datacenter, and tracks its lag and errors.
+
+Each *round* waits for a change in the primary datacenter, and then updates the copies.
+"""
 
 import asyncio
 import logging
@@ -14,14 +17,18 @@ from discovery.telemetry.instruments import Gauge
 
 _WARNING_INTERVAL_SECONDS: Final = 600.0
 _CATCH_UP_SECONDS: Final = 3.0
-"""Time for which the reply to a write waits for the copy. The write has succeeded, so its caller must not time out."""
+"""Maximum time that the reply to a write waits for the write to be replicated back from the primary datacenter.
+
+The time is short because the write has already succeeded, so its caller must not time out.
+"""
 
 
 class Copier(NamedTuple):
-    """What one replication copies. The functions raise `DiscoveryError`, and `warning` is logged then.
+    """Functions that copy one kind of data from the primary datacenter. If one raises `DiscoveryError`, `warning` is logged.
 
-    `read` waits for a change after an index (0: it does not wait), and returns a reply with an `index`, which `store` receives.
-    `copy_objects` reads and stores single objects. `store` must then expect copies that are newer than its reply.
+    `read` waits for a change after an index, or returns at once for index 0. It returns a reply with an `index`, and `store`
+    updates the copies from that reply. `copy_objects` fetches and stores single objects. If it is set, `store` must expect copies
+    that are newer than the reply that it got.
     """
 
     kind: str
@@ -33,7 +40,7 @@ class Copier(NamedTuple):
 
 
 class Replication:
-    """One replication from the datacenter `primary`. Times of day are nanoseconds since 1970, or 0.
+    """Replication of one kind of data from the datacenter `primary`. Timestamps are nanoseconds since 1970, or 0 for never.
 
     `after_round` is awaited whenever the copies have become equal to the originals.
     """
@@ -50,7 +57,7 @@ class Replication:
         self.index = 0
         """Index of the last reply that was stored completely."""
         self.pause_seconds = 0.0
-        """Pause after a round. Each change sends the whole list, so `store` sets this to get fewer rounds for a long one."""
+        """Pause between two updates of the copies. Each update transfers the whole list, so `store` raises it for a long list."""
         self.last_success = self.last_error = 0
         self.last_error_message = ""
         self.has_copied = self._is_failing = False
@@ -90,9 +97,9 @@ class Replication:
             await tasks.cancel_all()
 
     async def catch_up(self, key: str = "") -> None:
-        """Wait until the copies include all earlier writes, or only those of the object `key`. Return early if that fails.
+        """Wait until replication has copied all earlier writes, or only those of the object `key`.
 
-        Concurrent callers share one round.
+        Return without an error if the copying fails or takes too long. Concurrent callers share the work.
         """
         if self._tasks is not None:
             self._wanted.add(key)
@@ -102,7 +109,7 @@ class Replication:
     async def _copy_wanted(self) -> None:
         async with self._lock:
             wanted, self._wanted, self._next_copy = self._wanted, set(), None
-            # The regular round reports errors that last.
+            # If the error persists, the regular round reports it.
             with suppress(DiscoveryError):
                 if self._copier.copy_objects is not None and "" not in wanted:
                     await self._copier.copy_objects(sorted(wanted))

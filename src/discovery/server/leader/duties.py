@@ -71,7 +71,7 @@ class LeaderTasks:
         await self._tasks.cancel_all()
 
     async def _repeat(self, duty: Callable[[], Awaitable[None]]) -> None:
-        """Run a task again when it has ended."""
+        """Run a leader task, and start it again whenever it ends."""
         while True:
             try:
                 await duty()
@@ -80,10 +80,11 @@ class LeaderTasks:
             await asyncio.sleep(RETRY_PAUSE)
 
     async def reap_tombstones(self) -> None:
-        """Delete tombstones after 15 minutes. Until then they give blocking queries on a prefix a new index after a deletion.
+        """Delete tombstones, the records of deleted keys, after 15 minutes.
 
-        Every server runs this all the time. A new leader then knows the age of the tombstones, however often the leader changes.
-        And `has_tombstones` drops the records of keys that were written again, which no command removes on a follower.
+        A tombstone gives blocking queries on a prefix a new index after a deletion. Every server runs this task, not only the
+        leader, for two reasons. A new leader then knows the age of the tombstones, however often the leader changes. And the call
+        of `has_tombstones` drops the records of keys that were written again, which no command removes on a follower.
         """
         await self._repeat(self._reap_tombstones)
 

@@ -1,4 +1,4 @@
-"""Warnings about objects above a limit, which release 0.3.0 or Consul has stored."""
+"""Warnings about stored objects with texts above our size limits. Release 0.3.0 or Consul may have stored such objects."""
 
 import asyncio
 import logging
@@ -17,7 +17,10 @@ from discovery.telemetry import fields
 
 
 async def report_long_texts(store: StateStore, log: logging.Logger) -> None:
-    """Name each such object once, and then wait until cancelled. This leader stores no further ones."""
+    """Log a warning for each stored object with a text above the size limits, then wait until cancelled.
+
+    One search is enough, because this leader does not accept new objects of that kind.
+    """
     pauses = Pauses()
     for session in store.sessions.list_with_ttl():
         await pauses.pause_if_due()

@@ -11,10 +11,12 @@ from typing import Final
 from discovery.model.server_members import ALIVE, CONFIRMATION_TIME, Member
 
 RECHECK_INTERVAL: Final = 1.0
-"""Seconds until a member is reconciled again if Raft contradicts gossip."""
+"""Seconds until a member is checked again if gossip and Raft disagree, for example about whether a server has left."""
 DRAIN_TIME: Final = 6.0
-"""Seconds until a member that left is reconciled again. Consul's agents still run for `leave_drain_time`, 5 s by default, and may
-register themselves once more."""
+"""Seconds until a member that left is reconciled again.
+
+Consul's agents still run for `leave_drain_time`, 5 s by default, and may register themselves once more.
+"""
 
 
 class MemberQueue:
@@ -45,7 +47,10 @@ class MemberQueue:
             self._set_due(member.name, CONFIRMATION_TIME)
 
     def postpone(self, member: Member, seconds: float = RECHECK_INTERVAL) -> None:
-        """Add a member again that cannot be reconciled completely yet. An earlier time at which it is due remains."""
+        """Queue a member again after `seconds`, because it cannot be fully reconciled yet.
+
+        If it is queued already, do nothing.
+        """
         if member.name in self._due:
             return
         if member.status != ALIVE:
@@ -74,7 +79,10 @@ class MemberQueue:
                 return
 
     def take_due(self) -> dict[str, Member | None]:
-        """Remove and return the names that are due. The values are the members that were deleted from the pool."""
+        """Remove the members that are due, and return them by name.
+
+        The value is the member's last known data if it may no longer be in the gossip pool, and None otherwise.
+        """
         now = asyncio.get_running_loop().time()
         names = [name for name, due in self._due.items() if due <= now]
         for name in names:

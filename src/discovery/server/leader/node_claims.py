@@ -1,8 +1,10 @@
 """Decides whether gossip may change a node of the catalog.
 
-A member *claims* the node that has its name, in any letter case, and the node that has its ID. Every holder of the gossip key can
-copy a name and an ID, so neither proves anything. A registration does, because it needs a token with `node:write`. So the rule
-depends on who has written the node:
+The leader registers each gossip member as a node, with the member's address. Anyone with the gossip key can copy the name and ID
+of another member. If the leader believed such a member, it would send the traffic for the node's services to the forger.
+
+A member *claims* the node that has its name, in any letter case, and the node that has its ID. A claim proves nothing. A
+registration does, because it needs a token with `node:write`. So the rule depends on who has written the node:
 
 | node | written by | a member may claim it |
 |---|---|---|
@@ -13,14 +15,14 @@ depends on who has written the node:
 
 An agent that restarts at a new address therefore moves its node itself:
 
-1. Gossip reports the new address. The leader refuses the claim, and looks at it again each second.
-2. The agent finds its old address in the catalog, and registers the node with its token. So do Consul's agents.
-3. The leader now accepts the claim.
+1. Gossip reports the new address. The leader refuses the claim, and checks it again each second.
+2. The agent finds its old address in the catalog, and registers the node with its token. Consul's agents do that too.
+3. The member now has the registered address, so the leader accepts the claim.
 
-A copy of the name and ID stays at step 1. A forged member at the registered address can at most remove the node or change its
-health, as a false report that a member has left does.
+A forger without the token never gets past step 1. A forged member at the registered address can at most remove the node or change
+its health, which a false report that the member has left can do anyway.
 
-It would not be enough to protect the nodes of live members, because a false report makes any member fail.
+It would not be enough to protect only the nodes of live members, because a false report can make any member count as failed.
 """
 
 from collections.abc import Callable, Iterable
@@ -32,7 +34,10 @@ from discovery.state.store import StateStore
 
 
 class NodeClaims:
-    """Claims of members to nodes. `find_replying` returns the address at which a server replies in Raft, or None."""
+    """Decides whether a gossip member may change the catalog nodes that have its name or ID.
+
+    `find_replying` returns the address at which a server replies in Raft, or None.
+    """
 
     def __init__(
         self, store: StateStore, members: Callable[[], Iterable[Member]], find_replying: Callable[[ServerId], Address | None]
@@ -42,7 +47,7 @@ class NodeClaims:
         self._find_replying = find_replying
 
     def find_refused(self, member: Member) -> Node | None:
-        """Return a node that the registration of a member would change or remove, although the member may not claim it."""
+        """Return a node that registering this member would change or remove although the member has no right to it, or None."""
         catalog = self._store.catalog
         claimed = (catalog.find_node(member.name), catalog.nodes.find_by_id(id_of(member)) if id_of(member) else None)
         return next((node for node in claimed if node is not None and not self._may_claim(member, node)), None)
@@ -69,7 +74,7 @@ class NodeClaims:
 
 
 def _matches_registration(member: Member, node: Node) -> bool:
-    """Return whether a member can have a registered node without redirecting its services."""
+    """Return whether a member matches the node that an agent has registered, so that accepting it redirects no services."""
     if node.node != member.name and fold(node.node) == fold(member.name) and node.id.lower() in ("", id_of(member)):
         # The node would keep its services, and a token for the new spelling could then move it.
         return False

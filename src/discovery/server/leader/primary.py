@@ -1,12 +1,28 @@
-"""The primary datacenter, as each server of another one sees it. Replies of a different cluster with its name are refused.
+"""Link from a secondary datacenter to the primary one, which refuses replies from a different cluster with the same name.
 
-A cluster is recognized by marks in its state (`Origin`). They return with a backup, also on new servers. A secondary datacenter
-stores the marks of the primary one. After a promotion it presents them as its own, if it has copied everything once. There are
-three kinds:
+A secondary datacenter copies data such as policies and tokens from the primary datacenter, and deletes the copies of whatever is
+missing there. If the primary datacenter loses its data and starts empty, the copies may be all that is left. Replication must not
+delete them.
+
+A *mark* is a value in the state that identifies a cluster. The *origin* (`Origin`) is the list of marks that a datacenter has
+stored. A secondary datacenter stores the marks of the primary one. There are three kinds:
 
 - The time at which the anonymous token was created. Consul has it too, and so does every backup.
 - Without ACLs, a hash of the id of the Raft cluster, stored when a secondary datacenter first asks.
 - The trust domain of the mesh. It counts only if one side has no other mark, because the configuration can set it.
+
+The rule: a call to the primary datacenter counts only if that datacenter shows one of the stored marks. For example:
+
+1. `dc2` replicates from `dc1`, and stores the mark of `dc1`.
+2. `dc1` loses all its servers, and starts again empty. Its new anonymous token gives it a new mark.
+3. `dc2` finds no common mark. Its calls raise `PrimaryReplaced`, and it keeps its copies.
+4. The operator restores a backup in `dc1`. The old mark returns with the backup, and replication continues.
+
+Instead of step 4, the operator can accept the new cluster (`Primary.accept`), which loses the copies. Or the operator can promote
+`dc2` to be the primary datacenter. It then shows the stored marks as its own, if it has copied everything at least once.
+
+Comparing the ids of servers or the current id of the Raft cluster would not work, because a backup may be restored on new
+servers.
 """
 
 import asyncio
@@ -54,24 +70,27 @@ class PrimaryReplaced(RequestFailed):
 
 
 class NotPrimary(RequestFailed):
-    """Request for the primary datacenter that has reached another one."""
+    """Error for a request that was meant for the primary datacenter, but has reached a secondary one."""
 
     def __init__(self, primary: str) -> None:
         super().__init__(f"not the primary datacenter, which is {primary}: set the same primary_datacenter on all servers")
 
 
 class TrustDomains(Protocol):
-    """Trust domains of the mesh. Empty means none."""
+    """Source of the mesh's trust domains, which help to recognize the primary datacenter. An empty string means none."""
 
     def get_copied(self) -> str:
-        """Return the one that this datacenter has received from a primary one."""
+        """Return the trust domain that this datacenter has received from a primary datacenter."""
 
     async def fetch(self) -> str:
-        """Return the one of the primary datacenter. Raises `DiscoveryError`."""
+        """Fetch the current trust domain of the primary datacenter. Raises `DiscoveryError`."""
 
 
 def list_token_marks(store: StateStore) -> list[str]:
-    """Return the mark of the anonymous token, if the state has one."""
+    """Return a list with the value that identifies this cluster by its anonymous token's creation time.
+
+    Empty without that token.
+    """
     token = store.acl.tokens.rows.get(ANONYMOUS_ACCESSOR)
     return [] if token is None else [_mark_token(token.created)]
 
@@ -103,15 +122,15 @@ class Primary:
         self._replications: list[Replication] = []
         self._is_replaced = False
         self._is_confirmed = False
-        """Whether the last check has passed, and no call has failed since."""
+        """Whether the last check has recognized the primary datacenter as the same cluster, and no call has failed since."""
         self._origin_matched = asyncio.Event()
-        """Set by each check that finds the marks of the primary datacenter in the stored origin."""
+        """Event that is set whenever a check finds that the primary datacenter's identifying marks are all stored here."""
         self._is_older_until = 0.0
         self._change_lock = asyncio.Lock()
         metrics.replication_primary_replaced.read = lambda: float(self._is_replaced)
 
     def add_replication(self, copier: Copier) -> Replication:
-        """Return a replication that is part of the report. The caller runs it on the leader."""
+        """Create a replication from the primary datacenter, and include it in `report`. The caller runs it on the leader."""
         self._replications.append(Replication(copier, self.name, self._note_complete_copy, self._metrics, self._log))
         return self._replications[-1]
 
@@ -120,10 +139,11 @@ class Primary:
         return ReplicationReport(primary_datacenter=self.name, is_primary_replaced=self._is_replaced, replications=states)
 
     async def delete_token_copies(self) -> None:
-        """Delete the global tokens, on a leader that does not copy them. A promotion would make revoked ones valid again.
+        """Delete the copies of global tokens, on a leader that does not replicate tokens. Runs until it is cancelled.
 
-        It waits until the primary datacenter is recognized. Otherwise a wrong `primary_datacenter` would delete the originals.
-        Runs until it is cancelled.
+        The copies are no longer updated, so revoked tokens would become valid again if this datacenter became the primary one.
+        The deletion waits until the primary datacenter is recognized. Otherwise a wrong `primary_datacenter` would delete the
+        originals.
         """
         self._origin_matched.clear()
         await self._origin_matched.wait()
@@ -143,10 +163,11 @@ class Primary:
     # --- Calls ---
 
     async def call(self, method: Method[Any, Reply], request: Request) -> Reply:
-        """Execute a request in the primary datacenter.
+        """Execute a request in the primary datacenter, and check that it is still the cluster from which the copies came.
 
-        A write is checked before. A read is checked afterwards, because the cluster may be replaced while it waits, and after a
-        failure also before, because a restore may follow the reply of an empty cluster.
+        For a write, the check comes first. For a read, it comes afterwards, because the cluster may be replaced while the read
+        waits. After a failure, a read is checked beforehand too: an empty cluster could reply and then be restored before the
+        later check.
         """
         if method.write or not self._is_confirmed:
             await self._check()
@@ -166,7 +187,7 @@ class Primary:
         return await self._call(self.name, method, replace(request, datacenter=self.name))
 
     async def is_management_token(self, secret: str) -> bool:
-        """Return whether the present cluster has such a global token, also if it has replaced the former one."""
+        """Return whether `secret` is a global management token in the primary datacenter, even if its cluster was replaced."""
         token = await self._fetch_token(secret)
         return token is not None and not token.local and any(link.id == GLOBAL_MANAGEMENT_ID for link in token.policies or ())
 
@@ -177,9 +198,9 @@ class Primary:
     # --- Origin ---
 
     async def accept(self) -> None:
-        """Take the present cluster as the origin of the copies, which the next rounds then replace. Only on the leader.
+        """Accept the cluster that now has the primary datacenter's name, so that replication replaces the copies by its data.
 
-        Nothing changes if it is their origin already.
+        Call this method only on the leader. Nothing changes if the copies already come from that cluster.
         """
         with suppress(DiscoveryError):
             await self._check()
@@ -245,7 +266,10 @@ class Primary:
                 await propose(self._replica, OriginChange(Origin(marks=stored.marks)))
 
     async def _fetch_marks(self, known: Collection[str]) -> list[str]:
-        """Return the marks of the present cluster, except its trust domain. The replication token may not exist there."""
+        """Fetch the values that identify the current cluster of the primary datacenter, except its trust domain.
+
+        The calls do not use the replication token, because that token may not exist in a new cluster.
+        """
         if runtime.monotonic() < self._is_older_until:
             marks = await self._fetch_token_marks()
             if marks and marks[0] in known:
@@ -264,7 +288,7 @@ class Primary:
         except DiscoveryError as error:
             if error.kind is ErrorKind.ACL_DISABLED:
                 return []
-            # A refusal would count as one of the client's token.
+            # If a refusal were passed on, the caller would conclude that the client's token was refused.
             if not is_refusal(error):
                 raise
             token = None

@@ -1,8 +1,10 @@
 """Decisions of autopilot: which servers to promote, demote and remove. Pure functions of the observed state of the servers.
 
 Without redundancy zones, every stable server is a voter. With redundancy zones, each zone has one voter, and its other servers
-are on standby. If the voter fails, a standby of the zone replaces it. Further standbys vote if that makes the number of voters
-odd and at least three. So one of another zone replaces a zone that fails. Promotions come before demotions.
+are *standbys* without a vote. If the voter fails, a standby of the same zone replaces it.
+
+Further standbys get a vote if that makes the number of voters odd and at least three. So if a whole zone fails, a standby of
+another zone replaces its voter. Promotions come before demotions.
 
 Source: Consul's documentation of autopilot and redundancy zones.
 """
@@ -23,7 +25,7 @@ class ServerStatus(msgspec.Struct, frozen=True, kw_only=True):
     voter: bool = False
     leader: bool = False
     may_vote: bool = True
-    """False for read replicas."""
+    """Whether the server may become a voter. False for read replicas."""
     healthy: bool = False
     stable: bool = False
     """Healthy for at least the `server_stabilization_time`, and thus ready to vote."""
@@ -33,7 +35,7 @@ class ServerStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """Ids of the servers to change, in this order."""
+    """Ids of the servers to promote, demote and remove. The changes are made in that order."""
 
     promote: tuple[ServerId, ...] = ()
     demote: tuple[ServerId, ...] = ()
@@ -63,7 +65,7 @@ def decide(servers: Sequence[ServerStatus], *, zones: bool, cleanup: bool, min_q
 
 
 def _keep_majority(servers: Sequence[ServerStatus], demote: list[ServerId]) -> list[ServerId]:
-    """Return `demote`, but without the healthy voters if the others have no healthy majority."""
+    """Return the servers of `demote` that can be demoted now. Healthy ones keep their vote if a healthy majority needs them."""
     voters = [server for server in servers if server.voter]
     healthy = {server.id for server in voters if server.healthy or server.leader}
     leaving = healthy.intersection(demote)
@@ -72,24 +74,31 @@ def _keep_majority(servers: Sequence[ServerStatus], demote: list[ServerId]) -> l
 
 
 def _find_needed_replicas(servers: Sequence[ServerStatus]) -> tuple[ServerId, ...]:
-    """Return the former voters that are now read replicas, if the other voters have no healthy majority among themselves."""
+    """Return the voters that are now configured as read replicas, but must keep their vote.
+
+    They must keep it if the other voters have no healthy majority among themselves.
+    """
     replicas = tuple(server.id for server in servers if server.voter and not server.may_vote)
     others = [server for server in servers if server.voter and server.may_vote]
     return () if 2 * sum(server.healthy or server.leader for server in others) > len(others) else replicas
 
 
 def _choose_successor(servers: Sequence[ServerStatus]) -> ServerId | None:
-    """Return the next leader if a read replica leads. That happens if it wins an election before it is demoted."""
+    """Return a healthy voter to take over if the leader is a read replica, or else None.
+
+    A read replica can lead if it wins an election before it is demoted.
+    """
     if not any(server.leader and not server.may_vote for server in servers):
         return None
     return next((server.id for server in servers if server.voter and server.may_vote and server.healthy), None)
 
 
 def _find_removable(servers: Sequence[ServerStatus], promoted: int, min_quorum: int) -> tuple[list[ServerId], str]:
-    """Return the ids of the dead servers to remove, and the reason why others must stay.
+    """Return the ids of the dead servers to remove, and the reason why other dead servers must stay.
 
-    The dead voters must be a minority, so that no committed entry is lost. At least `min_quorum` voters must remain,
-    with those that are `promoted` just before. A pass later, one more failure would already have cost the majority.
+    The dead voters must be a minority, so that no committed entry is lost. At least `min_quorum` voters must remain, counting the
+    `promoted` servers that get their vote just before. Waiting for autopilot's next check instead would leave a time in which one
+    more failure costs the majority.
     """
     voters = sum(server.voter for server in servers)
     dead_voters = [server.id for server in servers if server.dead and server.voter]
@@ -102,9 +111,10 @@ def _find_removable(servers: Sequence[ServerStatus], promoted: int, min_quorum: 
 
 
 def _choose_zone_voters(servers: Sequence[ServerStatus]) -> set[ServerId]:
-    """Return the ids of the servers that should vote.
+    """Return the ids of the servers that should vote when redundancy zones are used.
 
-    If all servers of a zone are dead, its voter remains while the number needs it and no standby can replace it.
+    If all servers of a zone are dead, the zone's voter keeps its vote as long as it is needed for an odd number of at least three
+    voters, and no standby can replace it.
     """
     voters = {server.id for server in servers if server.may_vote and not server.zone}
     members: dict[str, list[ServerStatus]] = {}

@@ -73,11 +73,15 @@ from .node_claims import NodeClaims
 
 _BATCH_SIZE: Final = 50
 _MAX_SYNC_WAIT: Final = 30.0
-"""Seconds for which a member that returns stays critical if its agent does not report a sync."""
+"""Maximum seconds for which a member that returns from a failure stays critical while its agent has not reported a sync."""
 _SILENT_SYNC_WAIT: Final = 8.0
-"""The same for Consul's agents, which never report one. They sync within 3 s of finding a server."""
+"""Seconds for which a Consul agent that returns from a failure stays critical.
+
+Consul's agents never report that they have synced their checks, but they do so within 3 s of finding a server.
+"""
 _JOIN_WAIT: Final = 30.0
-"""Seconds for which a node without a member stays healthy, so that a server can follow a restart of the others."""
+"""Seconds for which a node stays healthy although gossip does not list it, so that a server can rejoin after the others restart.
+"""
 _RESTART_WAIT: Final = 30.0
 """Seconds for which a failed member stays healthy if it has announced a restart."""
 _RAFT_VERSION_KEY: Final = "raft_version"
@@ -86,7 +90,10 @@ _DEAD_OUTPUT: Final = "Agent not live or unreachable"
 
 
 def has_ttl_session(store: StateStore, node: str) -> bool:
-    """Return whether a node has a session that outlasts the failure of its agent, and that a program expects to last its TTL."""
+    """Return whether a node has a session with a TTL that does not depend on `serfHealth`.
+
+    Such a session survives a failure of the node's agent, and its holder relies on it until the TTL ends.
+    """
     return any(
         read_session_ttl(each.ttl) > 0 and SERF_CHECK_ID not in check_ids(each)
         for each in store.sessions.list_for_node(node).value
@@ -94,12 +101,14 @@ def has_ttl_session(store: StateStore, node: str) -> bool:
 
 
 class Reconciler:
-    """Reconciles members. Works only on the leader.
+    """Updates the catalog and the Raft configuration to match the members of the gossip pool. Works only on the leader.
 
-    `members` returns the LAN pool. `has_contact` returns whether a server replies in Raft, and `address_of` the address at which
-    it is reached, both by server id. `is_trusted` returns whether a server may move to the address of a member.
-    `keeps_server` returns whether a server with this gossip status stays in the Raft configuration when it is gone.
-    `is_needed` returns whether another Raft group has no majority without a server. `awaits_members`: see `AutopilotHooks`.
+    - `members` returns the LAN pool.
+    - `has_contact` returns whether a server replies in Raft, and `address_of` returns its address. Both take a server id.
+    - `is_trusted` returns whether a server may move to the address of a member.
+    - `keeps_server` returns whether a server with this gossip status stays in the Raft configuration although it is gone.
+    - `is_needed` returns whether another Raft group would have no majority without a server.
+    - `awaits_members` is described in `AutopilotHooks`.
     """
 
     def __init__(
@@ -137,18 +146,27 @@ class Reconciler:
         self._metrics = metrics
         self._log = log
         self._ignored_reports: dict[str, str] = {}
-        """Latest report of gossip that Raft contradicts, by server id."""
+        """Last logged gossip report about each server that was ignored because the server still replies in Raft, by server id."""
         self._claims = NodeClaims(store, members, self._find_replying)
         self._differences: dict[str, tuple[tuple[str, str], float]] = {}
-        """ID and address of each live member whose node has others, by name, and since when the member has them."""
+        """Live members whose ID or address differs from their node in the catalog, by name.
+
+        Each value has the member's ID and address, and the time since which the member has had them.
+        """
         self._server_ids: dict[str, ServerId] = {}
-        """IDs of servers by their folded name. A client that takes over the name may replace the ID in the catalog."""
+        """IDs of servers by their case-folded name.
+
+        The catalog is not enough: a client that takes the name may replace the ID there.
+        """
         self._returned: dict[str, tuple[int, float]] = {}
-        """Members that have yet to sync, by name: the index of their critical `serfHealth`, and since when they are alive."""
+        """Members that have returned from a failure, but whose agent has not synced its checks yet, by name.
+
+        Each value has the index at which `serfHealth` became critical, and the time since which the member has been alive again.
+        """
         self._restarting_since: dict[str, float] = {}
-        """Times since when members that have announced a restart have failed, by name."""
+        """Time at which each member failed after it had announced a restart, by name."""
         self._absent_since: dict[str, float] = {}
-        """Times since when healthy nodes have had no member, by name."""
+        """Time since which each healthy node of the catalog has been missing from gossip, by name."""
         self._limited_log = RateLimitedLog(log)
 
     async def reconcile_all(self) -> float:
@@ -190,9 +208,9 @@ class Reconciler:
         return min(wait_seconds, join_seconds or math.inf)
 
     async def _remove_unknown_node(self, node: Node) -> None:
-        """Deregister a node without a member, unless that would end a session before its TTL.
+        """Deregister a node that gossip does not list, unless that would end one of its sessions before the TTL.
 
-        It may only have failed: gossip does not tell a server about members that had failed before it started.
+        The node may only have failed, because gossip does not tell a server about members that failed before the server started.
         """
         if not has_ttl_session(self._store, node.node):
             self._log.info("deregistering node that is not a member", extra=fields(node=node.node))
@@ -204,7 +222,10 @@ class Reconciler:
         await self._deregister_consul_service(node.node)
 
     async def _fail_absent_nodes(self, nodes: list[Node]) -> float:
-        """Mark nodes without a member critical, because gossip never reports their failure. Return like `reconcile_all`."""
+        """Mark nodes critical that gossip has not listed for a while, because gossip will never report their failure.
+
+        Return the seconds after which another call is needed, or infinity.
+        """
         now, nodes = runtime.monotonic(), [node for node in nodes if self._serf_status(node.node) == PASSING]
         # A new leader counts its election as contact with all servers, so contact only postpones the failure.
         self._absent_since = {
@@ -250,7 +271,7 @@ class Reconciler:
             if self._servers.check(member):
                 self._server_ids[fold(member.name)] = server.id
             elif member.status == ALIVE:
-                # It is queued again when it has confirmed its claim.
+                # The member is queued again when it has been confirmed as a server.
                 return
         if member.status != FAILED:
             self._restarting_since.pop(member.name, None)
@@ -307,7 +328,11 @@ class Reconciler:
         await propose(self._replica, c.Register(request, current_time()))
 
     async def _refuse_claim(self, member: Member, node: Node, *, has_failed: bool) -> None:
-        """Wait for the agent to register the node. If `has_failed`, the node's own agent has lost its name in gossip."""
+        """Do not register a `member` that has no right to `node`, and check again later whether its agent has registered.
+
+        `has_failed` says that the node's own agent is assumed to be gone, because gossip shows a different ID or address under
+        its name. The node is then marked as failed.
+        """
         self.queue.postpone(member)
         self._limited_log.warning(
             "member differs from the node in the catalog, waiting for its agent to register. If this repeats, give the agent a "
@@ -322,9 +347,10 @@ class Reconciler:
             await self._register_failure(node.node, node.id, node.address)
 
     async def _remove_former_server(self, client: Member) -> bool:
-        """Remove the service `consul` and the vote that a client has had as a server. Return False if that server still replies.
+        """Clean up after a server that has returned as a client: remove its service `consul`, and remove it from Raft.
 
-        Without a server that does not reply, the others have a majority at least as easily as before.
+        Return False if the former server still replies in Raft. The removal is safe, because dropping a server that does not
+        reply cannot make it harder for the others to reach a majority.
         """
         former = self._find_former_servers(client)
         for server in former:
@@ -347,7 +373,7 @@ class Reconciler:
             await propose(self._replica, c.Deregister(request))
 
     def _find_former_servers(self, client: Member) -> list[Server]:
-        """Return the servers of the Raft configuration whose ID or name a client has, unless gossip knows them elsewhere."""
+        """Return the Raft servers whose ID or name `client` now has, except those that gossip still lists elsewhere."""
         node = self._find_node(client.name)
         ids = {id_of(client), self._server_ids.get(fold(client.name), "").lower(), node.id.lower() if node is not None else ""}
         found = [server for server in self._replica.configuration.servers if server.id.lower() in ids]
@@ -359,7 +385,7 @@ class Reconciler:
         return [server for server in found if server.id not in elsewhere]
 
     def _awaits_sync(self, member: Member) -> bool:
-        """Return whether a member that has failed must stay critical, because its checks have results from before that."""
+        """Return whether a member that has returned must stay critical, because its check results are from before its failure."""
         checks = self._store.catalog_reads.node_checks(member.name).value
         failed_at = next((each.modify_index for each in checks if each.check_id == SERF_CHECK_ID and each.status == CRITICAL), 0)
         is_stale = any(check.status != CRITICAL and check.modify_index < failed_at for check in checks)
@@ -373,7 +399,10 @@ class Reconciler:
         return now - self._returned[member.name][1] < limit
 
     def _find_original(self, member: Member) -> Member | None:
-        """Return the live member at another address whose place in the catalog a new member would take, with its node ID."""
+        """Return the live member whose node ID the new `member` has copied, or None.
+
+        The original is at another address. Registering the new member would take its place in the catalog.
+        """
         member_id = id_of(member)
         stored = self._store.catalog.nodes.find_by_id(member_id) if member_id else None
         if stored is None or self._find_node(member.name) is not None:
@@ -383,7 +412,7 @@ class Reconciler:
         return next((owner for owner in owners if (owner.address, owner.port) != address), None)
 
     def _measure_difference(self, member: Member) -> float:
-        """Return the seconds for which a member has had its ID and address, if the node of its name has others. Otherwise 0."""
+        """Return for how many seconds a member's ID or address has differed from its node in the catalog. 0 if they match."""
         node, claim, now = self._find_node(member.name), (id_of(member), member.address), runtime.monotonic()
         known, since = self._differences.pop(member.name, (claim, now))
         if node is None or (node.id.lower(), node.address) == claim:
@@ -486,7 +515,7 @@ class Reconciler:
         return self._store.catalog.find_node(name)
 
     def _find_replying(self, server_id: ServerId) -> Address | None:
-        """Return the address of a server of the Raft configuration that is this one or still replies to it."""
+        """Return the address of a Raft server if it is this server or still replies to this one. Otherwise return None."""
         known = self._replica.configuration.get(server_id)
         if known is None or not (server_id == self._replica.server_id or self._has_contact(server_id)):
             return None
@@ -555,11 +584,14 @@ class Reconciler:
         return True
 
     def _is_copy(self, server: ServerMember) -> bool:
-        """Return whether the id of a member belongs to a server with another name."""
+        """Return whether a member has copied its server id from a server with a different name."""
         return any(each.id == server.id and each.name != server.name for each in self._servers.list_all())
 
     def _log_contradiction(self, server: Server, report: str) -> None:
-        """Log that gossip contradicts Raft, once for each report. It does so for a moment whenever a server leaves."""
+        """Log once that a gossip report is ignored because the server still replies in Raft.
+
+        This is normal while a server leaves.
+        """
         if self._ignored_reports.get(server.id) != report:
             self._ignored_reports[server.id] = report
             self._log.info(
@@ -568,10 +600,11 @@ class Reconciler:
             )
 
     async def _release_address(self, server: Server) -> None:
-        """Give a server that has moved its new address, so that another one can have the old address. It keeps its vote.
+        """Write a moved server's new address to the Raft configuration, so that another server can have its old address.
 
-        Addresses must be unique after each change. If servers have exchanged theirs, the new address is still taken. It is then
-        written with a leading zero in the port, until this server is reconciled itself.
+        The server keeps its vote. Addresses must be unique after each change. If two servers have swapped addresses, the new
+        address is still taken. It is then written with a leading zero in the port, such as `host:08300`, until the moved server
+        is reconciled.
         """
         address = self._address_of(server.id)
         while any(other.address == address for other in self._replica.configuration.servers):

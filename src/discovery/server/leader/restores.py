@@ -27,7 +27,7 @@ from .duties import LeaderDuties
 _log = logging.getLogger(__name__)
 
 _CHUNK_BYTES: Final = 768 * 1024
-"""More than half a block, so that each chunk is a log entry of its own."""
+"""Minimum bytes of a restore chunk, except the last. It is over half of a log entry's limit, so each chunk gets its own entry."""
 _CHUNKS_IN_FLIGHT: Final = 8
 
 
@@ -65,7 +65,10 @@ class Restores:
             await self._restore_snapshots(partial(_read_snapshots, archive))
 
     async def _restore_snapshots(self, read: Callable[[], Iterator[Iterator[bytes]]]) -> None:
-        """Restore the state and its external data. Each call of `read` yields their snapshots from the start."""
+        """Restore the state, and any data that a feature stores outside the state.
+
+        Each call of `read` returns a new iterator over the archive's snapshots, starting with the first.
+        """
         used_capabilities, has_more = await asyncio.to_thread(_verify_all, self._store.schema, read())
         if has_more and not await self._find_external_data(used_capabilities):
             raise InvalidSnapshot("there is data after the footer")
@@ -106,13 +109,16 @@ class Restores:
             await _wait_for_results(proposed, remaining=0)
 
     def _propose(self, command: c.RestoreChunk, term: int) -> asyncio.Future[Result]:
-        """Propose a chunk, unless the leader has changed: earlier chunks may be missing then."""
+        """Propose a chunk of a restore.
+
+        Raise `NoLeader` if the term is no longer `term`, because earlier chunks may be missing.
+        """
         if self._replica.term != term:
             raise NoLeader
         return self._replica.propose(command)
 
     async def _discard_unfinished(self) -> None:
-        """End a restore that failed, or that an earlier leader began. No server can compact its log until then."""
+        """Discard an unfinished restore that failed or that an earlier leader began. No server can compact its log until then."""
         if self._store.is_restoring and not self._lock.locked():
             # An empty snapshot is invalid, so all servers refuse it and forget the chunks before it.
             await self._replica.propose(c.RestoreChunk(runtime.create_uuid(), b"", last=True))
@@ -125,7 +131,10 @@ def _read_snapshots(archive: BinaryIO) -> Iterator[Iterator[bytes]]:
 
 
 def _verify_all(schema: Schema, snapshots: Iterator[Iterator[bytes]]) -> tuple[set[str], bool]:
-    """Return the capabilities of the first snapshot, and whether others follow. Raises `InvalidSnapshot`."""
+    """Verify all snapshots of an archive. Return the capabilities that the first uses, and whether there are more snapshots.
+
+    Raises `InvalidSnapshot`.
+    """
     used_capabilities, has_more = verify_snapshot(schema, next(snapshots)), False
     for snapshot in snapshots:
         verify_snapshot(schema, snapshot)

@@ -1,16 +1,22 @@
 """Records of revoked management secrets, which keep a leader from creating `acl.tokens.initial_management` again.
 
-A leader creates that token if no token has its secret, so it must tell a revoked secret from a new one. It does not know the
-files of the other servers, and files change. So it records each management token before it deletes it or removes its policy.
+A leader creates the configured management token if no token has its secret. So it must tell a revoked secret from a new one. It
+cannot know which secrets are in the configuration files of the other servers, and those files change. So it records each
+management token before it deletes the token or removes its policy. For example:
 
-A record is a role without permissions, whose ID is a hash of the secret. Its description is the accessor of the token that may
-still have this secret, if there is one. Clients cannot create, change or delete such a role, and the HTTP API does not list it.
+1. The configured secret leaks, and an operator deletes its token. The leader first writes a record for the secret.
+2. Another server becomes the leader. It still has the secret in its configuration, and finds no token with it.
+3. The new leader finds the record, so it logs that the secret is revoked instead of creating the token.
+
+A *record* is a role without permissions, whose ID is a hash of the secret. Its description is the accessor of the token that is
+still allowed to have this secret, if there is one. Clients cannot create, change or delete such a role, and the HTTP API does not
+list it.
 
 A table of its own would not work: servers of release 0.3.0 would drop it, or could not read the log. A role stays in their
 snapshots, is copied to each secondary datacenter, and is part of an export to Consul.
 
-Records of secrets that are known to be configured are permanent. Of the others only the newest remain, because programs such as
-Vault may create and delete management tokens all day.
+Records of secrets that are known to be configured are permanent. Of the other records only the newest are kept, because programs
+such as Vault may create and delete management tokens all day.
 """
 
 import asyncio
@@ -38,11 +44,14 @@ _INITIAL_DESCRIPTIONS: Final = (INITIAL_DESCRIPTION, "Master Token")
 _PERMANENT_PREFIX: Final = f"{REVOCATION_PREFIX}configured-"
 MAX_RECENT: Final = 1000
 _HASH_ROUNDS: Final = 20_000
-"""A configured secret can be any text, so a fast hash would let its reader test many guesses."""
+"""Rounds of the hash of a revoked secret. A configured secret may be weak, and a fast hash would let a reader guess it."""
 
 
 class Revocations:
-    """Records as the leader uses them. `secret` is the configured one of this server. Writes raise `DiscoveryError`."""
+    """The leader's access to the records of revoked management secrets. Methods that write raise `DiscoveryError`.
+
+    `secret` is the management secret in this server's configuration.
+    """
 
     def __init__(self, replica: Replica, store: StateStore, *, secret: str, is_primary: bool, log: logging.Logger) -> None:
         self._replica = replica
@@ -54,7 +63,10 @@ class Revocations:
         """Permanent records that this server has seen as leader. It writes them again after a restore."""
 
     async def record(self, token: TokenRow, *, is_deleted: bool = True) -> None:
-        """Record a token that is about to be deleted or to lose its policy, if a server may have its secret in a file."""
+        """Record a token's secret as revoked before the token is deleted or loses its management policy.
+
+        Only secrets that a server may have in its configuration file are recorded.
+        """
         is_configured = token.secret == self._secret or token.description in _INITIAL_DESCRIPTIONS
         if not is_configured and (not self._is_primary or token.auth_method or GLOBAL_MANAGEMENT.id not in token.policies):
             return
@@ -80,7 +92,7 @@ class Revocations:
             await self._write(replace(record, description=token.accessor))
 
     async def is_secret_revoked(self) -> bool:
-        """Return whether the configured secret has a record, and make that record permanent."""
+        """Return whether the configured management secret is recorded as revoked. If it is, make the record permanent."""
         if not self._list():
             return False
         key = await _compute_id(self._secret)
@@ -98,9 +110,10 @@ class Revocations:
         )
 
     async def enforce(self) -> None:
-        """Write the records that a restore has dropped, and delete the configured tokens that exist despite a record.
+        """Write again the revocation records that a restore has dropped, and delete configured tokens whose secret is revoked.
 
-        Those come from a leader of an older release, or are the outdated copies of a promoted secondary datacenter.
+        Such a token was created by a leader of an older release, or is an outdated copy in a secondary datacenter that was
+        promoted.
         """
         await self._replica.finish_entry()
         dropped = [each for each in self._permanent.values() if each.id not in self._store.acl.roles.rows]

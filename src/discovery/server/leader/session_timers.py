@@ -64,7 +64,10 @@ class SessionTimers:
         self._timers[session.id] = loop.call_later(ttl * _TTL_MULTIPLIER, self._expire, session.id)
 
     def find_expiry(self, session_id: str) -> asyncio.Task[None] | None:
-        """Return the task that destroys a session whose timer has fired. Until it ends, a renewal would not keep the session."""
+        """Return the task that is destroying an expired session, or None.
+
+        While that task runs, a renewal cannot save the session.
+        """
         return self._expiries.get(session_id)
 
     def _expire(self, session_id: str) -> None:

@@ -15,7 +15,7 @@ _LENGTH: Final = 32
 
 
 def sign(cluster_id: str, text: str) -> str:
-    """Return a text that only a holder of the cluster id can create for `text`, and that does not reveal that id."""
+    """Return a signature of `text`. Only a holder of the cluster id can create it, and it does not reveal the id."""
     return hmac.new(cluster_id.encode(), text.encode(errors="replace"), "sha256").hexdigest()[:_LENGTH]
 
 
@@ -25,7 +25,10 @@ def is_signed(cluster_id: str, text: str, signature: str) -> bool:
 
 
 class AddressProofs:
-    """Creates and checks the proofs. Unless `are_required`, there are none, and all addresses are trusted."""
+    """Signs this server's gossip address, and checks the signatures of other servers.
+
+    If `are_required` is False, nothing is signed, and all addresses are trusted.
+    """
 
     def __init__(self, get_cluster_id: Callable[[], str], *, are_required: bool) -> None:
         self._get_cluster_id = get_cluster_id

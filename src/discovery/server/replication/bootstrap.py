@@ -58,13 +58,19 @@ from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from .replica import Replica
 
 _ACCEPTANCE_SECONDS: Final = 6.0
-"""Time for which a server rejects other sets after it has accepted one."""
+"""Time for which a server that has accepted a proposed set of founding servers rejects proposals of other sets."""
 _PROPOSAL_TIMEOUT: Final = _ACCEPTANCE_SECONDS / 2
-"""Seconds. Well below `_ACCEPTANCE_SECONDS`, so that no acceptance expires before the configuration is written."""
+"""Maximum seconds to wait for the replies to a proposal.
+
+It is well below `_ACCEPTANCE_SECONDS`, so that no acceptance expires before the configuration is written.
+"""
 _ABSENCE_SECONDS: Final = 5.0
 """Time for which a server looks for an initial member before it continues without it."""
 _SEARCH_VALID_SECONDS: Final = 2 * _PROPOSAL_TIMEOUT
-"""Time for which a search without a result counts. The next search, in which silent hosts time out, ends before."""
+"""Time for which an initial member counts as absent after a search did not find it.
+
+The next search ends within this time, even if it has to wait for hosts that do not reply.
+"""
 
 
 class _NotReady(Exception):
@@ -110,7 +116,7 @@ class Bootstrap:
         self._accepted_until = 0.0
         self._first_search_at = math.inf
         self._searched_at: dict[str, float] = {}
-        """Initial members that the latest search has not found, and the time of its end."""
+        """Time at which the latest search ended, by the name of each initial member that it did not find."""
         self._has_found_cluster = False
         self._token = runtime.create_secret(16).hex()
         self._reason = ""
@@ -143,7 +149,10 @@ class Bootstrap:
             self._running = False
 
     def handle_request(self, request: BootstrapRequest) -> BootstrapReply:
-        """Reply to a proposal, or write the configuration that a founder confirms. Raises `RequestFailed` if that is invalid."""
+        """Reply to a proposal to create the cluster, or write the first configuration if a founding server says to do so.
+
+        Raises `RequestFailed` if that configuration is invalid.
+        """
         replica = self._replica
         may_found = not (self._has_found_cluster and any(is_placeholder(ServerId(each)) for each in request.servers))
         if replica.is_uninitialized and request.token == self._token and replica.server_id in request.servers and may_found:
@@ -173,7 +182,10 @@ class Bootstrap:
     # --- Candidates for the first configuration ---
 
     def _find_voters(self) -> list[ServerMember]:
-        """Return the servers that may vote and have not left, sorted by id. Only this server if one is enough."""
+        """Return the servers that may vote and have not left, sorted by id.
+
+        With `bootstrap_expect` 1, return only this server.
+        """
         servers = [server for server in find_servers(self._members(), self._datacenter) if server.voter and server.status != LEFT]
         if self._expect == 1:
             servers = [server for server in servers if server.id == self._replica.server_id]
@@ -212,7 +224,7 @@ class Bootstrap:
         return [name for name in self._initial_members if all(server.name != name for server in founders)]
 
     def _add_placeholders(self, founders: Sequence[ServerMember]) -> list[Server]:
-        """Return the servers of the first configuration, sorted by id."""
+        """Return the servers of the first configuration, sorted by id: the founders, and a placeholder for each absent member."""
         servers = [Server(server.id, server.rpc_address) for server in founders]
         servers += (
             Server(ServerId(PLACEHOLDER_PREFIX + name), self._initial_members[name]) for name in self._list_absent(founders)
@@ -220,7 +232,7 @@ class Bootstrap:
         return sorted(servers, key=lambda server: server.id)
 
     def _explain_need(self, absent: Sequence[str], now: float) -> str:
-        """Return why this server creates no cluster without the `absent` members, or an empty text."""
+        """Return why this server must not create the cluster without the `absent` members, or an empty string if it may."""
         if absent and self._has_found_cluster:
             return (
                 f"a cluster has existed since the start of this member, and {', '.join(absent)} may have its data: start them. "
@@ -231,7 +243,7 @@ class Bootstrap:
         return f"still looking for {', '.join(unsearched)}" if unsearched else ""
 
     async def _search_existing_cluster(self) -> None:
-        """Record which initial members are absent. Raises `_NotReady` if a server that is no founder may have data."""
+        """Record which initial members are absent. Raises `_NotReady` if a server that is not a founder may have data."""
         loop, founders = asyncio.get_running_loop(), self._find_voters()
         self._first_search_at = min(self._first_search_at, loop.time())
         absent = self._list_absent(founders)
@@ -262,7 +274,7 @@ class Bootstrap:
             try:
                 reply = await self._pool.call(target, methods.STATUS_BOOTSTRAP, request, timeout=_PROPOSAL_TIMEOUT)
             except (NoReply, RpcError, OSError) as error:
-                # It may be busy, refuse the certificate, or run etcd.
+                # The server there may be busy, refuse the certificate, or run etcd.
                 return f"{address} accepts connections and may have data, but gives no valid reply: {describe_error(error)}"
             self._has_found_cluster |= _knows_election(reply)
             # A founder that waits for its first election has no data. Two such founders must not wait for each other.
@@ -307,7 +319,10 @@ class Bootstrap:
         return reply
 
     def _write_configuration(self, servers: Sequence[ServerMember]) -> bool:
-        """Write the first configuration. Return False if there is one. Raises `_NotReady` if the members have changed."""
+        """Write the first configuration.
+
+        Return False if this server already has one. Raises `_NotReady` if the members changed.
+        """
         if not self._replica.is_uninitialized:
             return False
         if [server.id for server in self._find_voters()] != [server.id for server in servers]:
@@ -324,9 +339,10 @@ class Bootstrap:
     # --- Confirmations ---
 
     async def _ask_founders(self) -> dict[ServerId, BootstrapReply]:
-        """Return the replies of the other founders. Return none unless all have replied, and none knows of an election.
+        """Ask the other founding servers for their state, and return their replies.
 
-        Raises `_NotReady` if a member that was absent knows of one.
+        Return an empty dictionary if one of them does not reply or knows of an election. Raises `_NotReady` if an initial member
+        that was absent knows of an election.
         """
         founders = sorted(self._replica.configuration.ids())
         others = [server_id for server_id in founders if server_id != self._replica.server_id and not is_placeholder(server_id)]
@@ -357,7 +373,10 @@ class Bootstrap:
         await asyncio.gather(*(self._call(each, msgspec.structs.replace(request, token=tokens[each])) for each in tokens))
 
     async def _call(self, server_id: ServerId, request: BootstrapRequest) -> BootstrapReply | None:
-        """Return None if the call fails. The next attempt repeats it."""
+        """Send a bootstrap request to a server, and return its reply, or None if the call fails.
+
+        The next attempt repeats the call.
+        """
         try:
             return await self._pool.call(
                 self._address_of(server_id), methods.STATUS_BOOTSTRAP, request, timeout=_PROPOSAL_TIMEOUT

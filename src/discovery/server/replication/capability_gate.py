@@ -10,11 +10,17 @@ from discovery.state.store import StateStore
 from discovery.tasks import runtime
 
 _DISPOSABLE_VALID_SECONDS: Final = 1.0
-"""Time for which a disposable capability stays available. A comparison reads all members, which may be thousands."""
+"""Time for which a successful check of a disposable capability, one whose data older servers may drop, is cached.
+
+Each check reads all gossip members, and there may be thousands.
+"""
 
 
 class CapabilityGate:
-    """Comparison of a capability with the gossip tags of the `servers`. `peers` returns the ids in the Raft configuration."""
+    """Checks in the gossip tags of the `servers` that all of them support a capability.
+
+    `peers` returns the ids of the servers in the Raft configuration.
+    """
 
     def __init__(
         self,

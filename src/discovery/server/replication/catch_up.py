@@ -33,7 +33,7 @@ class CatchUpMonitor:
         self._name_of = name_of
         self._log = log
         self.progress: dict[ServerId, str] = {}
-        """Description for each server that is behind. A follower knows only its own."""
+        """Text that describes the progress of each server that is behind. On a follower, it covers only that follower."""
 
     async def run(self) -> None:
         """Update `progress` and log its changes until cancelled."""

@@ -19,7 +19,10 @@ _GROWTH_STEP_BYTES: Final = 1 << 20
 
 
 class Compaction:
-    """Size of the log of one replica. `guard` wraps the callbacks of the writer, so that none runs after the replica stops."""
+    """Tracks the size of one replica's log, and deletes the entries that a snapshot covers.
+
+    `guard` wraps the callbacks of the log writer, so that none of them runs after the replica has stopped.
+    """
 
     def __init__(
         self,
@@ -40,7 +43,7 @@ class Compaction:
         self._grown_bytes = 0
         self._applied = AppliedEntries(raft.applied_index)
         self._end = 0
-        """Index up to which the stored log is being deleted. 0 if it is not."""
+        """Index up to which the stored log is being deleted. 0 if no deletion is in progress."""
         self._must_shrink = False
         """Whether the next step makes the files of the log smaller."""
 
@@ -54,7 +57,7 @@ class Compaction:
             self.on_grown()
 
     def forget_applied(self, meta: SnapshotMeta) -> None:
-        """Continue to count after a snapshot that replaces the state and the log."""
+        """Restart the count of applied entries after a received snapshot has replaced the state and the log."""
         self._applied = AppliedEntries(meta.index)
 
     def measure_log(self) -> tuple[int, int]:
@@ -70,11 +73,11 @@ class Compaction:
 
     @property
     def unused_bytes(self) -> int:
-        """Space of deleted entries that the log had at the start of this server."""
+        """Bytes in the log file that deleted entries had left unused when this server started."""
         return self._log_store.unused_bytes
 
     def can_shrink(self, meta: SnapshotMeta) -> bool:
-        """Return whether the entries after a snapshot are few enough to be copied at once."""
+        """Return whether few enough entries follow the snapshot to copy them in one step, which makes the log file smaller."""
         return self._applied.measure_after(meta.index)[1] <= self._compute_copy_limit()
 
     def _compute_copy_limit(self) -> int:
@@ -82,10 +85,11 @@ class Compaction:
         return min(MAX_SHRINK_COPY, max(self._space.snapshot_bytes, MAX_SHRINK_COPY // 32))
 
     def compact(self, meta: SnapshotMeta, trailing: int, *, shrinks: bool) -> bool:
-        """Delete the log entries that a durable snapshot covers, except the last `trailing` commands, within a limit in bytes.
+        """Delete the log entries that a durable snapshot covers, but keep the last `trailing` commands for slow followers.
 
-        Return False if further entries remain because followers need them. Call again later then.
-        With `shrinks`, also return the space to the file system, as far as `can_shrink` allows it.
+        Fewer are kept if they exceed a limit in bytes. Return False if more entries had to stay because followers still need
+        them. The caller must then call again later. With `shrinks`, also return the space to the file system, if `can_shrink`
+        allows that.
         """
         limit = compute_trailing_limit(meta.size, self._space.spare_bytes + self._applied.measure_after(0)[1])
         max_count = self._applied.count_by_bytes(meta.index, limit)

@@ -3,6 +3,9 @@
 Messages from the leader do not prove that a state is current. A follower still receives them while its disk is full, or after
 it has failed to apply an entry. So `Replica.condition` combines all causes into one value, and each path of reads decides by it.
 
+To *replay* the log is to apply the stored entries again after a restart. The leader *rebuilds* a server that has lost its log by
+sending it again. A state is *frozen* if it cannot follow the log until an operator acts or the disk recovers.
+
 The first row whose cause holds is the condition:
 
 | condition    | cause                                                        | stale reads    | tokens         | frozen |
@@ -18,14 +21,20 @@ The first row whose cause holds is the condition:
 | DISK_HANGS   | It does not lead, and a write has taken `HANG_SECONDS`.      | leader, or own | leader, or own | yes    |
 | CURRENT      | None of these. It applies all that it receives.              | own            | own            |        |
 
-"Own" is the state of this replica. "Leader, or own" uses it only if no leader replies, and the reply then has its true age. For
-tokens, `acl.down_policy` must allow that, and no leader may have continued to work after the state froze, because it may have
-revoked them (`Replica.find_token_source`). etcd's API cannot state an age, so it refuses all reads after such a leader
-(`Replica.is_left_behind`). A token first waits for the end of CATCHING_UP (`Replica.finish_replay`).
-A CURRENT replica may have lost its leader, and `Replica.last_contact` tells for how long.
+The columns "stale reads" and "tokens" say whose state answers a stale read, and whose state checks a token:
 
-A *frozen* state stays behind until an operator or the disk acts. All watches fire when that begins, so that no cache or blocking
-query keeps waiting for a change. A frozen replica serves no subscriptions, and leaves all reads that are not stale to the leader.
+- "own": the state of this replica.
+- "leader": the request is forwarded to the leader.
+- "leader, or own": the leader if one replies, and otherwise this replica, whose reply then states its true age. For tokens,
+  `acl.down_policy` must allow that. Also, no leader may have continued to work after the state froze, because that leader may
+  have revoked tokens (`Replica.find_token_source`). etcd's API cannot state an age, so it refuses all reads after such a leader
+  (`Replica.is_left_behind`).
+- "refused": the request fails. During CATCHING_UP, the check of a token first waits for the end of that condition
+  (`Replica.finish_replay`).
+
+When a state freezes, all watches fire, so that no cache or blocking query keeps waiting for a change. A frozen replica serves no
+subscriptions, and leaves all reads that are not stale to the leader. A CURRENT replica may have lost its leader, and
+`Replica.last_contact` says for how long.
 
 Example:
 
@@ -40,11 +49,14 @@ import enum
 from typing import Literal
 
 Source = Literal["own", "leader", "leader, or own", "refused"]
-"""State that answers a read."""
+"""Whose state may answer a read: that of this replica, that of the leader, the leader's if possible, or none."""
 
 
 class Condition(enum.Enum):
-    """Row of the table above. `reason` is for operators. Followers report the name to the leader, so it must not change."""
+    """Condition of a replica, with the reads that it allows. The table in the module's docstring explains each value.
+
+    `reason` is a text for operators. Followers report the name of the value to the leader, so the names must not change.
+    """
 
     STOPPED = "it has stopped", "refused", "refused", False
     CANNOT_APPLY = "it cannot apply an entry of its log", "leader, or own", "leader, or own", True
@@ -64,5 +76,8 @@ class Condition(enum.Enum):
 
     @property
     def lacks_state(self) -> bool:
-        """Whether the state may be older than it has been before, so that its size and its content prove nothing."""
+        """Whether the state may lack data that this server had earlier, for example while it replays its log after a restart.
+
+        A missing row or a small state is then not a sign of a deletion.
+        """
         return self.tokens == "refused"

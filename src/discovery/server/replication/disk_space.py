@@ -1,9 +1,25 @@
-"""Free space for the Raft log, and the writes that are refused when there is little left.
+"""Free disk space for the Raft log, and the writes that are refused when little is left.
 
-Below a reserve, this server accepts only writes that need no further space, such as deletions. An operator can thus free space
-before the disk is full. Results of health checks are accepted too, so that clients do not use failed instances.
+A server with a full disk cannot even delete data. A deletion is a new log entry, and the space of the deleted data returns only
+after a new snapshot has been written. So the server must stop growing while it still has space for both.
 
-Only a snapshot returns the space of deleted data. So a server also keeps space for a snapshot of half of its data.
+Terms:
+
+- The *reserve* is free space for the log: by default 64 MiB, but at most 5 % of the file system.
+- The *snapshot reserve* is further free space for a snapshot of half of the data, at most 768 MiB.
+- Space is *low* when less than both reserves together is free. The disk is *full* when a write of the log has failed for lack of
+  space.
+
+The rule: while space is low, the server refuses commands that may add data. It accepts deletions. It also accepts results of
+health checks, so that clients do not use failed instances. For example, on a single server with 200 MiB of data:
+
+1. The free space falls below 164 MiB (64 + 100). Writes of keys now fail with "no space for new data".
+2. The operator deletes 150 MiB of keys. The deletions fit into the reserve.
+3. The server writes a snapshot of the remaining 50 MiB, and deletes the older snapshots and the log.
+4. More than the snapshot reserve and 1.25 times the reserve is free, so all writes are accepted again.
+
+A check once a second would not be enough, because fast writers can use up the reserve between two checks. So the accepted
+commands are counted too (`record_proposal`).
 """
 
 import asyncio
@@ -26,10 +42,10 @@ from discovery.telemetry import Metrics, fields
 _CHECK_INTERVAL: Final = 1.0
 _RETRY_PAUSE: Final = 30.0
 _RECOVERY_FACTOR: Final = 1.25
-"""Multiple of the reserve at which writes are accepted again."""
+"""Multiple of the reserve that must be free before a server that was low on space accepts all writes again."""
 _MIN_UNCHECKED_BYTES: Final = 64 << 10
 _MAX_SNAPSHOT_RESERVE: Final = 768 << 20
-"""Limit of the bytes that are kept for a snapshot. The alert about a filling disk thus precedes every refusal."""
+"""Maximum bytes that are kept free for a snapshot. With this limit, the alert about a filling disk comes before any refusal."""
 _GROWING_OPERATIONS: Final = ("set", "cas", "lock")
 """Operations on keys, nodes and services that add data, or replace it by other data of any size."""
 
@@ -57,9 +73,9 @@ class DiskSpace:
         self._free_bytes = self._required_bytes = 0
         self._growth_bytes = self._snapshot_reserve = 0
         self.new_snapshot_bytes = 0
-        """Bytes that `guard` has passed. They are the purpose of the snapshot reserve, and count towards it until a reset."""
+        """Bytes written so far for the snapshot in progress. The space kept free for a snapshot is reduced by this amount."""
         self.estimate_snapshot: Callable[[], int] = lambda: 0
-        """Returns the bytes of the snapshot for which space is kept."""
+        """Returns how many bytes should be kept free for the next snapshot."""
         self._left_bytes = 0
         """Free space that remains when all accepted commands are stored."""
         self._unchecked_bytes = 0
@@ -90,15 +106,15 @@ class DiskSpace:
 
     @property
     def is_ample(self) -> bool:
-        """Whether twice the reserve is free beside the space for a snapshot, so that writes would not be refused soon."""
+        """Whether there is plenty of free space: twice the reserve for the log, plus the space that is kept for a snapshot."""
         return self._left_bytes >= 2 * self._required_bytes + self._snapshot_reserve and not (self.is_low or self.is_full)
 
     @property
     def snapshot_bytes(self) -> int:
-        """Bytes that a new snapshot could have at the last check.
+        """Maximum size of a new snapshot, according to the last check of the free space.
 
-        It may use half of the free space in any case, because a snapshot is the only way to shorten the log. While writes are
-        refused, it may also use half of the reserve.
+        A snapshot may always use half of the free space, because it is the only way to shorten the log. While writes are refused,
+        it may also use half of the reserve.
         """
         return self._compute_snapshot_bytes(0.5 if self.is_low else _RECOVERY_FACTOR)
 
@@ -106,14 +122,14 @@ class DiskSpace:
         return max(self._free_bytes - int(self._required_bytes * kept_reserves), self._free_bytes // 2)
 
     def measure_snapshot_space(self) -> int:
-        """Return the present `snapshot_bytes`. Raises `OSError`."""
+        """Measure the free space now, and return the maximum size of a new snapshot. Raises `OSError`."""
         self._measure()
         return self.snapshot_bytes
 
     def record_proposal(self, size: int) -> None:
-        """Check the space now if the accepted commands could use up the reserve before the next periodic check.
+        """Count a proposal of `size` bytes, and measure the free space at once if many bytes were proposed since the last check.
 
-        A full disk would accept no deletions either.
+        Fast writers could otherwise fill the disk before the next periodic check, and a full disk does not even accept deletions.
         """
         self._unchecked_bytes -= size
         if self._unchecked_bytes < 0:
@@ -184,7 +200,7 @@ class DiskSpace:
 
     @property
     def full_seconds(self) -> float:
-        """Time since which this server cannot write. 0 if it can."""
+        """Seconds for which the disk has been too full to write the log. 0 if it is not full."""
         return runtime.monotonic() - self._full_since if self.is_full else 0.0
 
     def describe(self) -> str:

@@ -1,9 +1,9 @@
-"""The rule by which leadership leaves a server whose disk is nearly full or much slower than those of the other voters.
+"""Transfer of leadership away from a server whose disk is nearly full, or much slower than the disks of the other voters.
 
-Followers describe their disks in their replies to heartbeats, and the leader compares them with its own. Leadership does not move
-back and forth, because a successor must meet stricter limits than those at which a leader leaves.
+Followers describe their disks in their replies to heartbeats, and the leader compares them with its own disk. Leadership does not
+move back and forth, because a successor must meet stricter limits than those at which a leader steps down.
 
-The same report has the follower's condition, by which the leader judges its health.
+The same report has the follower's condition (`condition.py`), from which the leader judges the follower's health.
 """
 
 import asyncio
@@ -29,27 +29,33 @@ from .disk_space import DiskSpace
 
 _CHECK_SECONDS: Final = 1.0
 _SLOW_SECONDS: Final = 0.1
-"""Time of a write below which a disk is never slow, however fast the others are."""
+"""A disk whose writes take less than this time never counts as slow, however fast the other disks are."""
 _SLOW_FACTOR: Final = 5
 _PERIODS: Final = 10
-"""Periods over which writes are judged. A period has at least one write, and lasts at least `_CHECK_SECONDS`."""
+"""Number of recent periods from which a disk's speed is estimated. Each has a write, and lasts at least `_CHECK_SECONDS`."""
 _OUTLIERS: Final = 2
 _WRITE_BYTES: Final = 256 << 10
-"""Size above which a write counts as several. A busy leader writes more at once than it sends to a follower."""
+"""Size above which a write counts as several writes, so that a busy leader's large writes do not make its disk look slow."""
 _LAG_FACTOR: Final = 10
-"""Multiple of the event loop's lag that a write may spend waiting for the processor or the interpreter lock."""
+"""A write time counts against the disk only if it exceeds the event loop's lag by this factor.
+
+Below that, the write may just have waited for the processor or the interpreter lock.
+"""
 _IDLE_SECONDS: Final = 600.0
 """Time without a write after which a disk no longer counts as slow. It may have been replaced or relieved since."""
 _RETRY_SECONDS: Final = 60.0
-"""Time for which a server is passed over after a failed transfer, during which the group has accepted no writes."""
+"""Time for which a server is not chosen again after a transfer of leadership to it has failed. Each attempt pauses writes."""
 _CATCH_UP_SECONDS: Final = 5.0
-"""Time for which a follower catches up before it reports that. Each restart would otherwise make its health change twice."""
+"""Time for which a follower must be catching up before it reports that to the leader.
+
+Without the delay, every restart would make the follower unhealthy for a moment.
+"""
 _MIN_REST_SECONDS: Final = 60.0
 _MAX_REST_SECONDS: Final = 3600.0
 
 
 class WriteTimes:
-    """Two estimates of the time that the disk needs for a write of the log. Times are seconds."""
+    """Lower and upper estimate of the time that the disk needs for one write of the log, in seconds."""
 
     def __init__(self) -> None:
         self._lower: deque[float] = deque(maxlen=_PERIODS)
@@ -58,7 +64,10 @@ class WriteTimes:
         self._count, self._units, self._seconds, self._lag = 0, 0.0, 0.0, 0.0
 
     def record(self, size: int, *, started: float, written: float, now: float) -> None:
-        """Add a write of `size` bytes that its thread has ended at `written`, and that the event loop has noticed `now`."""
+        """Record a write of `size` bytes.
+
+        It ran in a thread from `started` to `written`, and the event loop noticed its end `now`.
+        """
         self._count += 1
         self._units += max(1.0, size / _WRITE_BYTES)
         self._seconds += written - started
@@ -75,17 +84,23 @@ class WriteTimes:
 
     @property
     def at_least(self) -> float:
-        """Time that the disk itself has needed in almost all periods. 0 until there are enough of them."""
+        """Lower estimate of the write time: the disk was at least this slow in almost all recent periods.
+
+        0 without enough data.
+        """
         return sorted(self._lower)[_OUTLIERS] if len(self._lower) == _PERIODS else 0.0
 
     @property
     def at_most(self) -> float | None:
-        """Time that has sufficed in almost all periods. None before the first write."""
+        """Upper estimate of the write time: the disk was at least this fast in almost all recent periods.
+
+        None before any write.
+        """
         return sorted(self._upper)[-1 - _OUTLIERS] if len(self._upper) == _PERIODS else max(self._upper, default=None)
 
 
 class Follower(NamedTuple):
-    """Voter that replies and has the log. `round_trip` is in seconds."""
+    """Candidate for taking over the leadership: a voter that replies and is up to date. `round_trip` is in seconds."""
 
     id: ServerId
     disk: DiskReport
@@ -104,7 +119,10 @@ class Problem(NamedTuple):
 
 
 def choose_successor(followers: Sequence[Follower], *, voters: int, is_low: bool, write_seconds: float) -> ServerId | None:
-    """Return the follower that should take over from a leader with this disk, or None."""
+    """Return the follower that should take over because the leader's disk is nearly full or slow, or None.
+
+    `is_low` and `write_seconds` describe the leader's disk.
+    """
     if is_low:
         able = [each for each in followers if each.disk.can_lead]
     else:
@@ -117,10 +135,10 @@ def choose_successor(followers: Sequence[Follower], *, voters: int, is_low: bool
 
 
 class DiskWatch:
-    """Reports the disk of one replica, and applies the rule while it leads.
+    """Reports the state of one replica's disk, and hands over the leadership if that disk is nearly full or slow.
 
-    `find_condition` returns the condition of the replica, and the Unix time at which it began. `may_lead` has all further
-    requirements for a leader.
+    `find_condition` returns the replica's condition, and the Unix time at which it began. `may_lead` returns whether this server
+    meets all other requirements for a leader.
     """
 
     def __init__(
@@ -139,7 +157,10 @@ class DiskWatch:
         self._contact_seconds = raft.options.timings().lease_timeout
         self.write_times = WriteTimes()
         self._earlier_commit = self._checked_commit = 0
-        """Commit indexes at the last two checks. A follower that lacks the earlier one is behind, not only distant."""
+        """Commit indexes at the last two checks.
+
+        A follower that lacks even the earlier index is really behind, not just far away.
+        """
         self._failed_at: dict[ServerId, float] = {}
         self._rest_seconds = 0.0
         self._rest_end = -math.inf
@@ -167,7 +188,7 @@ class DiskWatch:
         return report
 
     def find_problem(self, server_id: ServerId) -> Problem | None:
-        """Return what a follower reports about a state that is not current. Only the leader has such reports."""
+        """Return a follower's reported reason why its state is not up to date, or None. Only the leader has such reports."""
         progress = self._raft.progress.get(server_id)
         if progress is None or (disk := progress.disk) is None or not disk.condition:
             return None
@@ -192,7 +213,10 @@ class DiskWatch:
         return choose_successor(followers, voters=len(voters), is_low=self._space.is_low, write_seconds=self.write_times.at_least)
 
     def would_keep_leadership(self, server_id: ServerId) -> bool:
-        """Return whether this leader may hand over to a follower without need, such as for balance."""
+        """Return whether a follower's disk is good enough that the follower would not give the leadership away again.
+
+        Callers check this before an optional transfer, such as one that balances the leaders among the servers.
+        """
         progress = self._raft.progress.get(server_id)
         if progress is None or (disk := progress.disk) is None or disk.is_resting or not disk.can_lead:
             return False

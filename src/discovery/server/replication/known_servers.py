@@ -1,21 +1,25 @@
-"""Servers of this datacenter, as far as more than gossip shows that they are servers.
+"""Decides which members of the gossip pool count as servers of this datacenter.
 
-Each holder of the gossip key can announce any name, address and tags, including those of a real server. What a member with
-`role=consul` announces is therefore only a *claim*. This server accepts one claim for each server id:
+Anyone with the gossip key can announce any name, address and tags, including those of a real server. If this server believed such
+a member, it would add the member to Raft, or turn off features that the member says it lacks. So what a member with `role=consul`
+announces is only a *claim*. This server accepts one claim for each server id:
 
-- The first claim with an id and its address in the Raft configuration needs no confirmation.
-- For every other claim, this server calls the address. With TLS, only a server can reply. The reply has the name, the address and
-  the tags that the server announces itself, and must equal the claim. So a server that joins, moves, or restarts with other tags
-  counts one round trip later. The leader adds a server only after that, so that an older one never joins unnoticed.
+- The first claim for an id needs no confirmation if the Raft configuration has this id with the same address.
+- For every other claim, this server calls the claimed address. With TLS, only a real server can reply. The reply has the name,
+  address and tags that the replying server announces itself, and they must equal the claim.
 
-For example, the member `x` copies the id of the server `s1`, and announces no features:
+So a server that joins, moves, or restarts with other tags is accepted one round trip later. The leader adds a server to Raft only
+after that, so that a server with an older release never joins unnoticed.
 
-1. The claim differs from the accepted one, so this server calls the address of `x`.
-2. `x` has no server certificate. If it passes the connection on to `s1`, the reply names `s1` and its address.
+For example, the member `x` copies the id of the server `s1`, and announces that it supports no features:
+
+1. The claim differs from the accepted claim of `s1`, so this server calls the address of `x`.
+2. `x` has no server certificate, so it cannot reply. If it passes the connection on to `s1`, the reply names `s1` and the address
+   of `s1`, which differs from the claim.
 3. The claim of `s1` remains the accepted one, and the features remain available.
 
-A ping would not be enough, because a real server also replies for a member that has copied its address. Servers of release 0.3.0
-do not describe themselves, so any reply from them has to suffice.
+A ping would not be enough, because a real server would also answer it for a member that has copied its address. Servers of
+release 0.3.0 do not describe themselves, so any reply from them has to suffice.
 """
 
 import asyncio
@@ -34,17 +38,22 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.rpc.client import NoReply, RpcError
 
 _MAX_CALLS: Final = 64
-"""Limit for concurrent calls."""
+"""Maximum number of concurrent calls that check whether members are really servers."""
 _MIN_BACK_OFF_SECONDS: Final = 1.0
 _MAX_BACK_OFF_SECONDS: Final = 30.0
 _WARNING_BACK_OFF_SECONDS: Final = 4.0
-"""Pause from which a failure is logged. A server that starts or stops may miss the first calls."""
+"""Failed confirmations are logged once the pause between retries has grown to this length.
+
+The first failures are not logged, because a server that is starting or stopping may miss a few calls.
+"""
 
 
 class KnownServers:
-    """Accepted claims. `members` returns the LAN pool, and `on_confirmed` is called when a reply has confirmed a member.
+    """Gossip members that are accepted as real servers.
 
-    `ask` returns what the server at an address announces, or None if it does not tell. It raises an exception without a reply.
+    `members` returns the LAN pool. `on_confirmed` is called when a reply has confirmed that a member is a server. `ask` returns
+    what the server at an address announces about itself, or None if that server does not say. It raises an exception if there is
+    no reply.
     """
 
     def __init__(
@@ -73,13 +82,16 @@ class KnownServers:
         self._joining: set[ServerId] = set()
         """Servers outside the Raft configuration that have replied, and have neither failed nor been removed since."""
         self._calls: dict[str, tuple[ServerMember, asyncio.Task[None]]] = {}
-        """Claims that wait for their confirmation, by name."""
+        """Members that claim to be servers and are not confirmed yet, by name, each with the task that calls it."""
         self._silent: set[str] = set()
         """Names in `_calls` whose last call got no reply."""
         self._limit = asyncio.Semaphore(_MAX_CALLS)
 
     def check(self, member: Member) -> bool:
-        """Return whether a member is an accepted server, and seek a missing confirmation. Call it for each change of a member."""
+        """Return whether a member is an accepted server. Call this method for each change of a member.
+
+        If a live member claims to be a server but is not accepted yet, start calling its address for a confirmation.
+        """
         claim = self._parse(member)
         is_accepted = claim is not None and self._accept(claim)
         if member.name in self._calls and (is_accepted or self._calls[member.name][0] != claim):
@@ -104,7 +116,7 @@ class KnownServers:
         return claim if claim is not None and claim.datacenter == self._datacenter else None
 
     def _accept(self, claim: ServerMember) -> bool:
-        """Return whether a claim needs no further confirmation, and record it in that case."""
+        """Return whether a member's claim to be a server can be accepted without calling it. If so, record the claim."""
         if claim.id == self._own_id:
             return claim.name == self._own_name
         peer, known = self._configuration().get(claim.id), self._accepted.get(claim.id)
@@ -120,12 +132,12 @@ class KnownServers:
         return True
 
     def _describe_disputed(self, server: ServerMember, claim: ServerMember | None) -> ServerMember:
-        """Return the state of a server whose name gossip lists with a different `claim`."""
+        """Return how to list an accepted `server` while gossip shows different, unconfirmed data (`claim`) under its name."""
         if claim is None or (claim.id, claim.rpc_address) != (server.id, server.rpc_address):
             return replace(server, status=FAILED)
         if claim.status == ALIVE and claim.name not in self._silent:
             return replace(server, status=ALIVE)
-        # It may have restarted with an older release, and failed before it could confirm that.
+        # The server may have restarted with an older release, and failed before it could confirm that.
         return replace(
             server,
             status=claim.status,
@@ -135,7 +147,7 @@ class KnownServers:
         )
 
     async def _confirm(self, claim: ServerMember) -> None:
-        """Call the address of a claim until a reply confirms it."""
+        """Call a member that claims to be a server until its reply confirms the claim, then accept the member."""
         back_off = _MIN_BACK_OFF_SECONDS
         while reason := await self._find_doubt(claim):
             if back_off >= _WARNING_BACK_OFF_SECONDS:
@@ -154,7 +166,7 @@ class KnownServers:
             self._on_confirmed(member)
 
     async def _find_doubt(self, claim: ServerMember) -> str:
-        """Return why the reply from the address of a claim does not confirm it, or an empty text."""
+        """Call a member that claims to be a server. Return why the claim is not confirmed, or an empty string if it is."""
         if claim.id == self._own_id:
             return "it has the id of this server"
         try:

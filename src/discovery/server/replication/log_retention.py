@@ -11,29 +11,35 @@ from typing import Final
 import msgspec
 
 SMALL_STATE: Final = 128 << 20
-"""Bytes of state that are written in about a second. Up to this size, the configured threshold alone causes a snapshot."""
+"""Size of a state that is written in about a second. Up to this size, reaching the configured threshold causes a snapshot."""
 LARGE_LOG: Final = 256 << 20
-"""Bytes that a snapshot must save at least if the threshold is not reached, as with few but large commands."""
+"""Minimum bytes that a snapshot must free to be taken before the configured number of commands is reached.
+
+This case occurs with few but large commands.
+"""
 COMMAND_COST: Final = 1024
 """Bytes counted for each command in addition to its size, because a restart takes longer to apply it than to read it."""
 MIN_TRAILING_LIMIT: Final = 1 << 30
-"""Bytes of entries that may remain behind a snapshot, however small that is."""
+"""Bytes of old entries that may stay in the log for slow followers, even if the snapshot is smaller than that."""
 _MAX_AGE: Final = 24 * 3600.0
-"""Seconds after which the threshold alone causes a snapshot. The estimate of the size does not notice all deletions."""
+"""Age of the last snapshot from which the configured number of commands causes a new one, even if it seems to save little.
+
+The estimate of the saving does not notice all deletions.
+"""
 _SHORT_SPACE_DIVISOR: Final = 8
 MIN_DELETED: Final = 8 << 20
-"""Bytes of deleted data for which a server with enough space makes its files smaller."""
+"""Minimum bytes of deleted data for which a server with enough free space makes its files smaller."""
 MAX_SHRINK_COPY: Final = 8 << 20
-"""Bytes of entries that are copied at most to make the file of the log smaller. Other writes wait for that."""
+"""Maximum bytes of entries that are copied to make the log file smaller. Other writes wait during the copy."""
 _MIN_SAVED: Final = 1 << 20
 _RETRY_SHARE: Final = 0.8
-"""The pause after a failed snapshot ends early if the state fits now, and its share of the space has fallen by this factor."""
+"""A failed snapshot is retried early if it now fits, and its size relative to the usable space has fallen by this factor."""
 _ROW_BYTES: Final = 48
 """Bytes of a small row in a snapshot, apart from its key and value."""
 
 
 class StateSize(msgspec.Struct, frozen=True):
-    """Measures of the state that cost nothing to read: its keys, nodes and instances, and the bytes of values."""
+    """Cheap measures of the state's size: the number of its keys, nodes and instances, and the bytes of its values."""
 
     rows: int
     large_bytes: int
@@ -47,7 +53,7 @@ class LastSnapshot(msgspec.Struct, frozen=True):
     time: float
 
     def estimate_remaining_bytes(self, state: StateSize) -> int:
-        """Return how much of this snapshot is still in a later `state`."""
+        """Estimate how many bytes of this snapshot's data are still part of a later `state`."""
         large_bytes = min(self.state.large_bytes, self.bytes)
         return int(
             large_bytes * _remaining_share(self.state.large_bytes, state.large_bytes)
@@ -55,18 +61,19 @@ class LastSnapshot(msgspec.Struct, frozen=True):
         )
 
     def estimate_next_bytes(self, state: StateSize) -> int:
-        """Return the size of a snapshot of a later `state`."""
+        """Estimate the size in bytes that a snapshot of a later `state` would have."""
         added = max(0, state.large_bytes - self.state.large_bytes) + max(0, state.rows - self.state.rows) * _ROW_BYTES
         return self.estimate_remaining_bytes(state) + added
 
     def is_outdated(
         self, state: StateSize, *, commands: int, log_bytes: int, is_threshold_reached: bool, free_bytes: int, now: float
     ) -> bool:
-        """Return whether a new snapshot saves about as many bytes as it writes.
+        """Return whether a new snapshot is worth its cost, that is, whether it frees about as many bytes as it writes.
 
-        It saves the log and the deleted data, on the disk and in a restart. Snapshots thus add a constant factor to the cost of
-        writes, whatever the size of the state. `commands` and `log_bytes` have followed this snapshot. `free_bytes` is the
-        space on the disk above the reserve.
+        A snapshot frees the log and the deleted data, which then take no disk space and need not be read at a restart. With this
+        rule, snapshots add a constant factor to the cost of writes, whatever the size of the state.
+
+        `commands` and `log_bytes` measure the log after this snapshot. `free_bytes` is the disk space above the reserve.
         """
         cost = self.estimate_remaining_bytes(state)
         saved = log_bytes + commands * COMMAND_COST + self.bytes - cost
@@ -85,25 +92,25 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
     last: LastSnapshot
     state: StateSize
     is_state_complete: bool
-    """False during a replay and while an entry is half applied. A small state is not a sign of deletions then."""
+    """False while a restarted server applies its log, or an entry is half applied. A small state then does not mean deletions."""
     peak_bytes: int
-    """Largest size of the state since space was last returned."""
+    """Largest size of the state since disk space was last returned to the file system."""
     commands: int
-    """Commands that were applied after the last snapshot. They have `log_bytes`."""
+    """Number of commands that were applied after the last snapshot. `log_bytes` is their size."""
     log_bytes: int
     measure_reclaimable_bytes: Callable[[], int]
     """Returns the bytes of the log that only a new snapshot can return. It asks the disk, so it is called only if needed."""
     threshold: int | None
-    """Configured number of commands. None between the configured intervals."""
+    """Configured number of commands that causes a snapshot. None if the configured interval for checking it has not passed."""
     is_space_low: bool
     spare_bytes: int
-    """Space on the disk above the reserve."""
+    """Free disk space beyond the reserve that is kept for the log."""
     share: float
-    """Size of a new snapshot, as a multiple of the space that it may use."""
+    """Estimated size of a new snapshot divided by the disk space that it may use. Below 1, the snapshot fits."""
     refresh_at: float
-    """Time of the next snapshot on an almost full disk, if the estimates give no reason for one."""
+    """Time from which an almost full disk causes a snapshot, even if no saving is expected."""
     retry_at: float
-    """End of the pause after a failed snapshot, which began with a share of `failed_share`."""
+    """Time at which the pause after a failed snapshot ends. `failed_share` is the value that `share` had at that attempt."""
     failed_share: float
 
 
@@ -116,7 +123,7 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 def decide_snapshot(situation: Situation) -> Decision:
-    """Decide whether a snapshot is due. Each reason needs new commands, and yields to the pause after a failure."""
+    """Decide whether a snapshot is due. It never is without new commands, or during the pause after a failed snapshot."""
     last, state, now, commands = situation.last, situation.state, situation.now, situation.commands
     size, peak_bytes = last.estimate_next_bytes(state), situation.peak_bytes
     must_shrink = returns_space = False
@@ -145,7 +152,7 @@ def decide_snapshot(situation: Situation) -> Decision:
 
 
 def is_mostly_deleted(peak_bytes: int, state_bytes: int) -> bool:
-    """Return whether a state has lost so much of its largest size that the deletions pay for a snapshot."""
+    """Return whether the state has shrunk to at most half of its largest size, and by at least `MIN_DELETED` bytes."""
     return peak_bytes - state_bytes >= max(state_bytes, MIN_DELETED)
 
 
@@ -159,9 +166,10 @@ def _remaining_share(before: int, now: int) -> float:
 
 
 def compute_trailing_limit(snapshot_bytes: int, available_bytes: int) -> int:
-    """Return the bytes of entries that may remain behind a snapshot. `available_bytes` is what the log uses or could use.
+    """Return the maximum bytes of entries to keep for slow followers although a snapshot covers them.
 
-    A follower that lacks more than the size of the snapshot catches up faster with the snapshot.
+    `available_bytes` is the disk space that the log uses or could use. The limit grows with the snapshot, because only a follower
+    that lacks more than the snapshot's size catches up faster with the snapshot.
     """
     return min(max(MIN_TRAILING_LIMIT, snapshot_bytes), max(0, available_bytes) // 4)
 
@@ -185,14 +193,15 @@ class AppliedEntries:
         return self._commands[-1] - self._commands[position], self._bytes[-1] - self._bytes[position]
 
     def count_by_commands(self, end: int, commands: int) -> int:
-        """Return how many entries up to the index `end` have at most `commands` commands."""
+        """Return how many entries, counted backwards from the index `end`, together contain at most `commands` commands."""
         position = self._find(end)
         return position - bisect_left(self._commands, self._commands[position] - commands, hi=position)
 
     def count_by_bytes(self, end: int, size: int) -> int:
-        """Return how many entries up to the index `end` have at most `size` bytes.
+        """Return how many entries, counted backwards from the index `end`, together have at most `size` bytes.
 
-        If all recorded ones fit, count also those from before the start of the server, which met the limit then.
+        If all recorded entries fit, the entries from before the server's start count too, because they met the limit at that
+        time.
         """
         position = self._find(end)
         first = bisect_left(self._bytes, self._bytes[position] - size, hi=position)

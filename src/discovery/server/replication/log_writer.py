@@ -18,7 +18,10 @@ HANG_SECONDS: Final = 5
 _RETRY_SECONDS: Final = 0.5
 """Pause before a write to a full disk is repeated."""
 _MAX_OVERTAKING_JOBS: Final = 4
-"""Jobs that may run before a waiting deferred one. The log of a server that writes without a pause must be compacted too."""
+"""Maximum number of normal jobs that may overtake a waiting deferred job, such as a compaction of the log.
+
+Without the limit, a server that writes without a pause would never compact its log.
+"""
 
 Job = Callable[[], None]
 
@@ -52,7 +55,7 @@ class LogWriter:
         self._is_full = False
         self._timer: asyncio.TimerHandle | None = None
         self._job_seconds = 0
-        """Whole seconds for which the present job has run, as `_count_second` has counted them."""
+        """Whole seconds for which the current job has been running, as counted by `_count_second`."""
         self._worker = runtime.current().start_worker("raft-log")
 
     def submit(self, job: Job, done: Job) -> None:
@@ -76,11 +79,11 @@ class LogWriter:
 
     @property
     def hanging_seconds(self) -> int:
-        """Time for which the present job has run, if that is at least `HANG_SECONDS`. Otherwise 0."""
+        """Seconds for which the current job has been running, if that is at least `HANG_SECONDS`. Otherwise 0."""
         return self._job_seconds if self._job_seconds >= HANG_SECONDS else 0
 
     def _count_second(self) -> None:
-        """Count a second of the present job. One timer serves all jobs, because there are thousands in a second."""
+        """Add one second to the running time of the current job. One timer serves all jobs, because thousands run in a second."""
         self._timer = self._loop.call_later(1, self._count_second) if self._running and not self._stopped else None
         if self._timer is not None:
             self._job_seconds += 1
@@ -130,7 +133,10 @@ class LogWriter:
             return
 
     def _on_completed(self, done: Job) -> None:
-        """Start the next queued job at once. Start deferred jobs only after the replica's next iteration."""
+        """Call `done` for a finished job, and start the next queued job at once.
+
+        Deferred jobs start after the replica has run.
+        """
         if self._is_full:
             self._is_full = False
             self.on_writable()

@@ -1,4 +1,4 @@
-"""Response times of followers: appended entries until they are durable on the follower, and heartbeats."""
+"""Metrics of how long followers take to store appended entries, and to answer heartbeats."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -9,9 +9,12 @@ from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
 _MAX_PENDING: Final = 64
-"""Messages of each kind to one follower whose response time is measured."""
+"""Maximum number of unanswered messages of each kind to one follower whose response time is being measured."""
 _MIN_PENDING_SECONDS: Final = 5.0
-"""Age from which a message is dropped for a new one. Otherwise a busy leader would drop all before a distant follower replies."""
+"""Minimum age at which an unanswered message stops being measured to make space for a newer one.
+
+Without it, a busy leader would drop every measurement before a distant follower replies.
+"""
 
 _Pending = deque[tuple[int, float, int]]
 """Messages without a reply, oldest first: (index or sequence number, time sent in seconds, last index of the leader then)."""
@@ -46,7 +49,10 @@ class ReplicationMetrics:
         self._followers: dict[str, _PendingMessages] = {}
 
     def find_expected_index(self, follower: str) -> int:
-        """Return the last index of the leader when it sent the newest heartbeat that has or should have a reply. 0: none."""
+        """Return the log index that a follower should have reached by now, allowing for its round trip. 0 if that is unknown.
+
+        It is the leader's last index at the newest heartbeat that the follower has answered, or has had time to answer.
+        """
         pending = self._followers.get(follower)
         if pending is None:
             return 0

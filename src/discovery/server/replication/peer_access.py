@@ -12,7 +12,7 @@ lose contact because of it. These rules ensure that:
 
 - A server requires the id only when it is committed, because every later leader has it then.
 - A server without a committed id returns the one that the peer has presented: an empty server learns it from the leader that adds
-  it, and one that was down for long learns it from the present leader.
+  it, and one that was down for long learns it from the current leader.
 - The leader creates the id only when all servers of the configuration have connected, so it refuses none of a new cluster.
 """
 
@@ -28,7 +28,10 @@ from .server_addresses import ServerAddresses
 
 
 class PeerAccess:
-    """Rules of one server. `create_token` returns an unpredictable text."""
+    """Decides which Raft connections one server accepts, and what it presents to its peers.
+
+    `create_token` returns a random text.
+    """
 
     def __init__(self, raft: Raft, addresses: ServerAddresses, create_token: Callable[[], str]) -> None:
         self._raft = raft
@@ -37,20 +40,23 @@ class PeerAccess:
         self.send_hello: Callable[[ServerId], None] = lambda server_id: None
         """Sends a `Hello` to the server with this id, at its known address."""
         self.is_removed: Callable[[ServerId], bool] = lambda server_id: False
-        """Returns whether a server was removed for good. After a forced change, such servers may have a leader of their own."""
+        """Returns whether a server was removed permanently.
+
+        After a forced change of members, such servers may have their own leader.
+        """
         self._presented: dict[ServerId, str] = {}
         """Cluster id in the last `Hello` of each server."""
         self._challenges: dict[ServerId, str] = {}
-        """Text that a server must send back, because it connects from an unknown address."""
+        """Random text for each server that connects from an unknown address. The server must send it back to prove who it is."""
         self._proofs: dict[ServerId, str] = {}
-        """Last challenge of each server."""
+        """Last random text (challenge) received from each server. This server sends it back to prove its own address."""
         self._proven_hosts: dict[str, str] = {}
-        """Address from which a server has proved that it is reachable at its known address."""
+        """Source address of each server that has proved that it also receives data at its known address."""
 
     # --- Outgoing connections ---
 
     def complete_hello(self, hello: Hello, address: Address) -> Hello:
-        """Add the cluster id to the `Hello` for the server at `address`, and the texts that prove addresses."""
+        """Add the cluster id, and any challenge or answer that proves an address, to the `Hello` for the server at `address`."""
         # A server that was replaced by a new one may have had the same address.
         ids = self._addresses.find_ids(address)
 

@@ -92,7 +92,10 @@ def recover_from_peers_file(
 
 
 def _is_first_start(directory: Path) -> bool:
-    """Return whether `peers.info` is missing, and create it then."""
+    """Return whether this is the server's first start, which shows in a missing `peers.info`.
+
+    Create that file if it is missing.
+    """
     info = directory / INFO_FILE
     if info.exists():
         return False
@@ -101,9 +104,9 @@ def _is_first_start(directory: Path) -> bool:
 
 
 def read_peers_file(path: Path, previous: Configuration) -> Configuration:
-    """Read a `peers.json` in either format. The ids of plain addresses come from the `previous` configuration.
+    """Read a `peers.json`, which lists either objects with ids or plain addresses. Raises `InvalidPeersFile` and `OSError`.
 
-    Raises `InvalidPeersFile` and `OSError`.
+    The id for a plain address is taken from the `previous` configuration.
     """
     try:
         peers = msgspec.json.decode(path.read_bytes(), type=list[_Peer | str])

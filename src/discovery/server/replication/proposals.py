@@ -23,11 +23,17 @@ from discovery.telemetry import Metrics
 
 MAX_BLOCK_COMMANDS: Final = 1024
 MAX_BLOCK_BYTES: Final = 1 << 20
-"""A command that exceeds this size gets a block of its own."""
+"""Maximum bytes of the commands in one block, which is one log entry. A larger command gets a block of its own."""
 MAX_BLOCKS_IN_FLIGHT: Final = 2
-"""A higher limit would lead to smaller blocks, and each block has a fixed cost."""
+"""Maximum number of blocks (log entries) that are proposed but not applied yet. Further commands wait for the next block.
+
+A higher limit would lead to smaller blocks, and each block has a fixed cost.
+"""
 MAX_FULL_BLOCKS_IN_FLIGHT: Final = 8
-"""Limit while `MAX_BLOCK_BYTES` or more are waiting. So many blocks fill the largest window of a distant follower."""
+"""Maximum number of proposed but unapplied blocks while enough commands are waiting to fill a block.
+
+This many blocks fill the largest send window of a distant follower.
+"""
 
 IsCommitted = Callable[[int, int], bool]
 """Returns whether the entry with this index and term is known to be committed."""
@@ -38,7 +44,7 @@ def nothing_committed(_index: int, _term: int) -> bool:
 
 
 class _Proposal(msgspec.Struct):
-    """Encoded commands of one caller, with `size` bytes. `future` receives the only result, or the list of those of a group."""
+    """Encoded commands of one caller, with `size` bytes. `future` gets the command's result, or a list of results for a group."""
 
     commands: list[bytes]
     size: int
@@ -61,7 +67,7 @@ class Proposals:
         self._loop = loop
         self._metrics = metrics
         self.on_added: Callable[[int], None] = lambda size: None
-        """Receives the bytes of each proposal."""
+        """Called with the size in bytes of each proposal that is added."""
         self._waiting: deque[_Proposal] = deque()
         self._waiting_bytes = 0
         self._blocks: dict[int, _Block] = {}
@@ -80,7 +86,10 @@ class Proposals:
         return self._add((command,), is_group=False)
 
     def add_group(self, commands: Sequence[c.Command]) -> asyncio.Future[list[Result]]:
-        """Queue commands like `add`, all or none. They share a block, so the caller must keep them within its limits."""
+        """Queue several commands, either all or none, and return a future of their results. Errors are as for `add`.
+
+        The commands go into one log entry, so the caller must keep them within the limits of a block.
+        """
         return self._add(commands, is_group=True)
 
     def _add(self, commands: Sequence[c.Command], *, is_group: bool) -> asyncio.Future[Any]:

@@ -18,11 +18,14 @@ RECOVERY_ADVICE: Final = (
 )
 _INTERVAL_SECONDS: Final = 1.0
 _CHECKS_WITHOUT_CLIENTS: Final = 5
-"""Checks after which another voter should have connected: it pings this server too, or has a leader that sends heartbeats."""
+"""Number of checks after which another voter should have connected to this server.
+
+A running voter either pings this server too, or has a leader that sends heartbeats here.
+"""
 
 
 class QuorumMonitor:
-    """Pings the voters while there is no leader. Gossip notices failures later, and does not use the server port."""
+    """Pings the voters while there is no leader, to find out why. Gossip would be slower, and does not test the server port."""
 
     def __init__(
         self,

@@ -38,7 +38,7 @@ from .snapshot_sender import SnapshotSender
 from .snapshots import SnapshotPolicy, Snapshots
 
 _KNOWN_CAPABILITIES = "features"
-"""Key in the metadata of the log: the capabilities of the release that opened it last."""
+"""Key in the log's metadata that lists the capabilities of the release that last opened the log."""
 
 
 class Storage(NamedTuple):
@@ -184,7 +184,10 @@ def open_storage(
 
 
 def _handle_damage(error: CorruptLog, directory: Path, server_id: ServerId, log: logging.Logger, *, can_rebuild: bool) -> bool:
-    """Prepare the files for another attempt to open them, or raise `StorageError`. Return whether they were replaced."""
+    """Repair damaged Raft files or set them aside, so that opening them can be tried again.
+
+    Raises `StorageError` if neither works. Return whether the files were replaced.
+    """
     try:
         if isinstance(error, MissingCount) and trust_without_count(directory, server_id, can_rebuild=can_rebuild):
             log.warning(
@@ -237,7 +240,10 @@ def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: lo
 
 
 def _refuse_unknown_commands(schema: Schema, log_store: LogStore, recovered: RecoveredState) -> None:
-    """Raise `UnsupportedFormat` if this release could not apply the log. Only the first start after a rollback reads it."""
+    """Raise `UnsupportedFormat` if the log contains commands that this release does not know.
+
+    The log is searched only at the first start after a downgrade, when the previous release had capabilities that this one lacks.
+    """
     previous, known = (log_store.get_meta(_KNOWN_CAPABILITIES) or b"").decode(errors="replace"), schema.encode_capabilities()
     if unknown := schema.find_unknown(previous.split()):
         applied = recovered.snapshot.index if recovered.snapshot else 0

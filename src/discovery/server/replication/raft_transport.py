@@ -25,7 +25,7 @@ _REMOVED_PEER_GRACE: Final = 5.0
 _MIN_DIAL_SECONDS: Final = 1.0
 _PROBES: Final = 3
 _PROBE_INTERVAL: Final = 0.05
-"""Seconds. After the leader's connection was lost, it is probed `_PROBES` times to find out whether its process has ended."""
+"""Seconds between the probes that check whether the leader's process has ended, after the connection to it was lost."""
 
 
 class RaftTransport:
@@ -80,9 +80,9 @@ class RaftTransport:
         self._tasks.spawn(keep_running(self._keep_voters_connected))
 
     async def _keep_voters_connected(self) -> None:
-        """Connect to the other voters before an election needs them.
+        """Keep connections to the other voters open, so that an election does not have to wait for them.
 
-        Followers send nothing to each other. With the handshakes in both directions, a vote would take five round trips.
+        Followers normally send nothing to each other. With new handshakes in both directions, a vote would take five round trips.
         """
         replica = self._replica
         while True:

@@ -17,7 +17,10 @@ Barrier = asyncio.Future[None]
 
 
 class ReadBarriers:
-    """Barriers of all waiting reads. Reads that start in the same loop iteration share one, and thus one round of heartbeats."""
+    """Barriers (futures) on which consistent reads wait until a quorum has confirmed the leader.
+
+    Reads that start in the same loop iteration share one barrier, and thus one round of heartbeats.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, metrics: Metrics) -> None:
         self._loop = loop
@@ -38,7 +41,7 @@ class ReadBarriers:
         return self._next
 
     def add_confirmed(self, index: int) -> Barrier:
-        """Return a barrier for an index that the leader has confirmed to this follower."""
+        """Return a future that resolves when this follower has applied `index`, which the leader has confirmed for its reads."""
         barrier: Barrier = self._loop.create_future()
         self._confirmed.append((index, barrier))
         return barrier

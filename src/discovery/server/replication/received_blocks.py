@@ -14,7 +14,8 @@ from discovery.raft.errors import MalformedMessage
 from discovery.raft.messages import AppendEntries, Entry, EntryKind
 
 _MAX_BYTES: Final = 4 << 20
-"""Limit for the encoded size of all decoded blocks in memory. A follower that catches up decodes the others again."""
+"""Maximum total size, as encoded, of the blocks that are kept decoded in memory. Further blocks are decoded again when applied.
+"""
 
 
 class ReceivedBlocks:

@@ -60,7 +60,10 @@ class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     can_vote: bool = True
     """False if the server has lost its log, and has received only a part of it since."""
     damaged: tuple[Remains, ...] = ()
-    """Content of its damaged files, and of those that it has written since. The other fields describe the intact parts."""
+    """What can be read from the server's damaged files, and from the files that it has written since the damage.
+
+    If this is not empty, the other fields describe only the intact parts.
+    """
 
     @property
     def order(self) -> tuple[int, int]:
@@ -81,7 +84,7 @@ class Damage(msgspec.Struct, frozen=True, kw_only=True):
     lost_entries: int
     """Number of known entries after the end of `log`."""
     is_end_known: bool
-    """Whether so many voters are known to have had no further entry that no quorum has stored one."""
+    """Whether it is certain that no later entry was committed, because too many voters are known not to have stored one."""
 
 
 class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -191,10 +194,10 @@ def plan_recovery(
     addresses: Mapping[ServerId, Address] | None = None,
     is_reachable: Callable[[Server], bool],
 ) -> RecoveryPlan:
-    """Plan how the survivors continue. Raises `RecoveryRefused`, above all if there may still be a quorum.
+    """Plan how the surviving servers continue as a cluster. Raises `RecoveryRefused`, above all if there may still be a quorum.
 
     `other_survivors` are the ids of survivors on other machines, whose logs must not be newer. `addresses` are new addresses by
-    server id. `is_reachable` tests whether a server is alive that counts as lost.
+    server id. `is_reachable` tests whether a server that is assumed lost is in fact running.
     """
     if len({survivor.id for survivor in survivors}) != len(survivors):
         raise RecoveryRefused(
@@ -231,9 +234,10 @@ def plan_recovery(
 
 
 def plan_salvage(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage] | None:
-    """Return the first survivor as `apply_salvage` will leave it, and what it will lack. Raises `RecoveryRefused`.
+    """Plan the repair of damaged logs for a Raft group that then changes its configuration by itself.
 
-    This is for a group that changes its configuration by itself. None: nothing is damaged, or the intact logs are a quorum.
+    Return the first survivor as `apply_salvage` will leave it, and a description of what is lost. Return None if nothing is
+    damaged, or if the intact logs are a quorum. Raises `RecoveryRefused`.
     """
     voters = max(survivors, key=lambda survivor: survivor.order).configuration.voters()
     intact = {survivor.id for survivor in survivors if survivor.can_vote}
@@ -243,7 +247,7 @@ def plan_salvage(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage] | Non
 
 
 def _combine(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage]:
-    """Return the first survivor as it will be with the intact parts of all, and what these lack."""
+    """Combine the intact parts of all survivors' logs. Return the first survivor with that log, and what is still missing."""
     try:
         remains = {survivor.id: survivor.damaged or (Remains(survivor.directory),) for survivor in survivors}
     except (StorageError, OSError) as error:
@@ -324,7 +328,7 @@ def _count_dropped(other: Survivor, best: Survivor) -> int:
 def apply_plan(plan: RecoveryPlan, now: datetime) -> Path:
     """Write the new configuration, and return the directory with a copy of the previous log.
 
-    Raises `RecoveryRefused`, also if the log has changed since it was read.
+    Raises `RecoveryRefused` if that fails, or if the log has changed since it was read.
     """
     best = plan.best
     if plan.damage is not None:
@@ -349,7 +353,7 @@ def apply_plan(plan: RecoveryPlan, now: datetime) -> Path:
 def apply_salvage(best: Survivor, damage: Damage, now: datetime, configuration: Configuration | None = None) -> Path:
     """Replace the files of `best` by the intact parts of all logs, and return the directory with the previous files.
 
-    Without a new `configuration`, it has no vote afterwards. Raises `RecoveryRefused`.
+    Unless a new `configuration` is given, that server has no vote afterwards. Raises `RecoveryRefused`.
     """
 
     def create(new: Path) -> None:

@@ -1,14 +1,31 @@
-"""Driver of the Raft core and the state store: persists, sends and applies what the core returns.
+"""The replica: one server's copy of the replicated state, and the code that connects Raft to the disk and the network.
 
-The replica works in batches. Each iteration of the event loop combines all waiting commands into one block, which is one log
-entry. It writes to the disk once, sends one frame to each follower, and applies committed entries in one pass that also resolves
-the futures of the callers.
+The Raft core (`raft.core`) does no I/O. It only returns what must be stored, sent and applied. The replica does this work on the
+event loop, which also serves requests and heartbeats, so no part of the work may take long.
+
+Terms:
+
+- A *command* is one write. A *block* is a list of commands that is stored as one log entry.
+- An *iteration* (`_run_once`) proposes the waiting commands, starts what Raft wants stored and sent, and runs one pass of apply.
+- A *pass of apply* applies committed entries to the store for about `APPLY_BUDGET` seconds at most. A large entry takes several
+  passes. Between them the entry is *half applied*, and readers must wait (`finish_entry`).
+
+The rule is to work in batches: all commands that wait at the same moment share a block. For example, at the leader:
+
+1. Three clients call `propose` during the same iteration of the event loop. Each gets a future.
+2. The replica's next iteration combines the three commands into entry 70. It sends one frame to each follower, while a thread
+   writes the entry to the disk with one fsync.
+3. A majority of the servers has stored entry 70, so Raft reports the entry as committed.
+4. A pass of apply executes the three commands, and resolves each future with its result.
+
+If the server loses its leadership between steps 2 and 3, the futures fail with `OutcomeUnknown`, because the next leader may
+still commit the entry. Before step 2 they fail with `NoLeader`, and the callers can safely try again.
+
+One entry for each command would be simpler, but every write would then pay the fixed cost of an entry on every server.
 
 The event loop owns all state of this module. Only disk writes (`log_writer`), reads of old entries and the encoding of snapshots
-(`snapshots`) run in threads.
-
-The replica reads the monotonic clock, not the loop's time. The loop's time may stand still during an iteration: after a pause of
-the process, an expired lease would look valid.
+(`snapshots`) run in threads. The replica reads the monotonic clock, not the loop's time. The loop's time may stand still during
+an iteration, so after a pause of the process an expired lease would look valid.
 """
 
 import asyncio
@@ -65,7 +82,7 @@ APPLY_BUDGET: Final = 0.005
 """Seconds after which a pass of apply ends, so that heartbeats and requests are not delayed. The next iteration continues."""
 
 READ_BYTES: Final = 1 << 20
-"""Size of the entries that are read from the disk at once, for a follower or to apply them."""
+"""Maximum bytes of log entries that are read from the disk at once, to send them to a follower or to apply them."""
 
 Send = Callable[[ServerId, bytes], None]
 """Sends a frame to the server with this id. Does not block, and may drop the frame."""
@@ -101,7 +118,7 @@ class LeaderDelays:
 
 
 class MessageRefused(Exception):
-    """Message that no correct server sends. It was not processed. The text is the reason."""
+    """Error for a Raft message that no correct server would send. The message was not processed. The text is the reason."""
 
     def __init__(self, message: Message, reason: Exception) -> None:
         super().__init__(str(reason))
@@ -112,26 +129,30 @@ class Hooks(msgspec.Struct):
     """Callbacks into the rest of the server."""
 
     leadership_acquired: Callable[[], None] = lambda: None
-    """This server leads, and has applied all entries of earlier terms."""
+    """Called when this server has become the leader and has applied all entries of earlier terms."""
     leadership_lost: Callable[[], None] = lambda: None
     applied: Callable[[], None] = lambda: None
-    """A pass of apply has ended."""
+    """Called after each pass in which the replica has applied log entries to the store."""
     configuration_changed: Callable[[Configuration], None] = lambda configuration: None
-    """A change of the Raft configuration was committed."""
+    """Called when a change of the Raft configuration has been committed."""
     require_capability: Callable[[Capability], None] = lambda capability: None
-    """A request needs this capability. Raises `CapabilityUnavailable` if some servers do not know it."""
+    """Called when a request needs a capability. Raises `CapabilityUnavailable` if some servers do not support it."""
     may_lead: Callable[[], bool] = lambda: True
-    """Whether this server would keep the leadership if a leader with a bad disk transferred it."""
+    """Returns whether this server would keep the leadership if a leader with a slow or full disk handed it over."""
     send_snapshot: Callable[[InstallSnapshot], None] = lambda header: None
     install_snapshot: Callable[[SnapshotMeta], None] = lambda meta: None
     failed: Callable[[BaseException], None] = lambda error: None
-    """The disk failed, or there was an internal error, and this server cannot continue."""
+    """Called when this server cannot continue because of a disk failure or an internal error."""
     failure_effect: str = "the server stops"
-    """What `failed` causes, for the log."""
+    """Text for log messages that says what happens when `failed` is called."""
 
 
 class _ApplyFailure(msgspec.Struct):
-    """`advice` names the entry, and says what to do. The state was last known to be current at the monotonic `current_at`."""
+    """Record of a log entry that could not be applied.
+
+    `advice` names the entry and tells the operator what to do. `current_at` is the last monotonic time at which the state was
+    known to be up to date.
+    """
 
     advice: str
     current_at: float
@@ -146,14 +167,17 @@ class _PendingChange(msgspec.Struct):
 
 
 _UNKNOWN_AGE_SECONDS: Final = 365 * 86_400.0
-"""Age that is reported for a state that may have been frozen since before the start of this server."""
+"""Age to report for a state whose true age is unknown, because it may have stopped updating before this server started."""
 _CATCH_UP_SECONDS: Final = 30.0
-"""Time after its start, or after a gap in its contact, in which a follower usually receives the entries that it has missed."""
+"""Time that a follower usually needs at most to receive the entries that it missed before its start or while cut off."""
 _OUTLAST_SECONDS: Final = 3.0
-"""Time after which a leader probably has writes that a frozen state lacks. One that fails at the same entry ends sooner."""
+"""Time for which a leader must keep working after this state has frozen until we assume that the state lacks writes.
+
+A state is frozen when it cannot follow the log. A leader that fails at the same log entry stops sooner than this.
+"""
 _MIN_FINISH_WRITES_SECONDS: Final = 1.0
 _MAX_REPLAY_STALL_SECONDS: Final = 7.0
-"""Longest time that a request waits for the next entry of a replay. It is the default of `rpc_hold_timeout`."""
+"""Maximum time that a request waits for a restarted server to apply its next entry. Equals the default `rpc_hold_timeout`."""
 _REPLAY_CHECK_SECONDS: Final = 0.02
 _NO_ADDRESS: Final = Address("")
 
@@ -161,7 +185,7 @@ T = TypeVar("T")
 
 
 class _Application:
-    """Execution of an entry, which may take several passes."""
+    """Progress of applying one log entry. A large entry is applied in several passes, between which other tasks run."""
 
     __slots__ = ("results", "steps")
 
@@ -218,7 +242,7 @@ class Replica:
         self.delays = LeaderDelays(metrics.loop_delays)
         self._to_apply: deque[Entry] = deque()
         self._application: _Application | None = None
-        """Execution of the first entry of `_to_apply`, if it has begun."""
+        """Progress of applying the first entry of `_to_apply`. None if that entry has not been started."""
         self._is_behind = False
         """Whether the last iteration has let followers apply entries that this leader has not applied yet."""
         self._application_waiters: list[asyncio.Future[None]] = []
@@ -229,7 +253,7 @@ class Replica:
         self._received_blocks = ReceivedBlocks(store.schema)
         self._failure: _ApplyFailure | None = None
         self.pause_index = 0
-        """Entry after which a pass of apply ends, so that `hooks.applied` sees the state at exactly this index."""
+        """Index of an entry after which applying pauses, so that `hooks.applied` sees the state at exactly this index."""
         self._change_lock = asyncio.Lock()
         self._pending_change: _PendingChange | None = None
         self._leadership_waiters: list[asyncio.Future[None]] = []
@@ -242,18 +266,21 @@ class Replica:
         self._stopped = False
         self._started_at = runtime.monotonic()
         self.recovered_index = raft.last_index
-        """Last entry that was in the log at the start."""
+        """Index of the last entry that was in the log when this server started."""
         self._rebuilt_index = 0
-        """Commit index at the end of the last rebuild. The state lacks data that it once had until this entry is applied."""
+        """Commit index at the time when the leader had finished resending a lost log to this server (a rebuild).
+
+        Until this entry is applied, the state lacks data that it had before the loss.
+        """
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._noted_condition, self._condition_since = self.condition, runtime.time()
         self._changed_at = self._started_at
         """Monotonic time of the last change of the condition or of the leader."""
         self._is_outlasted = False
-        """Whether a leader has continued to work while the state was frozen."""
+        """Whether a leader has continued to work while this state could not follow the log, so that the state may lack writes."""
         self._gap_start = self._gap_end = -math.inf
-        """Monotonic times between which the state last followed no leader."""
+        """Monotonic start and end of the latest period in which this server received no updates from a leader."""
         metrics.raft_applied_index.read = lambda: float(raft.applied_index)
         metrics.raft_last_index.read = lambda: float(raft.last_index)
 
@@ -270,7 +297,7 @@ class Replica:
 
     @property
     def condition(self) -> Condition:
-        """Whether the state follows the log. The module `condition` has the table of causes and of allowed reads."""
+        """Current condition of this replica, such as up to date or catching up. See the table in the module `condition`."""
         raft = self._raft
         if self._stopped:
             return Condition.STOPPED
@@ -290,7 +317,11 @@ class Replica:
         return Condition.CURRENT
 
     def _note_condition(self) -> None:
-        """Record when the condition has changed. If the state is frozen now, end the blocking queries and cached responses."""
+        """Record the time at which the condition changes.
+
+        If the state has just become frozen (unable to follow the log), fire all watches to end blocking queries and cached
+        responses.
+        """
         condition = self.condition
         if condition is not self._noted_condition:
             self._noted_condition, self._condition_since, self._changed_at = condition, runtime.time(), runtime.monotonic()
@@ -302,7 +333,11 @@ class Replica:
         )
 
     def _note_gap(self, now: float) -> None:
-        """Record that the state is old, before a message resets its age. The next entries may be from any time in this gap."""
+        """Record a period without contact to a leader, before a new message resets the time of the last contact.
+
+        The next entries may have been written at any time in that period, so receiving them does not prove that the state is
+        recent.
+        """
         if (age := self.last_contact()) > self.timings.election_timeout:
             if now > self._gap_end + _CATCH_UP_SECONDS:
                 self._gap_start = now - age
@@ -310,11 +345,14 @@ class Replica:
 
     @property
     def is_left_behind(self) -> bool:
-        """Whether the state is frozen while there is a leader, or a leader has continued to work since it froze."""
+        """Whether the state cannot follow the log while the cluster moves on: there is a leader, or one has worked on since."""
         return self.condition.is_frozen and (self.known_leader or self._is_outlasted)
 
     def find_token_source(self) -> Source:
-        """Return which state may check tokens. A state that a leader has outlasted may have tokens that were revoked."""
+        """Return whose state must be used to check tokens: that of this replica, that of the leader, or neither.
+
+        If a leader has continued to work after this state stopped following the log, this state may contain revoked tokens.
+        """
         return "leader" if self._is_outlasted else self.condition.tokens
 
     def _find_noted_condition(self) -> tuple[Condition, float]:
@@ -322,13 +360,16 @@ class Replica:
         return self._noted_condition, self._condition_since
 
     def explain_condition(self) -> str:
-        """Return why this server cannot apply or write its log, and what to do. Empty: it can."""
+        """Return why this server cannot apply or write its log, and what to do.
+
+        Return an empty string if it has no such problem.
+        """
         return self._failure.advice if self._failure else self.space.describe()
 
     def last_contact(self) -> float:
-        """Return the age of the state in seconds: the time since the last message from the leader. 0 on the leader itself.
+        """Return the age of the state in seconds, usually the time since the last message from the leader. 0 on the leader.
 
-        Messages that cannot update the state do not count.
+        While the disk is full or hangs, or an entry cannot be applied, the age keeps growing even if messages arrive.
         """
         if self.is_leader:
             return 0.0
@@ -380,7 +421,7 @@ class Replica:
         return RaftIndex(progress.counted_match), max(0.0, runtime.monotonic() - progress.last_contact)
 
     def find_rebuilding_servers(self) -> Mapping[ServerId, int]:
-        """Return the servers that are known to wait for their log (`raft.core`), and the last index that each has received."""
+        """Return the servers known to be waiting for the leader to resend their log, each with its last received index."""
         raft = self._raft
         if raft.is_rebuilding:
             return {self.server_id: raft.last_index}
@@ -388,7 +429,10 @@ class Replica:
         return followers or dict.fromkeys(raft.rebuilding_voters, 0)
 
     def count_trailing_entries(self, server_id: ServerId) -> int:
-        """Return how many entries a follower lacks, without those of the last round trip. Only for the leader."""
+        """Return how many entries a follower is behind, not counting entries that may still be in transit.
+
+        Only for the leader.
+        """
         expected = self._replication_metrics.find_expected_index(server_id)
         return max(0, (expected or self.last_index) - self.follower_state(server_id)[0])
 
@@ -413,7 +457,10 @@ class Replica:
 
     @property
     def _may_tick(self) -> bool:
-        """False for a follower with a full disk. It would start elections that it cannot finish, and refuse the leader."""
+        """Whether Raft's timers may run. False on a follower with a full disk.
+
+        Such a follower would start elections that it cannot finish, and would then reject the leader.
+        """
         return not self.space.is_full or self.is_leader
 
     @property
@@ -444,10 +491,10 @@ class Replica:
         return self._raft.term == 1 and not self._raft.is_rebuilding
 
     def has_valid_lease(self) -> bool:
-        """Return whether the store may be read without a barrier. If so, `leader_ready` is true too.
+        """Return whether this server is a leader that may answer reads without first confirming its leadership with a quorum.
 
-        The store may not be read while entries wait to be applied: a follower may have returned their results to a consistent
-        read already.
+        If so, `leader_ready` is true too. The result is False while followers may have applied entries that this leader has not.
+        A follower may already have shown those entries to a consistent read, and the leader must not return older data.
         """
         return not (self._stopped or self._is_behind) and self._raft.has_valid_lease(runtime.monotonic())
 
@@ -495,13 +542,19 @@ class Replica:
         return waiter
 
     def propose_group(self, commands: Sequence[c.Command]) -> "asyncio.Future[list[Result]]":
-        """Propose commands that need no capability in one block. If the call raises, none was proposed."""
+        """Propose several commands together in one log entry. If the call raises, no command was proposed.
+
+        The commands must not need a capability, because this method does not check capabilities.
+        """
         waiter = self._add_group(commands)
         self._schedule()
         return waiter
 
     def propose_keys(self, commands: Sequence[c.Command]) -> "asyncio.Future[list[Result]]":
-        """Propose commands that fit into a block together, at the cost of one. If the call raises, none was proposed."""
+        """Propose several commands in one log entry, like `propose_group`. If the call raises, no command was proposed.
+
+        A single command on an idle leader is proposed at once instead of in the next loop iteration, which reduces its latency.
+        """
         waiter = self._add_group(commands)
         if len(commands) == 1 and not self._scheduled and self._raft.applied_index == self._raft.last_index:
             # The caller has found no other write, and none is in progress. Another loop iteration would only add latency.
@@ -519,7 +572,7 @@ class Replica:
         return self._proposals.add_group(commands)
 
     def _check_space(self, command: c.Command) -> None:
-        """Refuse a command for which there is no space. Raise `NoLeader` if another server can take over and execute it."""
+        """Refuse a command if the disk lacks space for it. Raise `NoLeader` if another server can take over and execute it."""
         if not self.space.is_full:
             try:
                 self.space.check(command)
@@ -545,7 +598,10 @@ class Replica:
         return asyncio.shield(barrier)
 
     async def confirm_follower_read(self, follower: ServerId, term: int) -> RaftIndex:
-        """Return an index that covers all writes that ended before a follower in `term` asked for it. Raises `NoLeader`."""
+        """Return the log index that a follower must have applied before it answers a consistent read. Raises `NoLeader`.
+
+        The index includes all writes that ended before the follower sent its request. `term` is the follower's term.
+        """
         index = None if self._stopped else self._raft.confirm_follower_read(follower, term)
         progress = self._raft.progress.get(follower)
         # A heartbeat round also sends the commit index, for which the follower would otherwise have to wait.
@@ -581,10 +637,10 @@ class Replica:
             await waiter
 
     async def finish_replay(self) -> None:
-        """Wait until a restarted server has applied its log, as far as it can. Then continue like `finish_entry`.
+        """Wait until a restarted server has applied its log as far as it can, and no entry is half applied.
 
-        Raises `NoLeader` if it has stopped or makes no progress. A server without a vote never forgets its leader, that leader
-        may be unable to commit, and a disk can hang.
+        Raises `NoLeader` if the server has stopped or makes no progress. Without that limit the wait could be endless: a disk can
+        hang, and a server without a vote never forgets its leader, even if that leader cannot commit.
         """
         applied, deadline = -1, math.inf
         while self.condition is Condition.CATCHING_UP or self._has_unapplied_old_entries():
@@ -674,7 +730,7 @@ class Replica:
     # --- Network ---
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Process messages of another server, in order. Raises `MessageRefused`, and skips the rest then."""
+        """Process the messages of another server in order. At an invalid message, raise `MessageRefused` and skip the rest."""
         if self._stopped:
             return
         now = runtime.monotonic()
@@ -723,11 +779,14 @@ class Replica:
 
     @property
     def installing(self) -> SnapshotMeta | None:
-        """Snapshot that replaces the state now, or None."""
+        """Snapshot from the leader that is currently being installed in place of the state, or None."""
         return self._raft.installing
 
     def snapshot_installed(self, meta: SnapshotMeta) -> None:
-        """Continue after the snapshot that replaced the state. The stored log must begin after it."""
+        """Resume applying the log after a snapshot has replaced the state.
+
+        The stored log must already begin after that snapshot.
+        """
         self._raft.snapshot_installed(meta)
         self._end_application()
         self._failure = None
@@ -915,10 +974,10 @@ class Replica:
         self._barriers.applied_to(self._raft.applied_index)
 
     def _apply_entries(self, deadline: float) -> int | None:
-        """Apply entries until `deadline`, and return the last applied index. None: the first entry needs another pass.
+        """Apply entries until `deadline`, and return the last applied index, or None if no entry was completed.
 
-        A pass never contains both recovered and new entries, so that `hooks.applied` can tell them apart. It also ends after
-        an entry that took several passes, so that the reads that waited for it can run before the next one.
+        One call never applies both entries from before the server's start and newer ones, so that `hooks.applied` can tell them
+        apart. It also returns after an entry that took several calls, so that the reads that waited for this entry can run.
         """
         count, last = 0, None
         while self._to_apply:
@@ -939,7 +998,7 @@ class Replica:
         return last
 
     def _apply_entry(self, entry: Entry, deadline: float) -> bool:
-        """Apply an entry. Return False if it needs another pass."""
+        """Apply an entry until `deadline`. Return False if the entry is unfinished, and must be continued by another call."""
         if entry.kind is EntryKind.COMMAND:
             return self._continue_application(entry, deadline)
         if entry.kind is EntryKind.CONFIGURATION:
@@ -972,9 +1031,9 @@ class Replica:
         return True
 
     def _locate_chunk(self, _chunk: bytes) -> ReadChunk:
-        """Return a function that reads the chunk of a restore that is being applied from the log again.
+        """Return a function that reads the restore chunk that is currently being applied, by fetching it from the log again.
 
-        No snapshot is taken during a restore, so its entries remain. The function may run in another thread.
+        The entry stays in the log, because no snapshot is taken during a restore. The function may run in another thread.
         """
         assert self._application is not None
         log_store, index, position = self._log_store, self._to_apply[0].index, len(self._application.results)
@@ -988,7 +1047,7 @@ class Replica:
         return read
 
     def _end_application(self) -> None:
-        """Let the reads continue that wait for the end of the current entry."""
+        """Mark the current entry as no longer half applied, and wake the reads that were waiting for that."""
         self._application = None
         waiters, self._application_waiters = self._application_waiters, []
         for waiter in waiters:
@@ -996,9 +1055,9 @@ class Replica:
                 waiter.set_result(None)
 
     def _on_apply_failure(self, entry: Entry, error: Exception) -> None:
-        """Continue without applying the log. The state remains as it was before the failed command.
+        """Stop applying the log after an entry has raised an exception. The state remains as it was before the failed command.
 
-        Others may be able to apply the entry, so this server continues to store the log, and to vote. It must not lead.
+        Other servers may be able to apply the entry, so this server continues to store the log and to vote. It must not lead.
         """
         advice = (
             f"log entry {entry.index} of term {entry.term} cannot be applied, the state of this server is frozen. If other "

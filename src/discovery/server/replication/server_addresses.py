@@ -32,12 +32,12 @@ class ServerAddresses:
         self._has_contact = has_contact
         self._gossiped: dict[ServerId, Address] = {}
         self._announced: dict[ServerId, Address] = {}
-        """New addresses from gossip of servers that still reply at the present one."""
+        """New addresses from gossip that are not used yet, because their servers still reply at their current addresses."""
         self._configured: dict[ServerId, Address] = {}
         self._untrusted: dict[ServerId, Address] = {}
-        """Addresses from gossip that count only for servers without another one."""
+        """Unverified addresses from gossip. Such an address is used only for a server that has no other known address."""
         self._members: frozenset[ServerId] = frozenset()
-        """Servers of the present Raft configuration."""
+        """Ids of the servers in the current Raft configuration."""
         self._running: dict[str, ServerId] = {}
         """Servers that run according to gossip, by name."""
         self.is_trusted: Callable[[Member], bool] = lambda member: True
@@ -75,7 +75,7 @@ class ServerAddresses:
     def find(self, server_id: ServerId) -> Address:
         """Return the address of a server, or an empty string if it is unknown.
 
-        An old address of another server may now be the address of this one. It then counts as unknown.
+        If another server's recorded address now belongs to this server, that address is outdated and counts as unknown.
         """
         if server_id == self._own_id:
             return self._own_address
@@ -96,12 +96,12 @@ class ServerAddresses:
         return any(host in self.find_hosts(server_id) for server_id in self._members.union(self._running.values()))
 
     def is_trusted_host(self, host: str) -> bool:
-        """Return the same as `is_known_host`, but without the servers that have only an untrusted address."""
+        """Return whether a server at this host is in the Raft configuration, or runs at a trusted address according to gossip."""
         ids = self._members.union(self._gossiped.keys() & self._running.values())
         return any(host in self.find_hosts(server_id) for server_id in ids)
 
     def is_replaced(self, server_id: ServerId) -> bool:
-        """Return whether a new server runs at the address of this one, as after the loss of its data directory and id."""
+        """Return whether a new server runs at the address of `server_id`, as happens when a server loses its data and id."""
         running = set(self._running.values())
         return server_id not in running and self.find(server_id) in map(self.find, running - self._members)
 

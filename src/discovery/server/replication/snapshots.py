@@ -1,9 +1,27 @@
-"""Snapshots of the state: takes them to compact the log, and installs those that the leader sends.
+"""Snapshots of the state: taking them to shorten the log, and installing those that the leader sends.
 
-Capturing the state is a shallow copy on the event loop. A thread encodes and writes it. `snapshot_sender` sends snapshots.
+The Raft log grows with every write, even with deletions. A *snapshot* is a file with the whole state after one log entry. Once it
+is on the disk, the entries up to that one can be deleted, which is called *compaction*. A follower that needs deleted entries
+gets the snapshot instead (`snapshot_sender`).
 
-A server returns disk space to the file system when half of its data has been deleted, and while its disk is almost full. It then
-takes a snapshot if that is smaller than the stored data, and deletes the older snapshots and the log before it.
+The rule for taking a snapshot is that it must not stall the server. The event loop only *captures* the state, which means making
+a shallow copy, and a thread encodes that copy. For example:
+
+1. The periodic check finds that a snapshot is due (`log_retention.decide_snapshot`). The server has applied entry 900.
+2. The event loop captures the state, and continues with entry 901.
+3. A thread encodes the copy and writes the file, with a pause after each chunk.
+4. The log is compacted up to entry 900, except for some *trailing* entries, which let a slow follower catch up without the
+   snapshot.
+
+Encoding on the event loop would delay heartbeats and cause elections. Encoding the live state in a thread would mix the results
+of different entries.
+
+A received snapshot is first stored and verified. Only then does the follower drop its state, load the snapshot, and restart its
+log after it. So a damaged transfer changes nothing. An interrupted transfer can be resumed.
+
+Compaction alone does not make the files smaller. A server returns disk space to the file system when half of its data has been
+deleted, and while its disk is almost full. It then takes a snapshot if that is smaller than the stored data, and deletes the
+older snapshots and the log before the new one.
 """
 
 import asyncio
@@ -29,22 +47,25 @@ from .log_retention import LastSnapshot, Situation, StateSize, decide_snapshot
 from .replica import MessageRefused, Replica
 
 _CHUNK_PAUSE: Final = 0.001
-"""Seconds. About the time it takes to encode a chunk."""
+"""Seconds to pause after each chunk of a snapshot. This is about the time it takes to encode a chunk."""
 _CHECK_INTERVAL: Final = 1.0
 """Maximum seconds between two checks of the size of the log."""
 _RETRY_FACTOR: Final = 10
 """Pause after a failed snapshot, as a multiple of its duration. Each attempt may fill the disk again."""
 _LOW_SPACE_INTERVAL: Final = 60.0
-"""Seconds between snapshots on an almost full disk. The estimate of the size misses deletions of prepared queries and others."""
+"""Seconds between snapshots on an almost full disk, even if the estimated size of the state has not fallen.
+
+The estimate misses some deletions, such as those of prepared queries.
+"""
 
 
 class SnapshotPolicy(msgspec.Struct, frozen=True):
     """Conditions for taking a snapshot."""
 
     threshold: int = 16384
-    """Minimum number of commands since the last snapshot, unless they are large. See `log_retention`."""
+    """Number of commands since the last snapshot that a new one requires. Fewer suffice if they are large (`log_retention`)."""
     interval: float = 30.0
-    """Seconds between two checks of the threshold."""
+    """Seconds between two checks of whether `threshold` has been reached."""
     trailing: int = 10000
     """Number of commands that remain in the log, so that a slow follower does not need the snapshot."""
 
@@ -72,16 +93,20 @@ class Snapshots:
         self._progress_log = RateLimitedLog(log)
         self._last = LastSnapshot(replica.snapshot.size if replica.snapshot else 0, self._measure_state(), runtime.monotonic())
         self._is_compacted = True
-        """False while the log has entries that only lagging followers need."""
+        """False while the log still has old entries that were kept only because lagging followers need them."""
         self._retry_at = 0.0
         self._refresh_at = runtime.monotonic() + _LOW_SPACE_INTERVAL
-        """Time of the next snapshot on an almost full disk, if the estimates give no reason for one."""
+        """Monotonic time from which an almost full disk causes a snapshot, even if no saving is expected."""
         self._failed_share = 0.0
         """Result of `_estimate_share` at the start of the last failed snapshot."""
         self._peak_bytes = max(self._last.bytes, replica.compaction.unused_bytes)
-        """Largest size of the state since space was last returned. Unused space of the log counts as deleted data."""
+        """Largest size of the state since disk space was last returned to the file system.
+
+        It is compared with the current size to notice deletions. At the start, unused space in the log file counts as deleted
+        data.
+        """
         self._must_shrink = False
-        """Whether the files still have the space of deleted data that the newest snapshot lacks."""
+        """Whether so much data was deleted that the files must be made smaller, and that has not been done yet."""
         self._lock = asyncio.Lock()
         self._installation: asyncio.Task[None] | None = None
         """Task that verifies and installs the last received snapshot."""
@@ -150,12 +175,15 @@ class Snapshots:
         return self._last.estimate_next_bytes(self._measure_state())
 
     def _estimate_reserve(self) -> int:
-        """Return half of the state before deletions, so that new writes cannot take the space before the snapshot does."""
+        """Return the bytes to keep free for a snapshot: half of the state's largest size, but at most its current size.
+
+        The size before deletions counts, so that new writes cannot take the space before the snapshot is written.
+        """
         size = self._estimate_bytes()
         return min(size, max(size, self._peak_bytes) // 2)
 
     def _estimate_share(self) -> float:
-        """Return the size of a new snapshot as a multiple of the space that it may use."""
+        """Return the estimated size of a new snapshot divided by the disk space that it may use. Below 1, the snapshot fits."""
         return self._estimate_bytes() / max(1, self._replica.space.snapshot_bytes)
 
     def _describe_situation(self, now: float, *, checks_threshold: bool) -> Situation:
@@ -205,11 +233,14 @@ class Snapshots:
             self._refresh_at = now + max(_LOW_SPACE_INTERVAL, _RETRY_FACTOR * (now - started))
 
     def _is_outdated(self) -> bool:
-        """Return whether the state is about to be replaced. An unfinished restore also needs its entries in the log."""
+        """Return whether a received snapshot or a restore is about to replace the state, so that no snapshot should be taken.
+
+        An unfinished restore also needs its entries to stay in the log.
+        """
         return self._replica.installing is not None or self._store.is_restoring
 
     async def _prepare_capture(self) -> None:
-        """Do the slow part of a capture in steps. The caller must then capture the state without another `await`."""
+        """Do the slow preparation for copying the state, with pauses. The caller must then copy it without another `await`."""
         if not self._replica.installing:
             await self._replica.finish_entry()
             await run_in_steps(self._store.catalog.node_rows.build_outdated())
@@ -248,10 +279,10 @@ class Snapshots:
             await self._remove_older(finished)
 
     def _throttle(self, chunks: Iterable[bytes], drops: int) -> Iterator[bytes]:
-        """Pause after each chunk. Raise `_StateReplaced` if the store drops its state, which the view would keep in memory.
+        """Yield the chunks of a snapshot with a pause after each. Raise `_StateReplaced` if the store drops its state meanwhile.
 
-        Encoding competes with the event loop for the interpreter lock, and all servers take their snapshots at about the same
-        time. A snapshot is not urgent.
+        Continuing would keep the dropped state in memory. The pauses are needed because encoding competes with the event loop for
+        the interpreter lock, and all servers take their snapshots at about the same time.
         """
         for chunk in chunks:
             if self._store.drops != drops:
@@ -269,7 +300,10 @@ class Snapshots:
     # --- Receive and install ---
 
     def receive(self, sender: str, meta: bytes) -> "_IncomingSnapshot":
-        """Accept a snapshot from the leader. `meta` is an encoded `InstallSnapshot`. Raises an exception if not."""
+        """Begin to receive a snapshot from the leader. `meta` is an encoded `InstallSnapshot`.
+
+        Raises `SnapshotRefused` or `MessageRefused` if this server does not accept the snapshot.
+        """
         try:
             header = msgspec.msgpack.decode(meta, type=InstallSnapshot)
         except (ValueError, RecursionError) as error:
@@ -374,7 +408,7 @@ class Snapshots:
 
 
 class _StateReplaced(Exception):
-    """The state is replaced while a snapshot of it is written."""
+    """Error that ends the writing of a snapshot, because the state was replaced in the meantime."""
 
 
 class _IncomingSnapshot:

@@ -18,13 +18,19 @@ from .publisher import Publisher
 from .topics import Format
 
 MAX_CHANGE_BYTES = 4 * 2**20
-"""Default limit of gRPC clients for a message. A client would request a larger change again and again."""
+"""Maximum size of one change, which is gRPC clients' default limit for a message.
+
+A client would reject a larger change, and request it again and again.
+"""
 MIN_INSTANCES_TO_RESUME = 100
-"""A smaller service gets a new snapshot. That costs little, and a client forgets its last error only when it gets an event."""
+"""Minimum number of instances for which a subscription is resumed. A smaller service gets all its instances again.
+
+That costs little, and it helps the client, which forgets its last error only when it receives an event.
+"""
 _FORMAT: Final = Format(health_events.encode_update, health_events.encode_events)
 _MESSAGES_PER_STEP: Final = 256
 _COPIES_OF_REQUEST: Final = 4
-"""The subscription, its topic and the watch of the store each keep the name."""
+"""Copies of a request that count as its memory use. The subscription, its topic and the store's watch each keep the name."""
 
 
 def create_router(publisher: Publisher, admit: Callable[[], Awaitable[None]]) -> Router:

@@ -1,7 +1,14 @@
-"""Publisher of the health of services. A topic and its task exist only while it has subscribers.
+"""Publisher that sends the changes of a service's instances to its subscribers.
 
-Subscribers have no queues: each has its index in the history of the topic, and gets a snapshot if the history has moved on.
-A subscription is a stale read. To bound its age, a server that has lost the leader ends its subscriptions.
+Each service with subscribers has a *topic*: its instances, a short history of their changes, and a task that updates both. A
+subscriber has no queue, so a slow subscriber does not make the server buffer changes. It only has the index that it has reached.
+For example:
+
+1. A client subscribes to `web`, and gets a *snapshot* of all instances at index 10.
+2. An instance fails at index 11. The change is added to the history, and the client gets only that change.
+3. The client stops reading for minutes. The history no longer reaches back to index 11, so it gets a new snapshot.
+
+A subscription is a stale read. To limit the age of its data, a server that has lost the leader ends its subscriptions.
 """
 
 import asyncio
@@ -30,17 +37,21 @@ CONTACT_SECONDS = 5.0
 _MIN_RECHECK_SECONDS: Final = 0.1
 _MAX_RECHECK_SECONDS: Final = 300.0
 _MAX_TEXT_LENGTH: Final = 16 * 1024
-"""Limit for each text of a request. A subscription keeps several copies of it, and hashes the name for each change."""
+"""Maximum length of each text in a request. A subscription keeps several copies of it, and hashes the name for each change."""
 _CUT_OFF: Final = "this server does not follow a leader, so its data may be old; use another server"
 
 _TopicKey = tuple[str, bool, str, str]
-"""Service and `connect`. For another datacenter also its name and the token, because its servers filter the instances."""
+"""Key of a topic: service name, `connect`, datacenter and token.
+
+The last two are set only for another datacenter, whose servers filter the instances by the token.
+"""
 
 
 class _Cursors:
-    """Cursors of one subscriber: a hash of its permissions, and one of the instances. All servers of a cluster agree on them.
+    """Creates and checks the cursors with which one subscriber can resume its subscription, even on another server.
 
-    The hashes have the secret cluster ID as their key, so that they cannot confirm a guess about hidden instances.
+    A cursor is a hash of the subscriber's permissions and a hash of the instances. The hashes are keyed with the secret cluster
+    ID, so that a subscriber cannot use them to confirm a guess about hidden instances.
     """
 
     def __init__(self, call: Call, cluster_id: str) -> None:
@@ -54,7 +65,7 @@ class _Cursors:
         return permissions + self._hash(f"{permissions} {digest} {self._name}")
 
     def is_complete(self, cursor: str) -> bool:
-        """Return whether a cursor is from this cluster and for all instances, and the token still sees all nodes."""
+        """Return whether a cursor was made in this cluster with no instance hidden, and the token may still see all nodes."""
         return self._sees_service and cursor.startswith(self._complete)
 
     def _hash(self, text: str) -> str:
@@ -62,11 +73,14 @@ class _Cursors:
 
 
 class Subscription:
-    """Position of one subscriber in a topic. `call` has its permissions. None: another datacenter applies them."""
+    """One subscriber's position in the changes of a service.
+
+    `call` has the subscriber's permissions. It is None if another datacenter filters the instances instead.
+    """
 
     def __init__(self, topic: Topic, call: Call | None, cluster_id: str) -> None:
         self.index = 0
-        """Index of the instances that the subscriber has. 0: it has none."""
+        """State index up to which the subscriber has received the instances. 0 if it has received nothing yet."""
         self.permissions = "" if call is None else call.identity.authorizer.key
         self.changed_index = 0 if call is None else call.identity.changed_index
         self._topic = topic
@@ -77,7 +91,7 @@ class Subscription:
         self._digest = 0
         self._hidden_count = 0
         self._missed: Update | None = None
-        """Next update, if it is not from the history."""
+        """Changes that a resuming subscriber has missed and that the topic's history lacks. They are sent as its next update."""
         self._wakeup = asyncio.Event()
         self._error: DiscoveryError | None = None
         self._interrupts: OrderedSet[Callable[[], None]] = OrderedSet()
@@ -85,7 +99,10 @@ class Subscription:
 
     @property
     def cursor(self) -> str:
-        """Identity of the subscriber's instances, with which it can resume. Empty: it cannot."""
+        """Text that identifies the instances that the subscriber has, and with which it can resume later.
+
+        Empty if it cannot resume.
+        """
         return self._cursors.create(self._digest, has_hidden=bool(self._hidden_count)) if self._cursors else ""
 
     def is_filtered(self) -> bool:
@@ -97,25 +114,35 @@ class Subscription:
         return self.index != self._topic.index
 
     def count_instances(self) -> int:
-        """Return the size of the topic, including the instances that the subscriber may not see."""
+        """Return the number of instances of the service, including those that the subscriber may not see."""
         return len(self._topic.entries)
 
     def count_next_instances(self) -> int:
-        """Return the size of the next update, without creating a snapshot."""
+        """Return the number of instances in the subscriber's next update, without building that update."""
         update = self._missed or self._topic.history.get(self.index)
         return self.count_instances() if update is None else update.size
 
     async def receive(self, form: Format) -> tuple[Update, Sequence[bytes]]:
-        """Wait for the next update, and `read` it with the index of a direct read. Raises `DiscoveryError`."""
+        """Wait for the next update, and return it with its encoded messages. Raises `DiscoveryError`.
+
+        The messages have the index that an ordinary read with the same token would return.
+        """
         await self.wait()
         return await self.read(form, self.changed_index)
 
     async def wait(self) -> None:
-        """Wait until the subscriber is behind. Raises `ViewInvalid`, or another `DiscoveryError`, after which it can resume."""
+        """Wait until there is an update that the subscriber has not received.
+
+        Raises `ViewInvalid` if the subscriber must drop its instances and start again. After any other `DiscoveryError`, it can
+        resume.
+        """
         await self._wait_until(self.is_behind)
 
     async def read(self, form: Format, lowest_index: int = 0) -> tuple[Update, Sequence[bytes]]:
-        """Return the next update with its messages. A snapshot replaces all instances. Raises `DiscoveryError` like `wait`."""
+        """Return the next update, which is a change or a full snapshot, with its encoded messages.
+
+        Raises the errors of `wait`.
+        """
         update = self._missed or self._topic.history.get(self.index) or self._topic.take_snapshot()
         hidden = await update.find_hidden(self._visibility)
         messages = await update.encode(form, hidden, lowest_index)
@@ -130,7 +157,10 @@ class Subscription:
         return partial(self._interrupts.discard, callback)
 
     async def _resume(self, call: Call, cursor: str) -> None:
-        """Continue at the index of the request, if the cursor stands for what the subscriber may see of that time."""
+        """Resume at the request's index, if `cursor` shows that the subscriber has exactly what it may see at that index.
+
+        Otherwise do nothing, so that the subscriber gets a snapshot.
+        """
         request: ServiceSpecificRequest = call.request
         topic, cursors, index = self._topic, self._cursors, request.min_query_index
         if cursors is None or index <= 0:
@@ -177,7 +207,7 @@ class Subscription:
 
 
 def _find_visibility(call: Call) -> Visibility | None:
-    """Return None if the token sees all instances."""
+    """Return the test for which instances the token may see, or None if it may see all of them."""
     if call.sees_all((NODE, SERVICE)):
         return None
     if call.request.connect and not sees_service(call, call.request.service_name):
@@ -186,7 +216,7 @@ def _find_visibility(call: Call) -> Visibility | None:
 
 
 class Publisher:
-    """Topics of one server."""
+    """Manages the subscriptions of one server, with one topic (instances and recent changes) for each watched service."""
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server
@@ -201,9 +231,9 @@ class Publisher:
     async def subscribe(self, request: ServiceSpecificRequest, cursor: str | None = None) -> AsyncIterator[Subscription]:
         """Subscribe to the instances that `Health.ServiceNodes` returns for a datacenter, name, token and `connect`.
 
-        The subscription resumes at `min_query_index` if it can, else its first update is a snapshot. `cursor` is the one
-        that the subscriber got with this index. None: its protocol has none.
-        Raises `InvalidRequest`, `NoLeader`, `TokenUnknown` and the errors of another datacenter.
+        The subscription resumes at `min_query_index` if it can. Otherwise its first update is a snapshot. `cursor` is the cursor
+        that the subscriber received with that index, or None if its protocol has no cursors. Raises `InvalidRequest`, `NoLeader`,
+        `TokenUnknown` and the errors of another datacenter.
         """
         texts = {"ServiceName": request.service_name, "Token": request.token, "Datacenter": request.datacenter, "Cursor": cursor}
         for field, text in texts.items():
@@ -261,7 +291,10 @@ class Publisher:
     # --- Permissions ---
 
     async def _recheck_token(self, request: ServiceSpecificRequest, key: str, subscription: Subscription) -> None:
-        """End a subscription for what the own store does not report: an expiry, or a change in the primary datacenter."""
+        """Check a subscriber's token regularly, and end the subscription if the token is invalid or its permissions change.
+
+        This covers the changes that no watch on the local store reports: an expiry, or a change in the primary datacenter.
+        """
         identities = self._server.identities
         try:
             while (await identities.resolve(request.token)).authorizer.key == key:
@@ -312,9 +345,9 @@ class Publisher:
             topic.fail(RequestFailed("the server no longer follows this service, see its log"))
 
     async def _monitor_topics(self) -> None:
-        """Drop old changes, and end the subscriptions to the own store if the leader is missing at two checks in a row.
+        """Regularly drop old changes, and end the subscriptions to local services if there is no leader at two checks in a row.
 
-        An election is shorter than that.
+        A normal election takes less time than that.
         """
         was_cut_off = False
         while True:

@@ -23,15 +23,15 @@ from .publisher import Publisher, Subscription
 from .topics import Format
 
 MAX_SNAPSHOTS = 16
-"""Number of large snapshots that are sent at one time."""
+"""Maximum number of large snapshots of a service's instances that are sent at the same time."""
 SNAPSHOT_SECONDS = 0.5
-"""Time after which a snapshot no longer counts as one of them, so that slow clients cannot delay the others for long."""
+"""Time after which a snapshot stops counting towards `MAX_SNAPSHOTS`, so that slow clients cannot delay the others for long."""
 _LARGE_INSTANCES: Final = 100
 _PART_BYTES: Final = 60_000
-"""Size from which a part is complete, and from which the client must read before more is written."""
+"""Size at which a part of an update is sent. With this many unsent bytes, the server also waits for the client to read."""
 _EMPTY_PART: Final = go_msgpack.encode({})
 _PAIR: Final = go_msgpack.encode(("", ""))[:1]
-"""Start of an encoded removal. An instance is a map."""
+"""First byte of an encoded removal, which is a pair of strings. It tells a removal from an instance, which is a map."""
 
 
 def _encode_instance(instance: CheckServiceNode, is_removed: bool) -> bytes:
@@ -55,7 +55,10 @@ _FORMAT: Final = Format(_encode_instance, _encode_parts)
 
 
 class RpcSubscriptions:
-    """Handlers of the two methods. `admit` delays a subscription, or refuses it with `DiscoveryError`."""
+    """Handlers of the RPC streams for updates and heartbeats.
+
+    `admit` delays a subscription, or refuses it with `DiscoveryError`.
+    """
 
     def __init__(self, publisher: Publisher, replica: Replica, admit: Callable[[], Awaitable[None]]) -> None:
         self._publisher = publisher
@@ -63,10 +66,14 @@ class RpcSubscriptions:
         self._admit = admit
         self._snapshots = asyncio.Semaphore(MAX_SNAPSHOTS)
         self._heartbeats: WeakKeyDictionary[Backlog, object] = WeakKeyDictionary()
-        """Identity of the latest heartbeat of each connection, which ends the others."""
+        """Marker of the newest heartbeat stream on each connection. An older stream ends when it finds a different marker here.
+        """
 
     async def send_heartbeats(self, _request: Empty, stream: ReplyStream) -> None:
-        """Report the contact with the leader periodically. Raises `NoLeader` when it is lost."""
+        """Periodically tell a client agent how recently this server has heard from the leader.
+
+        Raises `NoLeader` if contact is lost.
+        """
         identity = self._heartbeats[stream.backlog] = object()
         while self._heartbeats[stream.backlog] is identity:
             replica = self._replica
@@ -101,7 +108,7 @@ class RpcSubscriptions:
                         await self._send_large_update(subscription, stream)
 
     async def _send_large_update(self, subscription: Subscription, stream: ReplyStream) -> None:
-        # The client must not take its instances for current while it waits.
+        # The client must not treat its instances as up to date while it waits.
         stream.send(_EMPTY_PART)
         async with interrupted_by(subscription.on_invalid), AsyncExitStack() as stack:
             await stack.enter_async_context(stream.backlog.large_updates)

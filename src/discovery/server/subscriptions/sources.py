@@ -1,4 +1,4 @@
-"""Tasks that keep a topic current. Each runs until it is cancelled or raises `DiscoveryError`."""
+"""Tasks that keep a topic, the published instances of one service, up to date. Each runs until it is cancelled or fails."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -24,9 +24,9 @@ from .topics import Entry, Topic, Update, create_entry
 
 INSTANCES_PER_STEP = 500
 _MAX_MISSED_COMMANDS: Final = 2000
-"""Limit for the part of the change feed that is searched for one subscriber."""
+"""Maximum number of commands in the change feed that are searched for the changes that a resuming subscriber has missed."""
 _REMOTE_WAIT_NS: Final = 60 * 10**9
-"""Consul's servers notice that a token has changed only when the wait ends."""
+"""Wait time of blocking queries to another datacenter. Consul's servers notice a changed token only when the wait ends."""
 _RESTORED: Final = "the state of the servers was replaced, subscribe again"
 
 _Changes = dict[Key, Entry | None]
@@ -60,7 +60,7 @@ async def follow_store(server: ServerContext, topic: Topic, name: str, *, connec
 
 
 class _StoreReader:
-    """Difference between a topic and the store. The change feed tells which instances have to be read again."""
+    """Finds how the store's instances of a service differ from the published ones. The change feed shows which to read again."""
 
     def __init__(self, store: StateStore, topic: Topic, name: str, connect: bool) -> None:
         self._store = store
@@ -74,14 +74,17 @@ class _StoreReader:
         self._changes: _Changes = {}
 
     def read_step(self) -> QueryResult[_Changes] | None:
-        """Return the difference, or None if another step is needed. The store may change between steps. Raises `ViewInvalid`."""
+        """Read some more instances. Return the changed instances when all are read, or None if another call is needed.
+
+        The store may change between calls. Raises `ViewInvalid` after a restore.
+        """
         store, unread = self._store, self._unread
         if store.watches.restores != self._restores:
             raise ViewInvalid(_RESTORED)
         selection = store.catalog_reads.instance_keys(self._name, connect=self._connect)
         selected = selection.value
         unread |= selected ^ self._selected
-        # To compare a few instances is faster than to search a long part of the feed.
+        # Comparing a few instances is faster than searching a long part of the feed.
         uses_feed = store.index - self._store_index < len(selected) and store.feed.is_complete_after(self._store_index)
         uses_feed = uses_feed and not store.catalog.virtual_ips.has_changed_tags(self._store_index)
         unread |= selected.intersection(_list_touched(store, self._store_index)) if uses_feed else selected
@@ -114,9 +117,10 @@ def _list_touched(store: StateStore, index: int) -> Iterator[Key]:
 
 
 def find_missed(store: StateStore, topic: Topic, name: str, index: int, may_read: Callable[[str], bool]) -> Update | None:
-    """Return the change from `index` to a topic without `connect`, from the change feed. None: it is not known.
+    """Return the changes of a service since `index` as one update, or None if the change feed cannot provide them.
 
-    The subscriber must see all nodes, because the feed has only their folded names. `may_read` takes the name of a service.
+    The topic must be one without `connect`. The subscriber must be allowed to see all nodes, because the feed has only their
+    case-folded names. `may_read` returns whether the subscriber may read the service with a given name.
     """
     if store.index - index > _MAX_MISSED_COMMANDS or not store.feed.is_complete_after(index):
         return None

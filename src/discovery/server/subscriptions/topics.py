@@ -18,34 +18,34 @@ from discovery.wire import go_msgpack
 HISTORY_CHANGES = 512
 _HISTORY_INSTANCES: Final = 4096
 _HISTORY_SECONDS: Final = 60.0
-"""Limits of the history: the number of changes, that of the instances in them, and their age.
+"""Maximum age of the changes in a topic's history, which also has limits for the number of changes and of instances.
 
-A subscriber that has lost its server resumes within seconds. Without the age, each topic would grow to megabytes.
+A subscriber that has lost its server resumes within seconds. Without the limit on age, each topic would grow to megabytes.
 """
 _MAX_SAMPLES: Final = 64
-"""Number of names whose visibility is checked without a pause."""
+"""Maximum number of service names in an update whose visibility is checked without pausing for other tasks."""
 _MAX_ENCODINGS: Final = 32
-"""Number of formats and sets of visible instances for which one update keeps its messages."""
+"""Maximum number of encodings that one update caches. Each format and each set of visible instances needs its own."""
 
 
 class Format(msgspec.Struct, frozen=True, eq=False):
-    """Encoding of one protocol."""
+    """Functions that encode updates for one protocol, such as our RPC stream or Consul's gRPC stream."""
 
     encode_instance: Callable[[CheckServiceNode, bool], bytes]
-    """Takes an instance, and whether it was removed."""
+    """Encodes one instance. The second argument says whether the instance was removed."""
     encode_messages: Callable[[int, Sequence[bytes], bool], list[bytes]]
-    """Takes the index, the encoded instances, and whether they are a snapshot."""
+    """Builds the messages of an update from its index, its encoded instances, and whether it is a full snapshot."""
 
 
 class Visibility(msgspec.Struct, frozen=True):
-    """Instances that a subscriber may see. `by_service`: `includes` depends only on the name of the service."""
+    """Test for which instances a subscriber may see. `by_service` is True if `includes` depends only on the service's name."""
 
     includes: Callable[[CheckServiceNode], bool]
     by_service: bool
 
 
 class Entry(msgspec.Struct, gc=False):
-    """Instance in a topic or an update. `growth` is what it adds to the number of instances: 1, 0, or -1 for a removal."""
+    """Instance in a topic or an update. `growth` is 1 if the instance is new, 0 if it has changed, and -1 if it was removed."""
 
     instance: CheckServiceNode
     digest: int = 0
@@ -54,16 +54,17 @@ class Entry(msgspec.Struct, gc=False):
 
 
 def create_entry(instance: CheckServiceNode | None) -> Entry | None:
-    """Return the entry to publish for an instance. None: it does not exist."""
+    """Return the entry to publish for an instance, or None if the instance is None because it does not exist."""
     if instance is None:
         return None
     return Entry(instance, int.from_bytes(blake2b(go_msgpack.encode(instance), digest_size=12).digest()))
 
 
 class Update:
-    """Snapshot or change. With it, a subscriber has what a direct read with the index `index` returns.
+    """Message content for subscribers: either all instances of a service (a snapshot), or only the changed instances.
 
-    `digest` is that of the topic afterwards, and `former_digest` that before a change.
+    After applying it, a subscriber has what an ordinary read at `index` returns. `digest` is the hash of the topic's instances
+    after the update, and `former_digest` is their hash before a change.
     """
 
     def __init__(self, index: int, entries: list[Entry], digest: int, *, former_digest: int | None = None) -> None:
@@ -79,11 +80,17 @@ class Update:
 
     @cached_property
     def _samples(self) -> list[CheckServiceNode]:
-        """One instance for each name of a service. Spellings and proxies may have different ones."""
+        """One instance for each distinct service name in this update.
+
+        Names can differ in letter case, and proxies have their own.
+        """
         return list({entry.instance.service.service: entry.instance for entry in self._entries}.values())
 
     async def find_hidden(self, visibility: Visibility | None) -> bytes:
-        """Return 1 for each hidden entry and 0 for each other one, or nothing if all are visible."""
+        """Return one byte for each entry: 1 if the subscriber may not see it, and else 0.
+
+        Return empty bytes if all are visible.
+        """
         if visibility is None:
             return b""
         if visibility.by_service and len(self._samples) <= _MAX_SAMPLES and all(map(visibility.includes, self._samples)):
@@ -123,29 +130,32 @@ class Update:
 
 
 class Topic:
-    """Instances at `index`, which is 0 until a source has published them."""
+    """Published instances of one service at `index`, and their recent changes. `index` is 0 until the first publication."""
 
     def __init__(self) -> None:
         self.index = 0
         self.entries: dict[Key, Entry] = {}
         self.digest = 0
-        """Hash of the instances. After a restore, the same index may stand for different ones."""
+        """Hash of the instances.
+
+        The index is not enough to identify them, because a restore can reuse it for different instances.
+        """
         self.is_filtered = False
         """Whether the servers of another datacenter report hidden instances."""
         self.history: dict[int, Update] = {}
-        """Latest changes, oldest first, by the index to which each applies."""
+        """Latest changes, oldest first. The key is the index that a subscriber must have for the change to be its next one."""
         self.reads = 0
-        """Number of times that the source has published."""
+        """Number of times that the task which updates this topic has called `publish`."""
         self.is_current = False
-        """Whether the source knows of no change since then."""
+        """Whether no change of the instances has been noticed since the last call of `publish`."""
         self.subscribers: OrderedSet[asyncio.Event] = OrderedSet()
-        """Events that are set whenever the source publishes or fails."""
+        """One event for each subscriber. The events are set whenever the topic is updated or fails."""
         self.error: DiscoveryError | None = None
         self._history_size = 0
         self._snapshot: Update | None = None
 
     def has_changed(self, key: Key, instance: CheckServiceNode | None) -> bool:
-        """Return whether an instance differs from the published one. None: it does not exist."""
+        """Return whether an instance differs from its published version. `instance` is None if it does not exist."""
         entry = self.entries.get(key)
         return instance != (None if entry is None else entry.instance)
 
