@@ -165,7 +165,7 @@ def _describe_salvaged(
 def _describe_intact(directory: Path, owner: ServerId | None, recovered: RecoveredState) -> Survivor:
     configuration = latest_configuration(recovered)
     if owner is None or not configuration.servers:
-        raise RecoveryRefused(f"{directory}: this server was never part of a cluster or has lost its log: it is no survivor")
+        raise RecoveryRefused(f"{directory}: this server was never part of a cluster or has lost its log: it is not a survivor")
     last_term, last_index = last_entry(recovered)
     snapshot = recovered.snapshot
     first_index = recovered.entries[0].index if recovered.entries else last_index + 1

@@ -648,7 +648,7 @@ class Replica:
                 applied, deadline = self._raft.applied_index, runtime.monotonic() + _MAX_REPLAY_STALL_SECONDS
             is_waiting = not (self._raft.installing or self._has_unapplied())
             if runtime.monotonic() > deadline or (is_waiting and self.last_contact() > self.timings.election_timeout):
-                raise NoLeader("this server lacks part of its state, and does not catch up at present; use another server")
+                raise NoLeader("this server lacks part of its state, and is not catching up; use another server")
             await self.wait_for_leadership_change(_REPLAY_CHECK_SECONDS)
         if self._stopped:
             raise NoLeader("this server has stopped")
