@@ -96,7 +96,7 @@ async def _compare_nothing() -> list[OtherComparison]:
 
 
 async def _do_nothing() -> None:
-    """Return at once."""
+    """Do nothing. This is the default for a hook that a feature may replace."""
 
 
 @dataclass(kw_only=True)

@@ -7,7 +7,7 @@ from discovery.tasks import runtime
 
 
 def current_time() -> str:
-    """Return the time in seconds, in the format of RFC 3339."""
+    """Return the current time as RFC 3339 text, with a precision of one second."""
     return _format(int(runtime.time()))
 
 

@@ -71,7 +71,7 @@ class Call(msgspec.Struct, frozen=True):
         raise self.identity.denial(Permission(resource, access, name, is_prefix))
 
     def sees_all(self, resources: Iterable[str]) -> bool:
-        """Return whether the token may read everything of these resources, so that a list needs no filter."""
+        """Return whether the token may read all objects of these resource types, so that a list of them needs no filter."""
         return all(self.identity.authorizer.allows_all(resource, Access.READ) for resource in resources)
 
     def mark_filtered(self, reply: ReplyT, **fields: Any) -> ReplyT:
@@ -125,7 +125,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def requires(resource: str, access: Access, name_of: Callable[[Any], str] = lambda request: "") -> Callable[[Call], None]:
-    """Return a check for one permission. `name_of` returns the name from the request."""
+    """Return a function for `Rule.check` that requires one permission. `name_of` gets the object's name from the request."""
 
     def check(call: Call) -> None:
         call.require(resource, access, name_of(call.request))
@@ -165,5 +165,5 @@ def keep(field: str, is_visible: Callable[[Call, Any], bool], *resources: str) -
 
 
 async def select(call: Call, items: Any, is_visible: Callable[[Call, T], bool]) -> list[T]:
-    """Return the visible items. Pauses in a long list."""
+    """Return the items for which `is_visible` is true. In a long list, pause so that other tasks can run."""
     return [item async for batch in in_batches(items) for item in batch if is_visible(call, item)]

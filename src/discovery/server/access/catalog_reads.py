@@ -39,7 +39,10 @@ def sees_check(call: Call, check: HealthCheck) -> bool:
 
 
 def check_instances(call: Call) -> None:
-    """Refuse to list the health of the proxies or gateways of a hidden service. An empty list would look like an outage."""
+    """Raise `PermissionDenied` for a health query for the proxies or gateways of a service that the token may not read.
+
+    Returning an empty list instead would look like an outage.
+    """
     if call.request.connect or call.request.ingress:
         call.require(SERVICE, READ, call.request.service_name)
 

@@ -162,7 +162,10 @@ class Guard:
         return Call(identity, request, self._store, self._finish_entry, self._requires_key_list, self._members)
 
     async def require(self, token: str, resource: str, access: Access) -> None:
-        """Check a request that is not an RPC method. Raises `TokenUnknown` and `PermissionDenied`."""
+        """Require one permission of a token, for a request that is not an RPC method and so has no rule.
+
+        Raises `TokenUnknown` and `PermissionDenied`.
+        """
         (await self._identify(token)).require(resource, access)
 
     async def filter_instances(

@@ -38,9 +38,9 @@ def check_name(noun: str, name: str) -> None:
 
 
 def create_token(acl: AccessControl, token: AclToken, now: int, *, is_login: bool = False) -> TokenRow:
-    """Return the row of a new token. `now` is nanoseconds since 1970. `is_login`: an auth method creates it.
+    """Validate a new token, and return its row for the store. Raises `InvalidRequest`.
 
-    Raises `InvalidRequest`.
+    `now` is nanoseconds since 1970. `is_login` is True if the token is created by a login with an auth method.
     """
     if token.accessor_id:
         _require_accessor(token.accessor_id)

@@ -439,7 +439,7 @@ def _sees_query(call: Call, query: PreparedQuery) -> bool:
 
 
 async def _filter_list(call: Call, reply: r.IndexedPreparedQueries) -> r.IndexedPreparedQueries:
-    """Remove hidden queries. Only management tokens see all, including those without a name."""
+    """Remove the prepared queries that the token may not see. Only management tokens see queries without a name."""
     if call.allows(ACL, Access.WRITE):
         return reply
     named = [query for query in reply.queries if _is_named(query)]

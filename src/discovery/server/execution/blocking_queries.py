@@ -33,7 +33,7 @@ _FROZEN_SECONDS: Final = 2.0
 
 
 async def _no_wait() -> None:
-    """Return at once."""
+    """Return at once. This is the default for a callback that may have to wait."""
 
 
 async def _is_always_current() -> bool:

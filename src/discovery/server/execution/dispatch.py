@@ -157,9 +157,10 @@ class Dispatcher:
             raise ValueError(f"RPC method {method} is added twice")
 
     def may_read(self, consistency: Consistency) -> bool:
-        """Return whether this server may answer a read from its own state now. All paths of reads decide by this function.
+        """Return whether this server may answer a read with this consistency from its own state now.
 
-        A consistent read also needs `confirm_consistency`, called after its arrival.
+        All code that reads the store for clients decides by this method. A consistent read also needs `confirm_consistency`,
+        which must be called after the read has arrived.
         """
         if consistency == "leader":
             return self._replica.has_valid_lease()
@@ -353,7 +354,7 @@ class Dispatcher:
     def _execute(
         self, run: Callable[..., Awaitable[WatchedReply[Reply]]], method: Method[Any, Reply], request: Any, *details: Any
     ) -> Awaitable[WatchedReply[Reply]]:
-        """Execute a request on this server by `run(method, request, *details)`, if its token permits it."""
+        """Execute a request on this server by calling `run(method, request, *details)`, if the request's token permits it."""
         if self._guard is None:
             execution = run(method, request, *details)
         else:

@@ -26,7 +26,7 @@ _LARGE_ROWS: Final = 4096
 
 
 def _no_steps(_store: StateStore, _request: object) -> Steps[None]:
-    """Return at once."""
+    """Do nothing. This is the default for a long read that needs no preparation."""
     yield from ()
 
 

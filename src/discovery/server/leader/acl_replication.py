@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 
 class _TokenList(msgspec.Struct, frozen=True):
-    """Tokens of the primary datacenter. `requested_at` is the state index of this datacenter before the query."""
+    """List of the primary datacenter's tokens. `requested_at` is this datacenter's state index when the list was requested."""
 
     tokens: Sequence[a.AclTokenStub]
     index: int

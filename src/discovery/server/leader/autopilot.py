@@ -75,7 +75,7 @@ class Observation(msgspec.Struct, frozen=True):
     member: ServerMember | None
     status: ServerStatus
     last_contact: float
-    """Seconds since its last Raft message."""
+    """Seconds since the server's last Raft message."""
     last_index: RaftIndex
     stable_since: datetime
     meta: dict[str, str]
@@ -144,7 +144,7 @@ class Autopilot:
 
     @property
     def settings(self) -> AutopilotConfig:
-        """Configuration in effect."""
+        """Autopilot configuration that is currently in effect."""
         return self._store.autopilot.get().value or self._options.settings
 
     # --- Changes ---

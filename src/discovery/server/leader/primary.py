@@ -57,7 +57,7 @@ from .copying import Copier, Replication
 _DOMAIN: Final = "domain-"
 _BATCH: Final = 1000
 _OLDER_RELEASE_SECONDS: Final = 600.0
-"""Time for which a primary datacenter that lacks `Internal.Origin` is not asked again, because Consul logs each attempt."""
+"""Time for which `Internal.Origin` is not called again if the primary datacenter lacks it. Consul logs each such call."""
 
 
 class PrimaryReplaced(RequestFailed):

@@ -170,9 +170,9 @@ class Reconciler:
         self._limited_log = RateLimitedLog(log)
 
     async def reconcile_all(self) -> float:
-        """Reconcile all live members, and queue the others. Deregister nodes that were reaped while there was no leader.
+        """Reconcile all live members, and queue the other members. Return the seconds until another call is needed, or infinity.
 
-        Return the seconds after which another call is needed, or infinity.
+        Also deregister the nodes that gossip has forgotten while there was no leader.
         """
         started = runtime.monotonic()
         members = list(self._members())

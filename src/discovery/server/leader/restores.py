@@ -151,7 +151,7 @@ async def _wait_for_results(proposed: deque[asyncio.Future[Result]], *, remainin
 
 
 def _join_chunks(chunks: Iterator[bytes]) -> bytes:
-    """Return enough of the next chunks to fill a log entry. Empty at the end."""
+    """Join the next chunks until they are large enough for one log entry. Return empty bytes if no chunks are left."""
     joined = bytearray()
     while len(joined) < _CHUNK_BYTES and (chunk := next(chunks, None)) is not None:
         joined += chunk

@@ -81,7 +81,7 @@ class Revocations:
             self.report()
 
     async def allow(self, token: TokenRow) -> None:
-        """Keep `enforce` from deleting a token that a client has written on purpose with a revoked secret."""
+        """Record that a client has deliberately written a token with a revoked secret, so that `enforce` does not delete it."""
         if token.description not in _INITIAL_DESCRIPTIONS:
             return
         key = await _compute_id(token.secret)

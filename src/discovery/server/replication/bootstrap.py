@@ -362,7 +362,7 @@ class Bootstrap:
         return harmless
 
     async def _confirm_to_all(self, replies: Mapping[ServerId, BootstrapReply]) -> None:
-        """Tell the founders that had no log when they replied to write the first configuration."""
+        """Tell the other founding servers to write the first configuration, if their reply showed that they have no log."""
         if not self._replica.awaits_first_election:
             return
         servers = self._replica.configuration.servers

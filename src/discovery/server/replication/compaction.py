@@ -45,7 +45,7 @@ class Compaction:
         self._end = 0
         """Index up to which the stored log is being deleted. 0 if no deletion is in progress."""
         self._must_shrink = False
-        """Whether the next step makes the files of the log smaller."""
+        """Whether the next step of the compaction should also make the log files smaller."""
 
     def record_applied(self, commands: int, size: int) -> None:
         """Record that the next entry was applied. `size` is in bytes."""

@@ -175,7 +175,7 @@ def compute_trailing_limit(snapshot_bytes: int, available_bytes: int) -> int:
 
 
 class AppliedEntries:
-    """Running totals of commands and bytes for the entries in the log that were applied after the one at `index`."""
+    """Running totals of the commands and bytes in the log entries that were applied after the entry at `index`."""
 
     def __init__(self, index: int) -> None:
         self._base = index

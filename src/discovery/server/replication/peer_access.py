@@ -109,7 +109,7 @@ class PeerAccess:
             )
 
     def _check_unknown_host(self, hello: Hello, host: str, hosts: Collection[str]) -> None:
-        """Accept a server from an unknown address if it sends back the text that it received at its known address."""
+        """Accept a server that connects from an unknown address, if it returns the random text sent to its known address."""
         server_id = hello.server_id
         if hello.proof and self._challenges.get(server_id) == hello.proof:
             del self._challenges[server_id]

@@ -38,14 +38,14 @@ class RecoveryRefused(Exception):
 
 
 class QuorumSurvives(RecoveryRefused):
-    """Recovery is not needed."""
+    """Error that says that no recovery is needed, because the surviving servers are still a quorum."""
 
 
 class Survivor(msgspec.Struct, frozen=True, kw_only=True):
     """Content of the data directory of a stopped server."""
 
     directory: Path
-    """Directory of its Raft log."""
+    """Directory of the server's Raft log."""
     id: ServerId
     term: int
     """Highest term that the server has seen."""
@@ -100,7 +100,7 @@ class RecoveryPlan(msgspec.Struct, frozen=True, kw_only=True):
     dropped: tuple[tuple[str, int], ...]
     """Entries of other survivors that are not in the newest log: (server id, number of entries)."""
     damage: Damage | None = None
-    """None unless a survivor has damaged files."""
+    """What can be saved from damaged files, and what is lost. None unless a survivor has damaged files."""
 
 
 # --- Read ---

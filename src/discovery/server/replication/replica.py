@@ -92,7 +92,7 @@ Leadership = tuple[Role, int, str | None]
 
 
 class LeaderDelays:
-    """Periods in which the leader waited for its disk or its followers. `loop` has the delays of the event loop."""
+    """Record of the periods in which the leader waited for its disk or its followers. `loop` has the event loop's delays."""
 
     def __init__(self, loop: Delays) -> None:
         self._loop = loop
@@ -169,7 +169,7 @@ class _PendingChange(msgspec.Struct):
 _UNKNOWN_AGE_SECONDS: Final = 365 * 86_400.0
 """Age to report for a state whose true age is unknown, because it may have stopped updating before this server started."""
 _CATCH_UP_SECONDS: Final = 30.0
-"""Time that a follower usually needs at most to receive the entries that it missed before its start or while cut off."""
+"""Time within which a follower usually receives the entries that it has missed while it was stopped or cut off."""
 _OUTLAST_SECONDS: Final = 3.0
 """Time for which a leader must keep working after this state has frozen until we assume that the state lacks writes.
 
@@ -244,7 +244,7 @@ class Replica:
         self._application: _Application | None = None
         """Progress of applying the first entry of `_to_apply`. None if that entry has not been started."""
         self._is_behind = False
-        """Whether the last iteration has let followers apply entries that this leader has not applied yet."""
+        """Whether this leader has told followers to apply entries that it has not applied itself yet."""
         self._application_waiters: list[asyncio.Future[None]] = []
         self.compaction = Compaction(raft=raft, log_store=log_store, writer=writer, space=space, guard=self._guarded)
         self._proposals.on_added = space.record_proposal
@@ -616,7 +616,7 @@ class Replica:
 
     @property
     def has_pending_writes(self) -> bool:
-        """Whether this leader has commands that it has not applied yet. A new command would follow them."""
+        """Whether this leader has accepted commands that it has not applied yet. They would take effect before a new command."""
         return self._proposals.measure_bytes() > 0
 
     @property
@@ -1180,7 +1180,7 @@ class Replica:
             fail_future(waiter, error)
 
     def fail(self, error: Exception) -> None:
-        """Stop after an unexpected exception: the state may be half applied, and must be neither served nor replicated."""
+        """Stop the replica after an unexpected exception. Its state may be half changed, and must not be served or replicated."""
         if not self._stopped:
             text = str(error) or type(error).__name__
             self._log.critical(f"internal error, {self.hooks.failure_effect}", extra=fields(error=text), exc_info=error)

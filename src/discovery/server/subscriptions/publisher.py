@@ -33,7 +33,7 @@ from .sources import find_missed, follow_datacenter, follow_store
 from .topics import Format, Topic, Update, Visibility
 
 CONTACT_SECONDS = 5.0
-"""Time between two checks of the contact with the leader, and the age from which the contact counts as lost."""
+"""Time between two checks of the contact with the leader. Contact that is older than this counts as lost."""
 _MIN_RECHECK_SECONDS: Final = 0.1
 _MAX_RECHECK_SECONDS: Final = 300.0
 _MAX_TEXT_LENGTH: Final = 16 * 1024
@@ -106,7 +106,7 @@ class Subscription:
         return self._cursors.create(self._digest, has_hidden=bool(self._hidden_count)) if self._cursors else ""
 
     def is_filtered(self) -> bool:
-        """Return what a direct read reports as `results_filtered_by_acls`."""
+        """Return the value of `results_filtered_by_acls` that an ordinary read with the subscriber's token would report."""
         is_filtered = bool(self._hidden_count) if self._may_hide is None else self._may_hide
         return self._topic.is_filtered or (is_filtered and not self._is_anonymous)
 

@@ -101,11 +101,11 @@ class Update:
         return bytes(hidden) if 1 in hidden else b""
 
     def count_growth(self, hidden: bytes) -> int:
-        """Return the number of hidden instances that the update adds."""
+        """Return by how much this update changes the number of instances that the subscriber may not see."""
         return hidden.count(1) if self.is_snapshot else sum(entry.growth for entry in compress(self._entries, hidden))
 
     async def encode(self, form: Format, hidden: bytes, lowest_index: int = 0) -> Sequence[bytes]:
-        """Return the messages without the hidden instances, and with at least `lowest_index`. Removals come first."""
+        """Encode this update without the `hidden` instances, with an index of at least `lowest_index`. Removals come first."""
         index = max(self.index, lowest_index)
         key = (form, hidden, index)
         if key in self._messages:
@@ -160,7 +160,10 @@ class Topic:
         return instance != (None if entry is None else entry.instance)
 
     def publish(self, index: int, changes: Mapping[Key, Entry | None]) -> None:
-        """Apply the changed instances, where None is a removal. Raises `ViewInvalid` for changes without a higher index."""
+        """Publish changed instances at `index`. A value of None removes the instance.
+
+        Raises `ViewInvalid` if there are changes but `index` is not higher than the topic's index.
+        """
         if index > self.index:
             self._apply(index, changes)
         elif changes:
