@@ -1,4 +1,4 @@
-"""The program `discovery`: the core with all features. No other module of the core imports them."""
+"""Entry point of the program `discovery`, which combines the core with all features. No other core module imports them."""
 
 import atexit
 import gc
@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 @cache
 def load_schema() -> "Schema":
-    """Return the schema with all features. Commands such as `kv get` never need it, so the imports are here."""
+    """Return the schema, which combines the declarations of the core and of all features.
+
+    The imports are in this function because commands such as `kv get` never need the schema.
+    """
     from discovery.features import FEATURES
     from discovery.model.feature import Schema
 
@@ -23,7 +26,7 @@ def load_schema() -> "Schema":
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return the exit code. By default, `arguments` are those of the process.
 
-    Called by the name `etcd`, the program runs its command `etcd`.
+    If the program was started under the name `etcd`, it runs the command `etcd`.
     """
     if sys.platform == "win32":
         print("discovery does not run on Windows; use WSL 2 or a Linux container instead.", file=sys.stderr)

@@ -10,11 +10,14 @@ AclObject: TypeAlias = Mapping[str, Any]
 """Object from a response of `/v1/acl/`."""
 
 Formatter: TypeAlias = Callable[[AclObject, bool], list[str]]
-"""Function that returns the lines for one object. The second argument: whether to include hash and indexes."""
+"""Function that returns the lines for one ACL object. Its second argument says whether to include the hash and the indexes."""
 
 _INDENT: Final = "   "
 _SYNTHETIC: Final = "synthetic policy generated from "
-"""Start of the description of the policy for an identity. Its ID has no dashes, unlike those of stored policies."""
+"""Start of the description of a policy that is generated from an identity.
+
+The ID of such a policy has no dashes, unlike the IDs of stored policies.
+"""
 _TOKEN_WIDTH: Final = 18
 ROW_WIDTH: Final = 14
 
@@ -38,7 +41,10 @@ def _format_time(text: str) -> str:
 
 
 def _list_identities(item: AclObject) -> dict[str, list[tuple[str, str]]]:
-    """Return the identities of a token or role by their heading: the text of each, and the origin that its policy names."""
+    """Return the service identities, node identities and templated policies of a token or role, by their heading.
+
+    Each item is a pair: the text to print, and the words by which the description of its generated policy refers to it.
+    """
     services = [
         (
             f"{identity['ServiceName']} (Datacenters: {', '.join(identity.get('Datacenters') or ()) or 'all'})",
@@ -149,7 +155,7 @@ def format_role(role: AclObject, with_metadata: bool) -> list[str]:
 
 
 def format_named_list(items: Sequence[AclObject], title: str, formatter: Formatter, with_metadata: bool) -> str:
-    """Return objects in a list: the field `title` of each, then its other fields with an indentation."""
+    """Return the lines for a list of objects: for each, the value of its field `title`, and then its other fields, indented."""
     lines = []
     for item in items:
         lines.append(f"{item[title]}:")

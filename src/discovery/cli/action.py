@@ -1,6 +1,6 @@
-"""Commands: actions with their flags, and groups of commands.
+"""Types of commands: an `Action` does something and has flags, and a `Group` contains further commands.
 
-Modules that all commands import use named tuples, because dataclasses would add a quarter to their start.
+The modules that every command imports use named tuples, because dataclasses would make each start a quarter slower.
 """
 
 import sys
@@ -41,7 +41,10 @@ class Action(NamedTuple):
     description: str = ""
     """Text of the help page after the synopsis."""
     own_arguments: int | None = None
-    """Number of arguments before those that are passed on to a program or command. None: nothing is passed on."""
+    """Number of positional arguments that belong to this command.
+
+    Later ones are passed on to another program or command. None means that nothing is passed on.
+    """
     flag_error_code: int = 1
     """Exit code after an invalid flag."""
     examples: Sequence[str] = ("",)
@@ -54,7 +57,10 @@ class Action(NamedTuple):
 
     @property
     def takes_arguments(self) -> bool:
-        """Whether the usage line names an argument after `[options]`. The command then checks their number."""
+        """Whether the usage line names an argument after `[options]`.
+
+        If so, the command itself checks the number of arguments.
+        """
         words = self.usage.replace("[options of the agent]", "").partition("[options]")[2].split()
         return any(not word.startswith("-") for word in words)
 
@@ -127,7 +133,10 @@ class Group(NamedTuple):
         return 0 if first in HELP_FLAGS else 1
 
     def report_unknown(self, name: str, load_schema: LoadSchema) -> bool:
-        """Print that there is no command `name`, and return whether one was suggested. Print nothing for no name or a flag."""
+        """Print that the command `name` is unknown, and return whether a similar command was suggested.
+
+        Print nothing if `name` is empty, `help` or a flag.
+        """
         import difflib
 
         if not name or name == "help" or name.startswith("-"):
@@ -138,7 +147,7 @@ class Group(NamedTuple):
         return bool(similar)
 
     def find(self, name: str, load_schema: LoadSchema) -> "Handler | None":
-        """Import and return a command. Only a name that the group itself lacks loads the schema."""
+        """Import and return the command `name`, or None. Features are loaded only if the group itself has no such command."""
         command = self.commands.get(name) or self.internal.get(name) or self.with_features(load_schema).commands.get(name)
         return command.load() if isinstance(command, LazyCommand) else command
 

@@ -11,14 +11,17 @@ from .client import Client, RequestError, Response, StatusError, error_context
 
 _STATUS_TOO_LARGE: Final = 413
 _MAX_OPERATIONS: Final = 64
-"""Limit of Consul 1.8. Later releases allow more."""
+"""Maximum number of operations in one transaction in Consul 1.8. Later releases allow more."""
 _MAX_BODY_BYTES: Final = 512 * 1024
-"""Default of `limits.txn_max_req_len`."""
+"""Maximum size of a transaction's request, which is the default of `limits.txn_max_req_len`."""
 _SEPARATORS: Final = re.compile(r"[\s\[,]*")
 
 
 class KeyChange(NamedTuple):
-    """New content of a key. `value` None deletes the key. With `if_index`, the key changes only if that is its `ModifyIndex`."""
+    """New content of a key.
+
+    If `value` is None, the key is deleted. If `if_index` is set, the key changes only if its `ModifyIndex` has that value.
+    """
 
     key: str
     flags: int = 0
@@ -108,7 +111,10 @@ def _write_batch(client: Client, batch: Sequence[KeyChange]) -> Iterator[Sequenc
 
 
 def _write_separately(client: Client, batch: Sequence[KeyChange]) -> Iterator[Sequence[KeyChange]]:
-    """Send one request for each key. This identifies a refused key, and stores values that are too large in base64."""
+    """Write each key with its own request, instead of in a transaction.
+
+    This shows which key is refused, and stores values that are too large for a transaction, which encodes them in base64.
+    """
     for change in batch:
         with error_context(f"Error! Failed writing data for key {change.key}"):
             if change.value is None:

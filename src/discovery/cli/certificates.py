@@ -38,7 +38,10 @@ SECRET_MODE: Final = 0o600
 
 BROWSER_FILE: Final = "browser.p12"
 BROWSER_PASSWORD: Final = "discovery"
-"""Some systems import no key without a password. It is no secret: the mode of the file protects the key, as in the PEM file."""
+"""Password of the PKCS #12 file for browsers, because some systems cannot import a key without one.
+
+It is not a secret: the file's permissions protect the key, as they do for the PEM file.
+"""
 
 
 class Authority(NamedTuple):

@@ -40,15 +40,15 @@ Params: TypeAlias = Mapping[str, str | bool | int | Sequence[str] | None]
 
 _CONNECT_SECONDS: Final = 30.0
 _NEXT_SERVER_SECONDS: Final = 3.0
-"""Time for a connection while another server remains to be tried."""
+"""Timeout for connecting to a server while there is still another server to try."""
 _CHANGES_AGENT: Final = re.compile(r"/v1/agent/(?!force-leave/)")
-"""Paths whose writes change the agent that receives them, so that no other server can stand in."""
+"""Paths whose writes change the agent that receives them. Such a request must not go to another server instead."""
 _FORWARDED: Final = re.compile(r"\A(rpc error making call: )+")
 _CHUNK_BYTES: Final = 64 * 1024
 _PATH_SAFE: Final = "/$&+,:;=@"
 _SCOPE: Final = {"datacenter": "dc", "namespace": "ns", "partition": "partition"}
 _WITHOUT_TOKEN: Final = ("/v1/acl/bootstrap", "/v1/acl/login")
-"""Paths whose refusals no token can prevent."""
+"""Paths that need no token, so that a refusal cannot be solved by passing one."""
 _SET_CA: Final = "Set -ca-file or CONSUL_CACERT to the certificate of the cluster's authority."
 _TLS_ADVICE: Final = {
     "certificate required": "The agent requires a client certificate. "
@@ -59,7 +59,7 @@ _TLS_ADVICE: Final = {
     "mismatch": "Set -tls-server-name or CONSUL_TLS_SERVER_NAME to a name in the agent's certificate.",
     "wrong version number": "This port does not use TLS. Set -http-addr to the HTTPS port, or use http://.",
 }
-"""Next steps by a part of OpenSSL's error."""
+"""Advice for the user, by a part of OpenSSL's error text."""
 
 
 class RequestError(Exception):
@@ -83,7 +83,7 @@ class StatusError(RequestError):
 
 
 class ProtocolError(OSError):
-    """Failure above TCP. The text is complete."""
+    """Failure of TLS or HTTP on an open connection. Its text is ready to be shown to the user."""
 
 
 class Response:
@@ -146,7 +146,7 @@ class Client(NamedTuple):
             yield io.BufferedReader(response)
 
     def download(self, path: str, params: Params | None = None, *, accept: Sequence[int] = (200,)) -> Iterator[bytes]:
-        """Yield the body of the response to a GET request in chunks. Raise `RequestError`, also if it is incomplete."""
+        """Yield the body of the response to a GET request in chunks. Raises `RequestError`, including when it is incomplete."""
         target = self._build_target(path, {"stale": self.stale, **(params or {})})
         with self._translate_errors("GET", target), self._send("GET", target, None) as response:
             if response.status not in accept:
@@ -218,7 +218,7 @@ class Client(NamedTuple):
                 yield response
 
     def _open(self, method: str, target: str) -> tuple[Endpoint, socket.socket]:
-        """Connect to the first server that responds. Raises `OSError`, the one of the first server."""
+        """Connect to the first server that responds. If none does, raise the `OSError` of the first server."""
         timeout, servers = self.timeout_seconds or _CONNECT_SECONDS, self.endpoint.servers
         if not servers or _changes_agent(method, target):
             return self.endpoint, _connect(self.endpoint, timeout)
@@ -292,7 +292,7 @@ def create_client(args: Arguments) -> Client:
 
 @contextlib.contextmanager
 def error_context(text: str, code: int = 1) -> Iterator[None]:
-    """Catch `RequestError`. Raises a `CommandError` instead, whose text starts with `text`."""
+    """Turn a `RequestError` within this context into a `CommandError` whose text starts with `text`."""
     try:
         yield
     except RequestError as error:
@@ -327,14 +327,14 @@ def _encode_body(body: object) -> bytes | IO[bytes]:
 
 class _LineReader(io.BufferedReader):
     def readline(self, size: int | None = -1, /) -> bytes:
-        """Read a line. Raises `ProtocolError` at the end, which `http.client` would take for the end of the headers."""
+        """Read a line. Raise `ProtocolError` at the end of the stream, which `http.client` would mistake for the headers' end."""
         if line := super().readline(size):
             return line
         raise ProtocolError("EOF")
 
 
 class ResponseReader(io.RawIOBase):
-    """Response whose body is read like a file, as it arrives. Reads raise `OSError`, also if the body is incomplete."""
+    """Response whose body is read like a file, as it arrives. Reads raise `OSError`, including when the body is incomplete."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection

@@ -1,7 +1,7 @@
-"""Comparison of a directory of `init` with the cluster that runs with its files.
+"""Comparison of the files that `init` has written with the running cluster that uses them.
 
-The cluster decides which gossip key and which tokens are valid. Where it shows the right value, the comparison adopts it.
-It describes all other differences, with the next step. It only reads, and its texts contain no secret.
+The cluster decides which gossip key and which tokens are valid. If the cluster reveals the valid value, the comparison adopts it.
+It describes all other differences to the operator, with the next step. It only reads, and its texts contain no secret.
 """
 
 import contextlib
@@ -23,11 +23,14 @@ _RIGHTS: Final = {
     "dns": ("node:read", "service:read"),
     "metrics": ("agent:read", "node:read", "service:read"),
 }
-"""What each shared token needs for all names."""
+"""Permissions that each shared token must have, for resources of any name."""
 
 
 class Comparison:
-    """Secrets as the cluster has them, and the texts for the operator. Methods raise `RequestError`."""
+    """Comparison with a running cluster.
+
+    It collects the secrets that are valid there, and the differences to report. Its methods raise `RequestError`.
+    """
 
     def __init__(self, gossip_key: str, tokens: Mapping[str, str]) -> None:
         self.gossip_key = gossip_key
@@ -37,7 +40,10 @@ class Comparison:
         """Reasons why the comparison is incomplete."""
 
     def compare_authority(self, client: Client, authority_file: str) -> None:
-        """Check that a host with only this authority trusts the server. This is also the test whether a server responds."""
+        """Check that a host which trusts only the authority in `authority_file` accepts the server's certificate.
+
+        This is the first request, so it also shows whether any server responds.
+        """
         tls = client.endpoint.tls
         assert tls is not None
         try:
@@ -63,7 +69,11 @@ class Comparison:
             )
 
     def compare_tokens(self, client: Client, copies: Mapping[str, Sequence[str]]) -> None:
-        """Check the shared tokens. An unknown one is replaced by one of its `copies` in other files that has the rights."""
+        """Check that the cluster knows the tokens that all hosts share, and that they have their permissions.
+
+        If it does not know a token, use a value from `copies` instead that has them. `copies` are the token's values in other
+        files.
+        """
         for name, secret in list(self.tokens.items()):
             missing = _find_missing_rights(client, name, secret)
             if missing is None:
@@ -84,7 +94,7 @@ class Comparison:
             self.differences.append(f"{problem} Enter a valid one there, and run the command again with -overwrite.")
 
     def compare_host_tokens(self, client: Client, tokens: Sequence[HostToken]) -> None:
-        """Check that the tokens of single folders exist."""
+        """Check that the cluster knows the tokens that belong to a single host or datacenter."""
         for token in tokens:
             if client.with_token(token.secret).get("/v1/acl/token/self", accept=(200, 403)).status == 403:
                 self.differences.append(
@@ -105,7 +115,7 @@ class Comparison:
             self.differences.append(f"The cluster has another gossip key than {RECORD_FILE}. The key of the cluster replaces it.")
 
     def compare_servers(self, client: Client, hosts: Sequence[str]) -> None:
-        """Name the servers that only the cluster has, and those that only `hosts` has."""
+        """Report the servers of the cluster that are not in `hosts`, and the `hosts` that are not servers of the cluster."""
         reply = client.with_token(self.tokens["management"]).get("/v1/operator/raft/configuration", {"stale": True}).json()
         names = {host: {host.partition(".")[0], *_resolve(host)} if not is_ip(host) else {host} for host in hosts}
         found = set[str]()
@@ -142,6 +152,6 @@ def _advise_on_rights(name: str) -> str:
 
 
 def _resolve(host: str) -> Iterator[str]:
-    """Yield the addresses of a DNS name. Without any, the server is still recognised by its node name."""
+    """Yield the addresses of a DNS name. If it has none, the caller can still recognize the server by its node name."""
     with contextlib.suppress(socket.gaierror):
         yield from (str(entry[4][0]) for entry in socket.getaddrinfo(host, None))

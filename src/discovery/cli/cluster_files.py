@@ -31,11 +31,11 @@ from discovery.cli.values import read_file
 from discovery.tasks import runtime
 
 RECORD_FILE: Final = "cluster.json"
-"""Secrets in a directory of `init`."""
+"""File in which `init` records the cluster's shared secrets."""
 GOSSIP_KEY_FILE: Final = "gossip.key"
-"""Gossip key in a directory of `tls init`."""
+"""File in which `tls init` stores the gossip key."""
 SHARED_CLIENT: Final = "client"
-"""Folder for all client agents that are not named."""
+"""Name of the folder with the files for all client agents that have no folder of their own."""
 _GOSSIP_KEY_BYTES: Final = 32
 _DATACENTER: Final = re.compile(r"[a-z0-9_-]+")
 _CA_DAYS: Final = 1825
@@ -93,7 +93,11 @@ def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
 def create_tls_files(
     cluster: Cluster, authority: Authority, folder: str, role: str, days: int, *, for_browser: bool = False
 ) -> Files:
-    """Return a new key and certificate, unless the folder has them. All folders use the same names. Raises `CommandError`."""
+    """Return the TLS files to write to a host's folder.
+
+    Raises `CommandError`. These are the authority's certificate and, unless the folder already has them, a new key and
+    certificate.
+    """
     key_path, certificate_path = Path(folder, "tls/agent-key.pem"), Path(folder, "tls/agent.pem")
     files = {Path(folder, "tls/ca.pem"): encode_certificate(authority.certificate)}
     if key_path.exists() != certificate_path.exists():
@@ -118,7 +122,7 @@ def create_tls_files(
 
 
 def write_new_files(files: Files) -> None:
-    """Write files in their order. Other users may read only certificates. Raises `CommandError`, also if a file exists."""
+    """Write files in their order. Other users may read only certificates. Raises `CommandError`, including when a file exists."""
     directories = sorted({directory for path in files for directory in path.parents[:-1]})
     if obstacles := [path for path in directories if os.path.lexists(path) and not path.is_dir()]:
         raise CommandError(f"{obstacles[0]} exists and is not a directory. Move it away.")

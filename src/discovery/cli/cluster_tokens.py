@@ -1,7 +1,7 @@
-"""Tokens that belong to single folders of `init`: those of named client agents, and those for replication.
+"""Tokens of `init` that not all hosts share: the agent tokens of named client agents, and the replication tokens.
 
-The servers create only the tokens that all hosts share. These others are created over the API, because their folders may be newer
-than the cluster.
+The servers create the shared tokens from their configuration. The tokens of this module are created over the API, because `init`
+may add their hosts after the cluster has started.
 """
 
 from collections.abc import Sequence
@@ -31,7 +31,7 @@ class HostToken(NamedTuple):
 
 
 def read_token(folder: str, datacenter: str) -> HostToken | None:
-    """Return the token in a folder that the servers do not create, if there is one."""
+    """Return the agent or replication token that is specific to this folder, or None if it has only shared tokens."""
     path = Path(folder, "secrets.hcl")
     node = read_setting(path, "node_name")
     secret = read_setting(path, "agent" if node else "replication")
@@ -47,9 +47,10 @@ def create_operator_client(operator: str, servers: Sequence[str], token: str) ->
 
 
 def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator: str, management: str) -> list[HostToken]:
-    """Create the tokens that do not exist at the first of `servers` that responds, and return them.
+    """Create those of `tokens` that do not exist yet, and return them. The first of `servers` that responds is used.
 
-    `operator` is the folder with the certificate. Raises `StatusError` if a server refuses, and `RequestError` if none responds.
+    `operator` is the folder with the operator's certificate. Raises `StatusError` if a server refuses, and `RequestError` if none
+    responds.
     """
     failure = RequestError("the primary datacenter has no folder of a server")
     created = []

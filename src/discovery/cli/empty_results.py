@@ -6,11 +6,11 @@ from typing import Final
 
 SET_TOKEN: Final = "Set -token-file or CONSUL_HTTP_TOKEN."
 _MAX_EMPTY_BYTES: Final = 2048
-"""Size from which a response counts as not empty without being decoded."""
+"""Size above which a response counts as not empty, without being decoded."""
 
 
 class EmptyResults:
-    """Observer of the responses that one command receives."""
+    """Observer of a command's responses, which finds out whether ACLs may be the reason for an empty result."""
 
     def __init__(self) -> None:
         self._explanation = ""
@@ -18,7 +18,7 @@ class EmptyResults:
         self._has_content = False
 
     def record(self, body: bytes, get_header: Callable[[str], str | None], token_source: str) -> None:
-        """Record the response to a read. `token_source` is empty without a token."""
+        """Record the response to a read. `token_source` is the flag or variable that set the token, or empty without a token."""
         if not _is_empty(body):
             self.record_content()
         elif get_header("X-Consul-Results-Filtered-By-ACLs") == "true":
@@ -34,11 +34,11 @@ class EmptyResults:
             self._explanation = f"Results may be filtered by ACLs, and no token was given. {SET_TOKEN}"
 
     def record_content(self) -> None:
-        """Record that the command has a result, or is no query."""
+        """Record that the command has a result that is not empty, or is not a query."""
         self._has_content = True
 
     def explain(self) -> str:
-        """Return a line for stderr, or empty text."""
+        """Return a line for stderr that says that ACLs may have hidden results, or an empty text if there is no sign of that."""
         return self._explanation if self._is_certain or not self._has_content else ""
 
 

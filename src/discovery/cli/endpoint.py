@@ -46,14 +46,17 @@ SERVER_FLAGS: Final = (
 """Flags of commands whose response comes from the servers."""
 
 SERVERS_VARIABLE: Final = "DISCOVERY_SERVERS"
-"""URLs of servers, separated by spaces. If CONSUL_HTTP_ADDR is the first of them, the others stand in for it."""
+"""Environment variable with the URLs of servers, separated by spaces.
+
+If CONSUL_HTTP_ADDR is the first of them, the others are tried when that server does not respond.
+"""
 _TLS_FLAGS: Final = ("ca-file", "ca-path", "client-cert", "client-key", "tls-server-name")
 _DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
 _ERROR_PREFIX: Final = "Error connecting to Consul agent: "
 
 
 class TlsFiles(NamedTuple):
-    """Files for TLS. Empty text: not set. Without a CA, the certificates of the system apply."""
+    """Paths of the files for TLS, each empty if it is not set. Without a CA, the system's trusted certificates apply."""
 
     ca_file: str = ""
     ca_path: str = ""
@@ -76,11 +79,14 @@ class Endpoint(NamedTuple):
     user: str | None = None
     """`name:password` for basic authentication."""
     connect: Callable[[], socket.socket] | None = None
-    """Opens each connection, instead of `host` and `port`. Child processes of the agent use it."""
+    """Function that opens each connection, in place of `host` and `port`. The agent's child processes use it."""
     token_source: str | None = None
-    """Flag or variable that has set `token`, or empty text if none has. None: the program chose the credentials itself."""
+    """Flag or environment variable that has set `token`, or an empty text if none has.
+
+    It is None if the program chose the credentials itself.
+    """
     servers: list[str] | None = None
-    """`authority` and those of the servers that stand in for it. The client moves the one that responds to the front."""
+    """`host:port` of this endpoint and of the servers to try if it fails. The client moves the one that responds to the front."""
 
     @property
     def url(self) -> str:
@@ -93,7 +99,7 @@ class Endpoint(NamedTuple):
 
 
 def resolve_endpoint(args: Arguments) -> Endpoint:
-    """Return the endpoint from flags and environment. Raise `CommandError`, also for TLS flags that would have no effect."""
+    """Return the endpoint from flags and environment. Raises `CommandError`, including for TLS flags that have no effect."""
     settings = _Settings(args, os.environ)
     address = settings.text("http-addr", "CONSUL_HTTP_ADDR") or _DEFAULT_ADDRESS
     scheme, separator, rest = address.partition("://")
@@ -119,7 +125,7 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
 
 
 def resolve_tls_files(args: Arguments) -> TlsFiles:
-    """Return the TLS settings from flags and environment, also if the HTTP API does not use them."""
+    """Return the TLS settings from flags and environment, even if the HTTP API does not use them."""
     return _Settings(args, os.environ).tls()
 
 

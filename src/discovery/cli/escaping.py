@@ -36,5 +36,5 @@ class EscapingStream:
 
 
 def mark_sequence(sequence: str, stream: object) -> str:
-    """Return a control sequence of the program in the form that `stream` writes unchanged."""
+    """Mark one of the program's own control sequences, such as a colour, so that `stream` writes it without escaping it."""
     return f"{_MARK}{sequence}{_MARK}" if isinstance(stream, EscapingStream) else sequence

@@ -65,20 +65,20 @@ class Flag(NamedTuple):
     help: str = ""
     """One or more sentences. Help pages wrap them."""
     default: object = None
-    """None: the zero value of the type."""
+    """Value if the flag is not set. None stands for the zero value of the flag's type, such as 0 or an empty text."""
     metavar: str = ""
     """Name of the value in help pages. Empty: the type's name."""
     group: str = COMMAND_OPTIONS
     needs: tuple[str, ...] = ()
-    """Flags, or `ARGUMENTS`, of which one must be set. Otherwise this flag would have no effect."""
+    """Other flags, or `ARGUMENTS`, of which at least one must be set, because this flag has no effect without them."""
     excludes: tuple[str, ...] = ()
     """Flags, or `ARGUMENTS`, with which this flag would have no effect."""
     refuses_empty: bool = False
-    """Whether empty text is refused, because the command would act on something else without the flag."""
+    """Whether an empty value is an error. Use this if the command would treat it as unset, and act on something else."""
     can_override: bool = False
-    """Whether a later value replaces an earlier one. Otherwise different values are refused."""
+    """Whether the flag may be repeated with a different value, which then wins. Otherwise that is an error."""
     same_as: str = ""
-    """Flag of which this one is another name. That flag receives the value."""
+    """Name of the flag for which this one is an alias. That flag receives the value."""
     unavailable: str = ""
     """Why this flag of Consul cannot be used. The command is refused if it is set."""
 
@@ -92,7 +92,7 @@ class Flag(NamedTuple):
 
 
 def unavailable_flags(reason: str, *names: str, type: FlagType = FlagType.TEXT) -> tuple[Flag, ...]:
-    """Return flags of Consul whose feature is missing. `reason` is a clause without a full stop."""
+    """Return flags that Consul has but this program refuses. `reason` says why, as a clause without a full stop."""
     return tuple(Flag(name, type, f"Not available: {reason}.", unavailable=reason) for name in names)
 
 
@@ -111,7 +111,7 @@ LoadSchema: TypeAlias = Callable[[], "Schema"]
 
 
 def lack_schema() -> "Schema":
-    """Raise `RuntimeError`. This is the default for callers of commands that need no schema."""
+    """Raise `RuntimeError`. This is the default for `Arguments.load_schema`, which only a running command may use."""
     raise RuntimeError("only the arguments of a running command have a schema")
 
 
@@ -125,9 +125,9 @@ class Arguments(NamedTuple):
     raw_flags: tuple[tuple[str, str], ...]
     """Names and texts of the flags in their order. The text of a boolean flag without a value is `true`."""
     load_schema: LoadSchema = lack_schema
-    """Imports the declarations of all features."""
+    """Function that imports and returns the declarations of all features."""
     empty_results: EmptyResults | None = None
-    """Observer for the clients of a running command."""
+    """Observer of the responses to this command, which explains a result that is empty because of ACLs."""
 
     def flag(self, name: str) -> bool:
         value = self.values[name]
@@ -165,7 +165,7 @@ class _FlagError(ValueError):
 
 
 class _InvalidValue(_FlagError):
-    """Value that a known flag cannot have. The list of flags would not help."""
+    """Invalid value for a known flag. The error is printed without the list of flags, which would not help."""
 
     def __init__(self, flag: Flag, text: str, expected: str) -> None:
         super().__init__(f'invalid value "{text}" for flag -{flag.name}: expected {expected}')
@@ -181,8 +181,8 @@ def parse(
 ) -> Arguments:
     """Parse arguments. Raise `SystemExit` with code 0 after a help page, and with `error_code` after an error.
 
-    If `own_arguments` is set, the positional arguments after that many belong to a different program, and may be any flags.
-    Raise `CommandError` if one of the others is a flag of the command.
+    If `own_arguments` is set, only that many positional arguments belong to this command. Later ones belong to a different
+    program, and may look like flags. Raise `CommandError` if one of the command's own positional arguments is one of its flags.
     """
     try:
         return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments)

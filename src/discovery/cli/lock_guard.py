@@ -1,10 +1,18 @@
 """Guard: the process between `lock` and its program, which stops the program before the lock can pass to another holder.
 
-A session can end at any time, for example when gossip declares its node failed. Then the lock-delay keeps others out.
-So the program may run until the lock-delay has passed since the last request that confirmed the lock. The guard is a process in
-a group of its own, so that it keeps this deadline also if `lock` is killed or suspended.
+A session can end at any time, for example when gossip declares its node failed. The servers then release the lock, but let no
+other client acquire it during the *lock-delay* of 15 s. A *confirmation* is a request whose response shows that the lock is still
+held. The rule: the program must have ended when the lock-delay has passed since the last confirmation was sent.
 
-`lock` sends a `Program`, then the time of each confirmation, and None to stop the program. The guard sends each `Report`.
+1. At 0 s, `lock` sends a request that confirms the lock, and passes that time to the guard.
+2. At 1 s, the network fails and the session ends. Another client can acquire the lock at 16 s.
+3. No further confirmation arrives. The guard sends SIGTERM to the program at 10 s, and SIGKILL at 13 s.
+
+A timer in `lock` itself would not be enough, because `lock` may be killed or suspended while the program continues. So the guard
+is a separate process, in a process group of its own.
+
+`lock` sends the guard a `Program`, then the time of each confirmation, and None to stop the program. The guard replies with a
+`Report` for each event.
 """
 
 import contextlib
@@ -27,7 +35,7 @@ from .errors import CommandError
 LOCK_DELAY_SECONDS: Final = 15.0
 TERMINATE_AFTER_SECONDS: Final = LOCK_DELAY_SECONDS - 5.0
 KILL_AFTER_SECONDS: Final = LOCK_DELAY_SECONDS - 2.0
-"""Times from the last confirmation to SIGTERM and SIGKILL. The rest of the lock-delay is a margin for a busy machine."""
+"""Time from the last confirmation of the lock until SIGKILL. The rest of the lock-delay is a margin for a busy machine."""
 GRACE_PERIOD_SECONDS: Final = 5.0
 """Longest time from SIGTERM to SIGKILL."""
 
@@ -38,19 +46,19 @@ class Program(NamedTuple):
     arguments: Sequence[str]
     shell: bool
     group: int
-    """Process group to join, which allows reading from the terminal. 0: a new group."""
+    """Process group that the program joins, so that it can read from the terminal. With 0, it gets a new group."""
     confirmed_at: float
 
 
 class Report(enum.Enum):
     STARTED = enum.auto()
-    """With the process ID."""
+    """The program has started. The report includes its process ID."""
     NOT_STARTED = enum.auto()
-    """With the error text."""
+    """The program could not be started. The report includes the error text."""
     UNCONFIRMED = enum.auto()
     KILLING = enum.auto()
     ENDED = enum.auto()
-    """With the exit code, which is negative for a signal."""
+    """The program has ended. The report includes its exit code, which is negative if a signal ended it."""
 
 
 def read_clock() -> float:
@@ -72,7 +80,10 @@ class Guard:
         _send(self._connection, program)
 
     def confirm(self, sent_at: float) -> None:
-        """Extend the deadline. `sent_at` is the time before the request that showed that the lock is held."""
+        """Tell the guard that the lock is still held, which extends the program's deadline.
+
+        `sent_at` is the time just before the request that showed this was sent.
+        """
         _send(self._connection, sent_at)
 
     def stop(self) -> None:

@@ -19,7 +19,7 @@ from .lock_guard import LOCK_DELAY_SECONDS, read_clock
 
 LOCK_FLAGS: Final = 0x2DDCCBC058A50C18
 SEMAPHORE_FLAGS: Final = 0xE0F69A2BAA414DE0
-"""Flags of the keys, by which clients recognize locks and semaphores."""
+"""Values of a key's `Flags` field, by which clients recognize the keys of locks and semaphores."""
 
 SESSION_TTL_SECONDS: Final = 15.0
 REQUEST_TIMEOUT_SECONDS: Final = 10.0
@@ -35,7 +35,7 @@ _CONFLICT: Final = 409
 
 
 class LockError(Exception):
-    """Error if the key does not fit this kind of lock."""
+    """Error for an existing key that is used in a different way, for example as a semaphore instead of a lock."""
 
 
 class Deadline:
@@ -52,7 +52,7 @@ class DistributedLock(Protocol):
     """Interface of locks and semaphores. All methods raise `RequestError` and `LockError`."""
 
     acquired_at: float
-    """Time of `read_clock` before the request that acquired the lock."""
+    """Time on `read_clock` just before the request that acquired the lock was sent."""
 
     def acquire(self, deadline: Deadline) -> bool:
         """Wait for the lock. Return False if the deadline passes."""
@@ -217,7 +217,10 @@ class Semaphore:
         return not modified or bool(self._client.delete(f"/v1/kv/{self._key}", params={"cas": str(modified)}).json())
 
     def _is_delayed(self, holder: str) -> bool:
-        """Return whether the lock-delay of a failed holder still runs. The servers show this only by refusing its key."""
+        """Return whether the lock-delay of a failed holder is still running.
+
+        Servers show this only by refusing to let another session acquire that holder's key.
+        """
         key = _join_key(self._key.rpartition("/")[0], holder)
         operations = [{"KV": {"Verb": verb, "Key": key, "Session": self._session}} for verb in ("lock", "delete")]
         try:
@@ -236,7 +239,7 @@ class Semaphore:
         return (response.json() if response.status == 200 else []), response.index
 
     def _find_holders(self, pairs: list[dict[str, Any]]) -> tuple[list[str], int]:
-        """Return the listed holders, also failed ones, and the ModifyIndex of the list (0 if there is no list)."""
+        """Return the listed holders, including failed ones, and the list's `ModifyIndex`, which is 0 if there is no list."""
         return next(((self._read_holders(pair), pair["ModifyIndex"]) for pair in pairs if pair["Key"] == self._key), ([], 0))
 
     def _read_holders(self, pair: dict[str, Any]) -> list[str]:

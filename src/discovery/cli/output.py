@@ -82,7 +82,7 @@ def get_type(member: dict[str, Any]) -> str:
 
 
 def escape_unprintable(text: str) -> str:
-    """Escape line breaks too, and all other invisible characters, for data that must stay in its line or column."""
+    """Escape all invisible characters, including line breaks, for data that must stay in its line or column."""
     if text.isprintable():
         return text
     return "".join(character if character.isprintable() else repr(character)[1:-1] for character in text)

@@ -23,11 +23,11 @@ class Cluster(NamedTuple):
     config_dir: str = "/etc/discovery"
     backup_dir: str = "/var/lib/discovery/backups"
     primary: str = ""
-    """Name of the primary datacenter, if that is another one."""
+    """Name of the primary datacenter, or empty if this datacenter is the primary one."""
     wan_servers: tuple[str, ...] = ()
     """Servers of the other datacenters."""
     suffix: str = ""
-    """End of the names of the folders that belong to no host. They differ between the datacenters of one directory."""
+    """Suffix of the folders that belong to no single host, such as the operator's. Each datacenter has its own suffix."""
     history_prefixes: tuple[str, ...] = ()
     """Prefixes of the keys whose values the servers record."""
 
@@ -236,9 +236,10 @@ def format_tls(config_dir: str) -> str:
 
 
 def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], own_tokens: Mapping[str, str], node: str = "") -> str:
-    """Return the secrets of a `server` or `client` as HCL. `tokens` has the keys `management`, `agent`, `dns` and `metrics`.
+    """Return the secrets of a `server` or `client` as HCL.
 
-    `own_tokens` are further keys of `acl.tokens`, or replace shared ones. `node` is the only node that its agent token may write.
+    `tokens` are the shared tokens, with the keys `management`, `agent`, `dns` and `metrics`. `own_tokens` are this host's entries
+    of `acl.tokens`, which add to the shared ones or replace them. `node` is the only node that the host's agent token may write.
     """
     own = {"agent": tokens["agent"], "dns": tokens["dns"], **own_tokens}
     blocks = {"tokens": own}

@@ -1,4 +1,4 @@
-"""What can remain of a token after its deletion, as text for the operator."""
+"""Notes for the operator about the places where a deleted token may still work."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -58,7 +58,10 @@ def describe_copies(client: Client, accessors: Sequence[str]) -> str:
 
 
 def _wait_for_deletion(client: Client, datacenter: str, accessor: str, deadline: float) -> bool:
-    """Return whether a datacenter confirms that it lacks a token. One without ACLs has deleted its copies."""
+    """Wait until `deadline` for a datacenter to confirm that it no longer has a token, and return whether it did.
+
+    A datacenter with ACLs disabled counts as confirming, because it has deleted its copies of tokens.
+    """
     while True:
         try:
             client.get(f"/v1/acl/token/{accessor}", {"dc": datacenter})
@@ -70,7 +73,10 @@ def _wait_for_deletion(client: Client, datacenter: str, accessor: str, deadline:
 
 
 def _list_older_servers(client: Client) -> list[str]:
-    """Return the servers that do not know revocations. Only servers list those of other datacenters."""
+    """Return the servers that run Consul or an older release, and so may create a deleted token again.
+
+    Servers of other datacenters are included only if the queried agent is itself a server.
+    """
     responses = [client.get("/v1/agent/members", params, accept=(200, 403, 404, 500)) for params in ({}, {"wan": "1"})]
     members = [member for response in responses if response.status == 200 for member in response.json() or ()]
     servers = [(each["Name"], each["Tags"]) for each in members if each["Status"] != _HAS_LEFT]

@@ -72,7 +72,7 @@ def raise_on_interrupt() -> contextlib.AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def defer_interrupts() -> Iterator[None]:
-    """Raise `KeyboardInterrupt` for the first interrupt only at the end, so that the code inside is not left unfinished.
+    """Delay the `KeyboardInterrupt` of a first interrupt until this context ends, so that its code can finish.
 
     A second interrupt is raised at once.
     """

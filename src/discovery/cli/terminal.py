@@ -18,7 +18,7 @@ _ERASE_LINE: Final = "\r\x1b[K"
 
 
 class Colour(IntEnum):
-    """Parameters of "select graphic rendition" (ECMA-48)."""
+    """Colours and styles of text, as parameters of the terminal sequence "select graphic rendition" (ECMA-48)."""
 
     FAINT = 2
     RED = 31
@@ -77,7 +77,7 @@ class Progress:
         self._done += units
 
     def restart(self, activity: str) -> None:
-        """Count from zero for the next step of the work. The total is the amount of the previous step."""
+        """Begin the next phase of the work, and count from zero. The amount counted in the previous phase becomes the total."""
         self.activity, self._total, self._done = activity, self._done, 0
 
     def print(self, text: str) -> None:

@@ -1,8 +1,8 @@
-"""Replacement of the tokens in a directory of `init`.
+"""Replacement of tokens in the files that `init` has written.
 
-A secret can be in many files, including those of other datacenters and those that the operator has added. So it is replaced
-as text wherever it occurs. The new token exists before the first file names it. The old one remains, because the hosts use it
-until they get their new files.
+A secret can be in many files, including those of other datacenters and those that the operator has added. So it is replaced as
+text wherever it occurs. The new token is created before any file contains it. The old token is not deleted, because the hosts use
+it until they get their new files.
 """
 
 from collections.abc import Mapping, Sequence

@@ -43,10 +43,7 @@ def compile_pattern(name: str, text: str) -> re.Pattern[str]:
 
 
 def require_arguments(count: int, arguments: tuple[str, ...], missing: str = "") -> None:
-    """Refuse other numbers of arguments than `count`. `missing` is the error text if there are too few.
-
-    Raises `CommandError`.
-    """
+    """Raise `CommandError` unless there are exactly `count` arguments. `missing` is the error text if there are too few."""
     if len(arguments) > count:
         raise CommandError(f"Too many arguments (expected {count}, got {len(arguments)})")
     if len(arguments) < count:

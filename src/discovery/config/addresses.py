@@ -112,7 +112,7 @@ def is_unspecified(address: str) -> bool:
 
 
 def split_recursor(text: str) -> tuple[str, str]:
-    """Return the host of a recursor, and what follows it: `:port` or nothing, if `text` is valid."""
+    """Split the address of a DNS recursor into its host and the rest. For a valid address, the rest is `:port` or empty."""
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         return host, rest

@@ -14,12 +14,15 @@ from .options import Options
 _DEFAULT_PATH: Final = "audit/audit.json"
 _DAY: Final = Duration.from_seconds(86400)
 _FIXED: Final = {"type": "file", "format": "json", "delivery_guarantee": "best-effort"}
-"""Keys that can have one value only."""
+"""Keys of an audit sink for which only one value is supported, with that value."""
 _MODE: Final = re.compile(r"0?[0-7]{3}")
 
 
 class AuditSink(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Files for audit events. Their names contain the time at which they begin. `rotate_max_files` 0: all remain."""
+    """Settings for one series of audit log files.
+
+    Each file's name contains the time at which it was begun. If `rotate_max_files` is 0, no old file is deleted.
+    """
 
     path: str = ""
     type: str = "file"

@@ -1,4 +1,4 @@
-"""Entries of `retry_join` that describe a search through a cloud provider. The package `cloud` executes them.
+"""Entries of `retry_join` that describe a search through a cloud provider. The feature `cloud_join` executes them.
 
 Source: Consul documentation (cloud auto-join).
 """
@@ -19,21 +19,21 @@ _PARAMETERS: Final = {
     "k8s": {"provider", "kubeconfig", "namespace", "label_selector", "field_selector", "host_network"},
 }
 _CHOICES: Final = {"addr_type": ("private_v4", "public_v4", "public_v6"), "service": ("ec2", "ecs")}
-"""Valid values. Like Consul, the agent uses the default instead of any other value."""
+"""Valid values of the parameters that have a fixed set. Like Consul, the agent uses the default instead of any other value."""
 _PUBLIC: Final = (_PARAMETERS["aws"] | _PARAMETERS["k8s"] | {"zone_pattern"}) - _AWS_HIDDEN
-"""Parameters that are shown. All others are hidden, because each provider has other names for credentials."""
+"""Parameters whose values may appear in logs. All others are hidden, because each provider names its credentials differently."""
 
 
 def is_cloud_join(host: str) -> bool:
-    """Return whether an entry describes a search through a cloud provider.
+    """Return whether an entry of `retry_join` describes a search through a cloud provider.
 
-    No address contains an equals sign, so that a misspelt `provider=` is recognized too.
+    Any equals sign counts, because no address contains one. So a misspelt `provider=` is recognized too.
     """
     return "=" in host
 
 
 def is_usable(entry: str) -> bool:
-    """Return whether the agent can execute the search."""
+    """Return whether the agent can execute the cloud search that this entry of `retry_join` describes."""
     return not _find_problem(entry)
 
 
@@ -45,7 +45,7 @@ def read_parameters(entry: str) -> dict[str, str]:
 
 
 def check_cloud_join(entry: str) -> Iterator[str]:
-    """Yield a warning for the entry if it has no effect, or else for each parameter that has none."""
+    """Yield a warning if the cloud entry as a whole has no effect. Otherwise yield one for each parameter that is ignored."""
     if problem := _find_problem(entry):
         yield f'"{describe_entry(entry)}" has no effect: {problem}'
         return

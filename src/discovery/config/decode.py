@@ -22,14 +22,14 @@ from .definitions import SHAPES, Nested, Repetition
 from .tree import ConfigError, Document, Position, to_python
 
 _TYPO_SIMILARITY, _WEAK_SIMILARITY = 0.8, 0.6
-"""Similarity of two words, as `difflib` measures it."""
+"""Minimum similarity, as `difflib` measures it, for suggesting a key as a likely typing error and as a last resort."""
 _MIN_PREFIX_LENGTH: Final = 3
 
 
 class Setting(msgspec.Struct, frozen=True):
     value: object
     location: str
-    """`file:line:column`, or the flag."""
+    """Place where the key was set: `file:line:column`, or the flag."""
     alias: str = ""
     """Path under which the key was set, if it is one of `schema.KEY_ALIASES` or a key of etcd's file."""
     items: tuple[Position, ...] = ()
@@ -75,7 +75,7 @@ def parse_value(value_type: ValueType, text: str) -> object:
 _GO_TYPES: Final = {bool: "bool", int: "int", float: "float64", str: "string"}
 _EXPECTED_GO_TYPES: Final = {ValueType.BOOL: "bool", ValueType.INT: "int", ValueType.FLOAT: "float64"}
 _KEYS_WITH_DAYS: Final = ("history.retention",)
-"""Durations that may have the unit `d`. Consul refuses it in its own keys."""
+"""Keys whose duration may have the unit `d` (days). Consul refuses that unit in its own keys."""
 _MAP_TYPES: Final = frozenset({ValueType.MAP, ValueType.DURATIONS, ValueType.HEADERS, ValueType.OBJECT})
 _INT64: Final = range(-(2**63), 2**63)
 _SHAPES_BY_TYPE: Final = {ValueType.SERVICES: "service", ValueType.CHECKS: "check"}
@@ -270,9 +270,10 @@ class _Decoder:
     def _decode_definitions(
         self, shape: str, value_type: ValueType | Repetition, node: Node, label: str, first_index: int | None
     ) -> list[dict[str, object]]:
-        """Decode a list of definitions.
+        """Decode a list of service or check definitions.
 
-        `first_index` is the index of the first one in messages, None if a single one needs no index.
+        `first_index` is the index that error messages give to the first definition. If it is None, a single definition is shown
+        without an index.
         """
         if isinstance(node, Table) and first_index is None:
             return [self._decode_definition(shape, node, label)]

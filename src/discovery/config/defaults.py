@@ -45,9 +45,12 @@ _ZERO_IS_DEFAULT: Final = frozenset(
 )  # fmt: skip
 _DISABLED: Final = -1
 _MAX_SERVERS_WITHOUT_TOLERANCE: Final = 2
-"""Autopilot never removes a dead server from a cluster of this size, because the others are no majority."""
+"""Largest number of servers that cannot tolerate a failure.
+
+Autopilot never removes a dead server from such a cluster, because the remaining servers are not a majority.
+"""
 _PLACEHOLDER_ADDRESS: Final = "127.0.0.1"
-"""Replacement for an invalid address, so that validation can continue. Options never contain it."""
+"""Address that stands in for an invalid one, so that validation can continue. Successfully loaded options never contain it."""
 _ADVERTISED_TAGS: Final = (("lan", "advertise_addr"), ("wan", "advertise_addr_wan"))
 _FAMILIES: Final = (("ipv4", _IPV4), ("ipv6", _IPV6))
 _HOST_KEYS: Final = ("retry_join", "retry_join_wan", "start_join", "start_join_wan")
@@ -85,7 +88,7 @@ def apply_defaults(
 
 
 def _is_connect_enabled(raw: Options, settings: Settings) -> bool:
-    """Certificates for client agents need the certificate authority."""
+    """Return whether Connect is on. It is on by default, and always with `auto_encrypt.allow_tls`, which needs its authority."""
     return raw.auto_encrypt.allow_tls or raw.connect.enabled or "connect.enabled" not in settings
 
 
@@ -111,9 +114,9 @@ def _find_bootstrap_expect(raw: Options, *, is_dev_server: bool) -> int:
 def _find_min_quorum(raw: Options, settings: Settings) -> int:
     """Return how many voters must remain when autopilot removes dead servers.
 
-    By default, a dead server is removed only after its replacement has become a voter. Suppose that it is removed earlier, and
-    another one fails before it is back. Then a majority of the servers is healthy, but cannot elect a leader. With redundancy
-    zones, there are fewer voters than servers, and standbys replace them.
+    By default, a dead server is removed only after its replacement has become a voter. Suppose that one of three servers were
+    removed earlier, and a second server failed before the first had rejoined. Then two of three servers would be healthy, but
+    could not elect a leader. With redundancy zones, there are fewer voters than servers, and standby servers replace dead voters.
     """
     is_default = "autopilot.min_quorum" not in settings
     if is_default and raw.bootstrap_expect > _MAX_SERVERS_WITHOUT_TOLERANCE and not raw.autopilot.redundancy_zone_tag:

@@ -24,7 +24,7 @@ class Repetition(StrEnum):
 
 
 class Nested(msgspec.Struct, frozen=True):
-    """Type of a field that contains objects of another shape."""
+    """Type of a field that contains nested objects. Their shape, such as `check`, names the set of fields that they may have."""
 
     shape: str
     repetition: Repetition = Repetition.ONE
@@ -136,15 +136,15 @@ _CHECK_ALIASES: Final = {
     "deregistercriticalserviceafter": "deregister_critical_service_after",
 }
 FIELD_ALIASES: Final[Mapping[str, Mapping[str, str]]] = {"check": _CHECK_ALIASES, "service_check": _CHECK_ALIASES}
-"""Other accepted spellings of fields, by shape, in lower case."""
+"""Alternative spellings of fields, in lower case, for each kind of object, such as `service` or `check`."""
 
 API_NAMES: Final[Mapping[tuple[str, str], str]] = {
     ("service_check", "id"): "CheckID",
     ("access_logs", "json_format"): "JSONFormat",
 }
-"""Names in the API that do not follow from the name of the field, by shape and field."""
+"""Names in the API that cannot be derived from the field's name, by the kind of object and the field."""
 
 NO_EFFECT_YET: Final[Mapping[str, frozenset[str]]] = dict.fromkeys(
     ("service", "check", "service_check"), frozenset({"namespace", "partition"})
 )
-"""Fields that are accepted but left out of the definition, by shape."""
+"""Fields that are accepted but left out of the definition, for each kind of object, such as `service`."""

@@ -14,7 +14,7 @@ class ErrorCollector:
         self._settings = settings
         self._texts: list[str] = []
         self.by_key: dict[str, str] = {}
-        """First error about each key that is set, with its location and without secrets."""
+        """First error for each key that is set. The text includes the key's location, and no secrets."""
 
     def add(self, text: str, *keys: str) -> None:
         """Add an error, in Consul's words if Consul has this error. Its location is that of the first of `keys` that was set."""
@@ -23,12 +23,15 @@ class ErrorCollector:
             self.by_key.setdefault(key, Redactor(find_secrets(self._settings))(self._texts[-1]))
 
     def add_for_item(self, text: str, item: str = "") -> None:
-        """Add an error with the location of a block in a list. `item`, or else `text`, begins with its path: `watches[2]`."""
+        """Add an error about one block of a list, with that block's location.
+
+        `item` must begin with the block's path, such as `watches[2]`. If `item` is empty, `text` must begin with that path.
+        """
         key, _, index = (item or text).partition("]")[0].partition("[")
         self._texts.append(f"{text} ({self._settings[key].items[int(index)]})")
 
     def describe_location(self, *keys: str) -> str:
-        """Return ` (file:line:column)`, or an empty string if all keys have their defaults."""
+        """Return ` (file:line:column)` for the first of `keys` that was set, or an empty string if none was set."""
         return next((f" ({self._settings[key].location})" for key in keys if key in self._settings), "")
 
     def raise_if_any(self) -> None:

@@ -30,14 +30,17 @@ from .tree import ConfigError
 def find_functions(
     features: Iterable[Feature], settings: Settings, name: Literal["adjust", "complete", "validate", "find_warnings"]
 ) -> list[Callable[..., Any]]:
-    """Return the function `name` of each feature that has one, and of which a key is set."""
+    """Return the function `name` from the `validation.py` of each feature that has it.
+
+    Features for which the configuration sets no key are skipped.
+    """
     configured = (feature for feature in features if any(key.startswith(feature.keys) for key in settings))
     modules = (import_module(f"{feature.package}.validation") for feature in configured)
     return [getattr(module, name) for module in modules if hasattr(module, name)]
 
 
 def translate_etcd_settings(features: Iterable[Feature], file: str, flags: Sequence[object], *, dev: bool) -> Decoded:
-    """Return our settings for etcd's file or flags, as `Sources` has them. Raises `ConfigError`."""
+    """Translate etcd's configuration file or flags, as given in `Sources`, to our settings. Raises `ConfigError`."""
     for feature in features:
         if feature.name == "etcd":
             decoded: Decoded = import_module(f"{feature.package}.settings.translation").translate(file, flags, dev=dev)
@@ -52,7 +55,10 @@ def _describe_missing(name: str) -> str:
 def check_missing_features(
     features: Sequence[Feature], options: Options, settings: Settings, errors: ErrorCollector
 ) -> Iterator[str]:
-    """Yield a warning for each key that needs a feature which is not among `features`. For a protection, add an error."""
+    """Yield a warning for each key that is set but needs a feature which this program lacks.
+
+    If the key turns on a security measure, add an error to `errors` instead.
+    """
     needs = {
         key: known.needs
         for key, setting in sorted(settings.items())
@@ -70,7 +76,10 @@ def check_missing_features(
 
 
 def refuse_missing_protection(settings: Settings, errors: ErrorCollector) -> None:
-    """Add an error for each setting of `auto_config`, a missing protection. A warning would leave the agent open."""
+    """Add an error for each setting of `auto_config`, which this program does not implement.
+
+    These settings ask for protection, so an agent that started with only a warning would be less secure than intended.
+    """
     for key, setting in settings.items():
         known = known_keys()[key]
         if known.effect is Effect.REFUSED and setting.value != known.default:

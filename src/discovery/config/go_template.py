@@ -32,7 +32,10 @@ class TemplateError(ValueError):
 
 
 class _Operand(NamedTuple):
-    """Value of a constant, or name of a variable or function, or pipeline in parentheses; with the fields to select."""
+    """Operand in a template: a constant, a variable, a function's name, or a pipeline in parentheses.
+
+    `fields` are selected from its value in order, as in `$address.name`.
+    """
 
     value: object = None
     name: str = ""
@@ -47,7 +50,7 @@ class _Pipeline(NamedTuple):
 
 class _Action(NamedTuple):
     keyword: str
-    """Empty for an action that prints or assigns."""
+    """Keyword of the action, such as `if` or `range`. It is empty for an action that prints or assigns a value."""
     pipeline: _Pipeline
     body: Sequence["str | _Action"] = ()
     otherwise: Sequence["str | _Action"] = ()
@@ -162,7 +165,7 @@ class _Parser:
 # --- Interpreter ----------------------------------------------------------------------------------------------------
 
 _Scope: TypeAlias = ChainMap[str, object]
-"""Variables by name, and the dot."""
+"""Variables of a template by name, including the current value, which Go calls the dot."""
 
 
 class _Interpreter:
@@ -172,7 +175,7 @@ class _Interpreter:
         self.output: list[str] = []
 
     def run(self, nodes: Sequence[str | _Action], scope: _Scope) -> str:
-        """Add the output of nodes. Return `break` or `continue` if that action has ended them."""
+        """Execute `nodes` and append their output. If a `break` or `continue` action ends them early, return that keyword."""
         for node in nodes:
             if isinstance(node, str):
                 self.output.append(node)
@@ -269,7 +272,7 @@ def _format(value: object) -> str:
 
 
 def _print(*values: object) -> str:
-    """Join values, with a space between two that are not texts."""
+    """Join values as Go's `print` does: with a space between two neighbours only if neither is a string."""
     gaps = [index and not any(isinstance(one, str) for one in values[index - 1 : index + 1]) for index in range(len(values))]
     return "".join(" " * gap + _format(value) for gap, value in zip(gaps, values, strict=True))
 

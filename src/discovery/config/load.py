@@ -38,7 +38,10 @@ INHERITED_KEYS: Final = {
     "enable_central_service_config": "EnableCentralServiceConfig",
     "ports.grpc_tls": "GRPCTLSPort",
 }
-"""The only keys of that file, with their names in Consul's `DebugConfig`. The defaults changed in 1.14, 1.9 and 1.14."""
+"""The only keys that are read from the file of inherited defaults, with their names in Consul's `DebugConfig`.
+
+Consul changed the defaults of these keys in 1.14, 1.9 and 1.14, respectively.
+"""
 
 
 class Sources(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,7 +53,7 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
     etcd_file: str = ""
     """Value of `-etcd-config`. All other files and flags override it."""
     etcd_flags: tuple[tuple[str, str, str], ...] | None = None
-    """Name, value and location of each flag and variable of the command `etcd`. They have no effect with an `etcd_file`."""
+    """Name, value and location of each flag and environment variable of the command `etcd`. `etcd_file` disables them all."""
     format: str = ""
     """Value of `-config-format`: `hcl`, `json`, or empty to use the extension of each file."""
     fragments: tuple[str, ...] = ()
@@ -58,7 +61,10 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
     flags: Mapping[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     """Values of the other flags, by the path of their key. A repeated flag has several values."""
     assumed: Mapping[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
-    """Values like `flags` that all other sources override. They stand for the files that `validate -partial` does not get."""
+    """Fallback values, in the form of `flags`, that all other sources override.
+
+    `validate -partial` uses them in place of the files that it was not given.
+    """
 
     @property
     def replaces_etcd(self) -> bool:
@@ -69,7 +75,7 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
 class LoadedConfig(msgspec.Struct, frozen=True):
     options: Options
     warnings: tuple[str, ...]
-    """One line each. Each option that is set but has no effect is named once."""
+    """Warnings, one line each. Each option that is set but has no effect is named once."""
     locations: Mapping[str, str] = msgspec.field(default_factory=dict)
     """Where each key was set: `file:line:column`, or the flag."""
     secrets: frozenset[str] = frozenset()
@@ -140,7 +146,7 @@ def load(
 
 
 def _read_inherited_defaults(settings: Settings, warnings: list[str]) -> Settings:
-    """Return those of `data_dir`, if it has any. Raises `ConfigError`."""
+    """Return the defaults that a migration has stored in `data_dir`, if there are any. Raises `ConfigError`."""
     if "data_dir" not in settings:
         return {}
     path = Path(str(settings["data_dir"].value)) / INHERITED_DEFAULTS
@@ -153,7 +159,7 @@ def _read_inherited_defaults(settings: Settings, warnings: list[str]) -> Setting
 
 
 def _decode_all(sources: list[SourceText]) -> list[Decoded]:
-    """Decode all sources. Raise one `ConfigError` with the errors of all."""
+    """Decode all sources. Raise one `ConfigError` that lists the errors of all of them."""
     found: list[Decoded] = []
     errors: list[str] = []
     for source in sources:
@@ -213,7 +219,10 @@ _DERIVED_FROM: Final[Mapping[str, tuple[str, ...]]] = {
     "skip_leave_on_interrupt": ("server",),
     "tagged_addresses": ("bind_addr", *(key for key in known_keys() if key.startswith("advertise_addr"))),
 }
-"""Keys whose default depends on other keys. If only the other keys changed, only those are reported."""
+"""Keys whose default depends on other keys, with those keys.
+
+If a value changes only because of them, a reload names only the other keys.
+"""
 
 
 def find_keys_requiring_restart(old: Options, new: Options) -> list[str]:

@@ -18,7 +18,7 @@ _IMPLIED: Final = {
     "acl_datacenter": ("acl.enabled", "ACLs"),
     "acl_replication_token": ("acl.enable_token_replication", "token replication"),
 }
-"""Deprecated keys that turn another key on unless that is set, as in Consul."""
+"""Deprecated keys that also turn on another key, unless that other key is set explicitly. Consul does the same."""
 _DEV: Final = "-dev"
 _DEV_GOSSIP_SETTINGS: Final = {"gossip_interval": 0.1, "probe_interval": 0.1, "probe_timeout": 0.1, "suspicion_mult": 3}
 _DEV_SETTINGS: Final[Mapping[str, object]] = {
@@ -76,9 +76,10 @@ def _combine(key: str, before: object, after: object) -> object:
 
 
 def decode_flags(flags: Mapping[str, tuple[str, ...]]) -> tuple[Settings, Settings]:
-    """Return the settings of list keys and those of other keys. Raise `ConfigError`.
+    """Convert flags to settings, and return those of list keys and those of all other keys. Raises `ConfigError`.
 
-    Files are merged between the two: lists of flags precede those of files, other flags override files.
+    They are separate because files are merged between the two. List items from flags come before those from files, but other
+    flags override files.
     """
     lists: Settings = {}
     others: Settings = {}

@@ -32,11 +32,11 @@ Definitions: TypeAlias = tuple[dict[str, object], ...]
 
 
 class Needs(NamedTuple):
-    """Mark of a key that turns on a part of a feature. A program without that feature warns if the key is set."""
+    """Annotation of a key that needs an optional feature. A program without that feature warns if the key is set."""
 
     feature: str
     is_protection: bool = False
-    """Whether such a program refuses to start instead."""
+    """Whether the key is a security measure. If so, a program without the feature refuses to start instead of warning."""
 
 
 class NodeLocality(Section, frozen=True, kw_only=True):
@@ -87,7 +87,10 @@ class UnixSockets(Section, frozen=True, kw_only=True):
 
 
 class TlsInterface(Section, frozen=True, kw_only=True):
-    """TLS settings of one interface. In loaded options, unset fields have the values of `tls.defaults` and of the flat keys."""
+    """TLS settings of one interface.
+
+    After loading, unset fields have the values of `tls.defaults` or of the top-level TLS keys.
+    """
 
     ca_file: str = ""
     ca_path: str = ""
@@ -128,7 +131,7 @@ class Telemetry(Section, frozen=True, kw_only=True):
     metrics_prefix: str = "consul"
     disable_hostname: bool = False
     prometheus_retention_time: Seconds = 0.0
-    """0 disables metrics for Prometheus."""
+    """Any positive time enables the metrics for Prometheus, and 0 disables them."""
     filter_default: bool = True
     prefix_filter: tuple[str, ...] = ()
     """`+prefix` allows metrics, `-prefix` blocks them."""
@@ -165,29 +168,29 @@ class AclTokens(Section, frozen=True, kw_only=True):
     """Tokens that this agent uses. Tokens that it sends to servers have an effect only if the servers use ACLs."""
 
     default: Secret = ""
-    """For requests of clients without a token."""
+    """Token for the requests of clients that send no token."""
     agent: Secret = ""
-    """For the agent's own requests."""
+    """Token for the agent's own requests."""
     agent_master: Secret = ""
-    """For an operator on this agent, also while no server can be reached."""
+    """Recovery token, with which an operator can use this agent's own endpoints even if no server can be reached."""
     master: Secret = ""
     """Secret of a management token that the leader creates, unless it was revoked."""
     replication: Secret = ""
     config_file_service_registration: Secret = ""
     dns: Secret = ""
     history: Secret = ""
-    """For the history of a client agent. Consul does not have this token."""
+    """Token with which a client agent records its history. Consul does not have this token."""
 
 
 class InitialTokens(Section, frozen=True, kw_only=True):
     """Secrets of tokens that the leader of a new cluster creates, each with a policy. Consul does not have this block."""
 
     agent: Secret = ""
-    """For `acl.tokens.agent`: may write nodes, and read services and agents."""
+    """Token for `acl.tokens.agent`. It may write nodes, and read services and agents."""
     dns: Secret = ""
-    """For `acl.tokens.dns`: may read nodes, services and prepared queries."""
+    """Token for `acl.tokens.dns`. It may read nodes, services and prepared queries."""
     metrics: Secret = ""
-    """For Prometheus: may read the metrics, settings and logs of agents."""
+    """Token for Prometheus. It may read the metrics, settings and logs of agents."""
 
 
 class Acl(Section, frozen=True, kw_only=True):
@@ -217,7 +220,10 @@ class Autopilot(Section, frozen=True, kw_only=True):
     last_contact_threshold: Seconds = 0.2
     max_trailing_logs: int = 250
     min_quorum: int = 0
-    """Number of voters that must remain when dead servers are removed. The default is `bootstrap_expect`, from 3 servers on."""
+    """Number of voters that must remain when dead servers are removed.
+
+    The default is `bootstrap_expect`, if that is 3 or more.
+    """
     server_stabilization_time: Seconds = 10.0
     redundancy_zone_tag: str = ""
     """Key in `node_meta` that contains a server's zone. Empty: no zones."""
@@ -241,7 +247,7 @@ class Backup(Section, frozen=True, kw_only=True):
     interval: Seconds = 3600.0
     """Time between two backups."""
     retain: int = 30
-    """Number of backups that remain. 0: all."""
+    """Maximum number of backups to keep. With 0, no backup is deleted."""
     args: tuple[str, ...] = ()
     """Command that runs after each backup, with the path of the file in `DISCOVERY_BACKUP_FILE`."""
     timeout: Seconds = 600.0
@@ -254,14 +260,14 @@ class Pod(Section, frozen=True, kw_only=True):
     probe_port: Annotated[int, Needs("pods")] = -1
     """Port of the readiness probe on `bind_addr`. 0 or less: the agent does not run in a pod."""
     stop_timeout: Seconds = 50.0
-    """Longest time for which a server continues after SIGTERM, because the quorum depends on it."""
+    """Maximum time for which a server keeps running after SIGTERM while the cluster would lose its quorum without it."""
 
 
 class History(Section, frozen=True, kw_only=True):
     """History of checks, registrations and keys that this agent records. Consul does not have this block."""
 
     retention: Annotated[Seconds, Needs("history")] = 0.0
-    """Time for which a state remains after it has ended. 0: no history."""
+    """Time for which the history keeps an old state after a newer one has replaced it. 0 disables the history."""
     max_rows: int = 1_000_000
     max_bytes: int = 512 << 20
     kv_prefixes: tuple[str, ...] = ()
@@ -297,7 +303,7 @@ class Etcd(Section, frozen=True, kw_only=True):
     metrics: str = "basic"
     max_conns_per_client: int = 0
     quota_backend_bytes: int = 2 * 1024**3
-    """0: the default. Negative: no quota."""
+    """Maximum size of etcd's data in bytes. 0 selects the default, and a negative value disables the quota."""
     auto_compaction_mode: str = "periodic"
     auto_compaction_retention: str = "1h"
     max_request_bytes: int = 1536 * 1024
@@ -313,7 +319,7 @@ class Etcd(Section, frozen=True, kw_only=True):
     cert_file: str = ""
     key_file: str = ""
     trusted_ca_file: str = ""
-    """Makes client certificates mandatory."""
+    """File with the authorities for client certificates. If it is set, clients must present a certificate."""
     client_cert_auth: bool = False
     """Whether the common name of a client certificate is the name of a user."""
     wal_dir: str = ""
@@ -323,13 +329,13 @@ class Etcd(Section, frozen=True, kw_only=True):
     has_restored_folder: bool = False
     force_new_cluster: bool = False
     election_timeout: Seconds = 0.0
-    """0: `performance.raft_multiplier` decides."""
+    """Raft's election timeout. If it is 0, `performance.raft_multiplier` decides."""
     heartbeat_interval: Seconds = 0.0
-    """0: a tenth of the election timeout."""
+    """Time between Raft's heartbeats. If it is 0, a tenth of the election timeout is used."""
     advertise_peer_urls: tuple[str, ...] = ()
-    """Only for the list of members. Empty: the address of the server port."""
+    """Peer URLs that etcd's list of members shows; they have no other effect. The default is the address of the server port."""
     advertise_peer_port: int = 0
-    """Port under which other agents reach `ports.server`. 0: the same."""
+    """Port at which other agents reach this server, if it differs from `ports.server`. Otherwise 0."""
     exchange_gossip_keys: Annotated[bool, Needs("etcd", is_protection=True)] = False
     peer_client_cert_file: str = ""
     peer_client_key_file: str = ""
@@ -347,23 +353,26 @@ class Sql(Section, frozen=True, kw_only=True):
 
     statement_timeout: Seconds = 30.0
     max_memory: str = "1GiB"
-    """Size with a unit (`sizes.parse_size`)."""
+    """Maximum memory of the SQL process, as a size with a unit (`sizes.parse_size`)."""
     max_connections: int = 100
     idle_timeout: Seconds = 3600.0
     idle_transaction_timeout: Seconds = 600.0
 
 
 class Ranges(Section, frozen=True, kw_only=True):
-    """How a server holds replicas of ranges. It has no effect until an operator creates a ranged prefix."""
+    """Settings for this server's replicas of ranges, which are separate Raft groups for parts of the KV store.
+
+    They have no effect until an operator creates a ranged prefix.
+    """
 
     processes: int = 0
-    """Largest number of range processes. 0: the number of cores minus one, from 1 to 8."""
+    """Maximum number of processes for ranges. 0 means the number of cores minus one, but at least 1 and at most 8."""
     zone_tag: str = "zone"
     """Key in `node_meta` whose value is the zone of a server."""
     repair_after: Seconds = 300.0
     merge_after: Seconds = 600.0
     data_dir: str = ""
-    """Empty: `ranges` in the agent's `data_dir`."""
+    """Directory for the files of ranges. The default is the folder `ranges` in the agent's `data_dir`."""
 
 
 class ConfigEntries(Section, frozen=True, kw_only=True):
@@ -384,45 +393,51 @@ class AutoEncrypt(Section, frozen=True, kw_only=True):
     """Certificates that servers issue to client agents."""
 
     allow_tls: Annotated[bool, Needs("mesh", is_protection=True)] = False
-    """Whether this server issues them. This enables Connect."""
+    """Whether this server issues certificates to client agents. This enables Connect."""
     tls: Annotated[bool, Needs("mesh", is_protection=True)] = False
-    """Whether this client requests one."""
+    """Whether this client agent requests a certificate from the servers."""
     dns_san: tuple[str, ...] = ()
     ip_san: tuple[str, ...] = ()
 
 
 class FeatureTls(NamedTuple):
-    """TLS settings of the listeners of a feature. Its block has keys with the names of the three files."""
+    """TLS settings of a feature's listeners. The feature's configuration block has keys with the same names as these fields."""
 
     cert_file: str
     key_file: str
     trusted_ca_file: str
-    """Makes client certificates mandatory."""
+    """File with the authorities for client certificates. If it is set, clients must present a certificate."""
     alpn_protocols: tuple[str, ...] = ()
 
 
 class Derived(msgspec.Struct, frozen=True, kw_only=True):
-    """Options of the core that have no key. A feature derives them from its own keys, in `complete` (`features.py`)."""
+    """Options of the core that have no configuration key.
+
+    A feature computes them from its own keys, in its function `complete` (see `features.py`).
+    """
 
     election_timeout: Seconds = 0.0
-    """0: `performance.raft_multiplier` decides."""
+    """Raft's election timeout. If it is 0, `performance.raft_multiplier` decides."""
     heartbeat_interval: Seconds = 0.0
-    """0: Raft's default share of the election timeout."""
+    """Time between Raft's heartbeats. If it is 0, Raft uses its default fraction of the election timeout."""
     name_reclaim_time: Seconds = 0.0
-    """Time after the failure of a member from which one with another ID may have its name. 0: gossip's default."""
+    """Time after a member's failure until a node with a different ID may take its name. 0 selects gossip's default."""
     advertise_server_port: int = 0
-    """Port under which other agents reach `ports.server`. 0: the same."""
+    """Port at which other agents reach this server, if it differs from `ports.server`. Otherwise 0."""
     initial_members: dict[str, str] = {}
-    """`host:port` of each of the `bootstrap_expect` servers by name, if a majority of them may create the cluster."""
+    """`host:port` of each initial server by name. If this is set, a majority of these servers may create the cluster."""
     requires_address_proofs: bool = False
-    """Whether a known server moves only to an address that it has signed."""
+    """Whether a new address of a known server is accepted only if that server has signed the address."""
     verifies_server_address: bool = False
     """Whether the certificate of a server must name the address at which it was called."""
     client_cert_file: str = ""
     client_key_file: str = ""
     allowed_common_names: tuple[str, ...] = ()
     allowed_hosts: tuple[str, ...] = ()
-    """These four apply to the server port and to connections to servers, see `transport.tls.TlsOptions`."""
+    """Hosts that a peer's certificate may name.
+
+    This field and the three above it apply to the server port and to connections to servers (`transport.tls.TlsOptions`).
+    """
     exchanges_gossip_keys: bool = False
     """Whether a LAN pool without a key starts with a random one. The feature exchanges it with the other servers."""
     allows_any_node_name: bool = False
@@ -430,7 +445,7 @@ class Derived(msgspec.Struct, frozen=True, kw_only=True):
     lan_tags: dict[str, str] = {}
     """Further gossip tags of a server in the LAN pool."""
     tls: dict[str, FeatureTls] = {}
-    """By the name of the feature's block. A reload reads these files together with those of the core."""
+    """TLS settings of features, by the name of their configuration block. A reload reads their files with those of the core."""
 
 
 class Options(Section, frozen=True, kw_only=True):
@@ -442,33 +457,33 @@ class Options(Section, frozen=True, kw_only=True):
 
     datacenter: str = "dc1"
     primary_datacenter: str = ""
-    """Default: `datacenter`."""
+    """Name of the primary datacenter. The default is `datacenter`."""
     default_intention_policy: Annotated[str, Needs("mesh", is_protection=True)] = ""
-    """Empty: `acl.default_policy` decides."""
+    """Policy for connections that no intention matches. If it is empty, `acl.default_policy` decides."""
     data_dir: str = ""
     node_name: str = ""
     node_id: str = ""
-    """Empty: the ID stored in `data_dir`, or a new one."""
+    """ID of this node. If it is empty, the agent uses the ID stored in `data_dir`, or creates one."""
     disable_host_node_id: bool = True
     node_meta: dict[str, str] = {}
     locality: NodeLocality = NodeLocality()
     server: bool = False
     bootstrap: bool = False
     bootstrap_expect: int = 0
-    """1 if `bootstrap` is set, and 0 on a read replica."""
+    """Number of servers to wait for before the cluster is created. It is 1 if `bootstrap` is set, and 0 on a read replica."""
     read_replica: bool = False
-    """Server that does not found the cluster and gets no vote. A migration also sets it for a learner of etcd."""
+    """Whether this server has no vote and takes no part in creating the cluster. A migration sets it for a learner of etcd."""
     pid_file: str = ""
     auto_reload_config: bool = False
     enable_debug: Annotated[bool, Needs("diagnostics")] = False
 
     bind_addr: Address = "0.0.0.0"
     advertise_addr: Address = ""
-    """Never empty in loaded options."""
+    """Address at which other agents reach this one. After loading, it is never empty."""
     advertise_addr_ipv4: Address = ""
     advertise_addr_ipv6: Address = ""
     advertise_addr_wan: Address = ""
-    """Default: `advertise_addr`."""
+    """Address at which servers of other datacenters reach this one. The default is `advertise_addr`."""
     advertise_addr_wan_ipv4: Address = ""
     advertise_addr_wan_ipv6: Address = ""
     serf_lan: Address = ""
@@ -488,7 +503,7 @@ class Options(Section, frozen=True, kw_only=True):
     retry_join: Hosts = ()
     retry_interval: Seconds = 30.0
     retry_max: int = 0
-    """0: no limit."""
+    """Maximum number of failed attempts of `retry_join`. 0 means no limit."""
     start_join: Hosts = ()
     retry_join_wan: Hosts = ()
     retry_interval_wan: Seconds = 30.0
@@ -496,13 +511,13 @@ class Options(Section, frozen=True, kw_only=True):
     start_join_wan: Hosts = ()
     rejoin_after_leave: bool = False
     leave_on_terminate: bool = False
-    """Default: true on clients."""
+    """Whether the agent leaves the cluster on SIGTERM. The default is true on client agents."""
     skip_leave_on_interrupt: bool = False
-    """Default: true on servers."""
+    """Whether the agent stops on SIGINT without leaving the cluster. The default is true on servers."""
     reconnect_timeout: Seconds = 72 * 3600.0
     reconnect_timeout_wan: Seconds = 72 * 3600.0
     advertise_reconnect_timeout: Seconds = 0.0
-    """Replaces the `reconnect_timeout` of the other agents for this client agent. 0: it does not."""
+    """Time after which other agents forget this client agent if it has failed. If it is 0, their `reconnect_timeout` applies."""
 
     encrypt: Secret = ""
     """Gossip key of 16, 24 or 32 bytes in base64."""
@@ -513,7 +528,7 @@ class Options(Section, frozen=True, kw_only=True):
     gossip_wan: GossipWan = GossipWan()
 
     tls: Tls = Tls()
-    """TLS settings in use. The flat keys below are their defaults."""
+    """TLS settings in use. The top-level keys below, such as `ca_file`, only provide their defaults."""
     ca_file: str = ""
     ca_path: str = ""
     cert_file: str = ""

@@ -27,7 +27,7 @@ class Effect(StrEnum):
     NONE = "none"
     """Accepted, but without effect. The agent logs a warning at start."""
     REFUSED = "refused"
-    """Asks for protection that is not available. Any value other than the default stops the start, see `protection`."""
+    """The key asks for protection that this program lacks. Any value other than the default prevents the start."""
     ENTERPRISE = "enterprise"
     """Has an effect only in Consul Enterprise."""
     FIXED = "fixed"
@@ -39,7 +39,7 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
     """Path with dots, such as `dns_config.max_stale`."""
     value_type: ValueType
     default: object = None
-    """Value that applies if the key is not set. None: unknown."""
+    """Value that applies if the key is not set, or None if the default is not known."""
     effect: Effect = Effect.APPLIED
     reloadable: bool = False
     needs: Needs | None = None
@@ -109,7 +109,7 @@ _OPTIONS_WITHOUT_EFFECT_YET: Final = frozenset(
         "server_name",
     ]
 )
-"""Fields of `Options` whose default is used, but for which other values have no effect."""
+"""Keys that are fields of `Options`, but for which the agent always behaves as with the default value."""
 
 _FIXED_VALUES: Final[Mapping[str, object]] = {
     "disable_kv_key_validation": None,
@@ -119,7 +119,10 @@ _FIXED_VALUES: Final[Mapping[str, object]] = {
     "telemetry.certificate.enabled": True,
     "tls_prefer_server_cipher_suites": True,
 }
-"""Effective values of keys without effect. For other booleans this is false. None: every value causes a warning."""
+"""For keys without effect, the value that matches what the agent does anyway, and so causes no warning.
+
+For boolean keys that are not listed, that value is false. None means that every value causes a warning.
+"""
 
 _ENTERPRISE: Final[Mapping[ValueType, str]] = {
     ValueType.BOOL: "dns_config.prefer_namespace acl.msp_disable_bootstrap",
@@ -208,7 +211,7 @@ _RELOADABLE: Final = (
 """Keys that a reload applies. A dot at the end stands for a whole section."""
 _RELOADABLE_SECTIONS: Final = tuple(name for name in _RELOADABLE if name.endswith("."))
 _NOT_RELOADABLE: Final = frozenset({"dns_config.reuse_port"})
-"""Exceptions in the reloadable sections."""
+"""Keys that a reload does not apply, although it applies the rest of their section."""
 
 _WITHOUT_KEY: Final = frozenset({"dev_mode", "derived"})
 _TYPES_BY_ANNOTATION: Final[Mapping[Any, ValueType]] = {

@@ -1,4 +1,4 @@
-"""Secrets in the configuration. The type of a value determines whether it is secret, so new options only need the right type."""
+"""Detection and hiding of secrets in the configuration. An option is secret because of its type, such as `Secret`."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -115,7 +115,7 @@ def is_secret_name(name: str) -> bool:
 
 
 def hide_in_syntax_error(message: str, text: str, offset: int) -> str:
-    """Return a message about the text at `offset`. If the text may belong to a secret key, the message does not quote it."""
+    """Return the message of a syntax error at `offset` in `text`, without quoting text that may belong to a secret key."""
     blocks: list[str] = []
     for found in _BLOCK.finditer(text, 0, offset):
         if found[0] != "}":

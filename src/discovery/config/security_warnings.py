@@ -1,4 +1,4 @@
-"""Warnings about keys of TLS, access control and the audit log that have no effect in their combination."""
+"""Warnings about keys for TLS, access control and the audit log that have no effect because of other settings."""
 
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
@@ -15,7 +15,7 @@ _TLS_CONFLICTS: Final[Mapping[str, tuple[Callable[[TlsInterface], bool], str]]] 
         "below TLS 1.2, because older versions are always refused. Update the peers that need them, and remove the key",
     ),
 }
-"""By the name of a setting: whether it has no effect on an interface, and the reason."""
+"""For each TLS setting, a test of whether the setting has no effect on an interface, and the reason for the warning."""
 
 _SWITCHES: Final = {
     "acl.enabled": ("acl.mode", "acl.enable_key_list_policy", "acl.tokens.master", "acl.initial_tokens."),
@@ -23,11 +23,14 @@ _SWITCHES: Final = {
     "auto_encrypt.tls": ("auto_encrypt.dns_san", "auto_encrypt.ip_san"),
     "enable_external_checks": ("external_checks_allow_local",),
 }
-"""Keys that are off by default, and the keys that need them. If one is set to false, that is deliberate and causes no warning."""
+"""Switches that are off by default, each with the keys that have no effect without it.
+
+A switch that is explicitly set to false causes no warning, because that is deliberate.
+"""
 
 
 def find_security_warnings(options: Options, settings: Settings) -> Iterator[str]:
-    """Yield a warning for each key that a check names, if it is set."""
+    """Yield a warning for each key of TLS, access control or the audit log that is set but has no effect."""
     for key, reason in (*_check_tls(options, settings), *_check_switches(settings), *_check_cache_times(options, settings)):
         if setting := settings.get(key):
             yield f"{setting.alias or key} has no effect {reason} ({setting.location})"

@@ -39,7 +39,7 @@ def expand(text: str, interfaces: Callable[[], Interfaces]) -> str:
 
 
 def expand_addresses(text: str, interfaces: Callable[[], Interfaces]) -> str:
-    """Do the same as `expand`, but raise `NoAddressError` if a template results in nothing, or in a port without a host."""
+    """Replace the address templates in `text`. Raise `NoAddressError` if the result is empty, or a port without a host."""
     result = expand(text, interfaces)
     if "{{" in text and any(_EMPTY_HOST.fullmatch(word) for word in result.split() or [""]):
         raise NoAddressError("the template finds no address")
@@ -197,7 +197,7 @@ _RFC_NETWORKS: Final = {
 
 
 def _include(selector: str, value: str, interfaces: Interfaces) -> Interfaces:
-    """Return the matching interfaces. With several networks or RFCs, those of the first one come first."""
+    """Return the interfaces that match `value`. If it lists several networks or RFCs, the result follows their order."""
     tests = _choose(_SELECTORS, selector, "selector")(value)
     return list(dict.fromkeys(interface for test in tests for interface in interfaces if test(interface)))
 
@@ -231,7 +231,7 @@ def _test_type(names: str) -> _Test:
 
 
 def _test_flags(text: str) -> _Test:
-    """Return a test for all of the named flags of the interface, or any of the named properties of its address."""
+    """Return a test of whether an interface has all the flags that `text` names, or its address has any named property."""
     names = text.lower().split("|")
     tests = [_choose(_PROPERTIES, name, "flag") for name in names]
     flags = set(names) & set(_INTERFACE_FLAGS)
@@ -315,7 +315,7 @@ def _offset(count: int, interfaces: Interfaces) -> Interfaces:
 
 
 def _remove_duplicates(name: str, interfaces: Interfaces) -> Interfaces:
-    """Return the first of each run of interfaces with the same name or address."""
+    """Keep only the first of consecutive interfaces that have the same name or the same address, as `name` selects."""
     read = _choose({"name": _ATTRIBUTES["name"], "address": _format_cidr}, name, "attribute")
     return [next(run) for _, run in itertools.groupby(interfaces, read)]
 
@@ -328,7 +328,10 @@ def _calculate(operation: str, value: str, interfaces: Interfaces) -> Interfaces
 
 
 def _calculate_one(operation: str, number: int, interface: InterfaceAddress) -> InterfaceAddress:
-    """Apply an operation of `math`. Results wrap around, in the network or in the space of all addresses."""
+    """Apply one operation of the template function `math` to an address.
+
+    A result that is out of range wraps around, either within the network or within the whole address space.
+    """
     address, network = interface.address, _get_network(interface)
     if operation == "address":
         return replace(interface, address=type(address)((int(address) + number) % 2**address.max_prefixlen))

@@ -1,4 +1,4 @@
-"""TLS settings of each interface. Unset ones are taken from `tls.defaults`, for which the flat keys are older names.
+"""TLS settings of each interface. Unset ones come from `tls.defaults`, whose keys have older names at the top level.
 
 Source: Consul documentation (TLS configuration parameters, and their deprecated names).
 """
@@ -43,7 +43,11 @@ def complete_tls(options: Options, settings: Settings) -> Options:
 
 
 def _complete_grpc(defaults: Options, settings: Settings) -> GrpcTls:
-    """Return the settings of gRPC. `tls.defaults.verify_incoming` applies, but not the flat key: Envoy has no certificate."""
+    """Return the TLS settings of gRPC.
+
+    They inherit `tls.defaults.verify_incoming`, but not the older top-level `verify_incoming`, because Envoy has no client
+    certificate.
+    """
     own = defaults.tls.grpc
     is_inherited = defaults.verify_incoming and bool(settings["verify_incoming"].alias)
     defaults = msgspec.structs.replace(defaults, verify_incoming=is_inherited)
@@ -72,7 +76,10 @@ def protect_grpc_port(options: Options, settings: Settings) -> Options:
 def _complete_interface(
     own: TlsInterface, defaults: Options, settings: Settings, path: str, *, verify_incoming: bool
 ) -> dict[str, Any]:
-    """Return the fields of an interface. `verify_incoming` is the flat key that only this interface has."""
+    """Return the TLS fields of one interface, with unset fields taken from `defaults`.
+
+    `verify_incoming` is the value of the older key for only this interface, such as `verify_incoming_https`.
+    """
     found = {name: getattr(own if f"{path}.{name}" in settings else defaults, name) for name in _INHERITED}
     found["tls_min_version"] = _VERSION_ALIASES.get(found["tls_min_version"], found["tls_min_version"])
     # Both keys are inherited together, because an interface with its own authorities must not trust the default ones.

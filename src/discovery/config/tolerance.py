@@ -1,4 +1,4 @@
-"""Settings with which Consul starts although they cannot take effect. They cause a warning, and their default applies.
+"""Invalid settings that Consul tolerates at its start. Our agent warns about them, and uses their defaults.
 
 A key belongs here only if no protection depends on it.
 """

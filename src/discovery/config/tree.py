@@ -25,7 +25,10 @@ class Document(msgspec.Struct, frozen=True):
 
 
 class Position(msgspec.Struct, frozen=True):
-    """Place in a source. Its text is `file:line:column`, which takes too long to compute for each item of a large file."""
+    """Place in a configuration source.
+
+    Its text, `file:line:column`, is computed only when needed, because doing so for each item of a large file would be slow.
+    """
 
     name: str
     text: str

@@ -33,7 +33,7 @@ _UI_PATH: Final = re.compile(r"[A-Za-z0-9/_-]+")
 _UI_VERSION: Final = re.compile(r"/v\d+/")
 _GOSSIP_KEY_BYTES: Final = (16, 24, 32)
 _MAX_MEMBER_NAME_BYTES: Final = 256
-"""Limit for names in the WAN pool, which consist of the name of the node, a dot and the datacenter."""
+"""Maximum length of a name in the WAN pool, which consists of the node's name, a dot and the datacenter."""
 _MAX_RAFT_MULTIPLIER: Final = 10
 _LOG_LEVELS: Final = ("TRACE", "DEBUG", "INFO", "WARN", "ERR", "ERROR")
 _ACL_POLICIES: Final = ("allow", "deny")
@@ -72,7 +72,7 @@ _POSITIVE: Final = (
         for name in ("gossip_interval", "gossip_nodes", "probe_interval", "probe_timeout", "suspicion_mult", "retransmit_mult")
     ),
 )
-"""Values for which zero would mean a loop without a pause, or an operation that never runs."""
+"""Keys whose value must be positive, because zero would mean a loop without a pause, or an operation that never runs."""
 
 
 def validate(options: Options, settings: Settings, errors: ErrorCollector) -> None:

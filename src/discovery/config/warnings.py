@@ -228,7 +228,10 @@ def _find_options_without_effect(options: Options, settings: Settings) -> Iterat
 
 
 def _find_unused_settings(options: Options, settings: Settings) -> Iterator[str]:
-    """Yield a warning for each value, other than a default, that has an effect only with another key or in another role."""
+    """Yield a warning for each key that differs from its default but has no effect.
+
+    That happens if it needs another key that is not set, or applies only to servers or only to client agents.
+    """
     dns, limits, telemetry = options.dns_config, options.limits, options.telemetry
     # Prefix of the keys, whether they are used, and the end of the warning.
     conditions = (

@@ -79,18 +79,21 @@ _LEAVE_TIMEOUT_SECONDS: Final = 15.0
 _KEYS_OF_THE_START: Final = (
     "node_name", "datacenter", "advertise_addr", "tagged_addresses", "locality", "translate_wan_addrs", "disable_coordinates",
 )  # fmt: skip
-"""Keys whose values a reload keeps. Some parts read them again, and would then disagree with gossip and the others."""
+"""Configuration keys that keep their values from the start, even after a reload.
+
+Some parts read these keys repeatedly, and with a new value they would disagree with gossip and with the other parts.
+"""
 _MIN_COORDINATE_SECONDS: Final = 15.0
 _COORDINATES_PER_SECOND: Final = 64.0
-"""Updates of coordinates that all agents send together, at most."""
+"""Maximum number of coordinate updates per second that all agents of the cluster send together."""
 _POLL_SECONDS: Final = 0.5
 _VERIFICATION_KEYS: Final = ("verify_incoming", "verify_outgoing", "verify_server_hostname", "ca_file", "ca_path")
 
 
 class SystemdNotifier:
-    """Sender of notifications. It does nothing unless the agent runs in a unit that expects them.
+    """Sender of status notifications to systemd.
 
-    Source: sd_notify(3).
+    It does nothing unless the agent runs in a unit that expects them. Source: sd_notify(3).
     """
 
     def __init__(self) -> None:
@@ -134,11 +137,11 @@ class SystemdNotifier:
 
 
 async def reload_on_changes(sources: Sources, current: Callable[[], LoadedConfig], reload: Callable[[], Awaitable[None]]) -> None:
-    """Call `reload` whenever the files differ from the `current` configuration. Return when that disables the option.
+    """Call `reload` whenever the files differ from the `current` configuration. Return once `auto_reload_config` is off.
 
-    For invalid files, `reload` logs the error and raises `RequestFailed`. It is called again after their next change.
-    The files are polled, which also notices replaced symbolic links (Kubernetes) and changes on network file systems.
-    Source: Consul documentation (reloadable configuration).
+    For invalid files, `reload` logs the error and raises `RequestFailed`. It is called again after their next change. The files
+    are polled, which also notices replaced symbolic links (Kubernetes) and changes on network file systems. Source: Consul
+    documentation (reloadable configuration).
     """
     previous = current().file_versions
     refused: FileVersions | None = None
@@ -157,7 +160,10 @@ async def reload_on_changes(sources: Sources, current: Callable[[], LoadedConfig
 
 
 def require_same_verification(old: Options, new: Options) -> None:
-    """Raise `ConfigError` if the options verify TLS peers differently. A file that is removed by mistake must not open a port."""
+    """Raise `ConfigError` if `new` verifies TLS peers differently than `old`.
+
+    Otherwise a reload after a configuration file was removed by mistake could open a port to unverified peers.
+    """
     # The flat keys are only the defaults of those in the block `tls`.
     keys = (key for key in find_changed_keys(old, new, "") if "." in key)
     if changed := [key for key in keys if key.endswith(_VERIFICATION_KEYS)]:
@@ -201,11 +207,11 @@ class Agent:
         self._is_successor = False
         self.systemd = SystemdNotifier()
         self._reload_lock = asyncio.Lock()
-        """Prevents that a reload which read older files is applied after a newer one."""
+        """Lock that serializes reloads, so that a reload with older files is never applied after one with newer files."""
         self.finished: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         """Resolves to the exit status when the agent wants to end."""
         self.wants_restart = False
-        """Whether the process must go on with `create_successor` after `stop`."""
+        """Whether the process must start a new agent from `create_successor` after `stop`, instead of exiting."""
 
     # --- Start -------------------------------------------------------------------------------------------------------
 
@@ -377,7 +383,11 @@ class Agent:
         )
 
     def _open_storage(self, directory: Path, *, is_temporary: bool) -> Storage:
-        """Open the files of the main group. If they have lost something, those of the other groups may have too."""
+        """Open the log and snapshots of the main Raft group.
+
+        If this server may not vote because its data is missing, tell the features to distrust the files of their own Raft groups
+        too.
+        """
         storage = open_storage(self._schema, directory, ServerId(self.node_id), _log, is_temporary=is_temporary)
         # A repair sets only the main log aside. The other files are those with which this process has just run.
         is_trusted = is_temporary or self._is_successor or can_vote(storage.recovered)
@@ -407,7 +417,10 @@ class Agent:
         )
 
     def _report_sync(self, failed_at: int) -> None:
-        """Tell the leader that the checks in the catalog are current, so that it may mark this node as alive again."""
+        """Tell the leader, through a gossip tag, that this agent has synced its checks since its node was marked as failed.
+
+        The leader may then mark the node as alive again.
+        """
         tags = self.gossip.lan.local_member().tags
         if tags.get(SYNCED_TAG) != str(failed_at):
             self.gossip.lan.update_tags(tags | {SYNCED_TAG: str(failed_at)})
@@ -526,7 +539,10 @@ class Agent:
         asyncio.get_running_loop().call_soon(self.finish, 0)
 
     async def _leave_consul_cluster(self) -> None:
-        """Exit with an error. Leave the gossip pools first, so that Consul's leader removes this server from its peers."""
+        """End the agent with an error, because it has joined Consul's servers.
+
+        Leave the gossip pools first, so that Consul's leader removes this server from its peers.
+        """
         if self.is_leaving:
             return
         self.is_leaving = True
@@ -563,7 +579,10 @@ class Agent:
             self.finished.set_result(0)
 
     async def _set_log_aside(self, directory: Path) -> None:
-        """Move the closed log and the snapshots before a restart, while the data directory is still locked."""
+        """Move the closed Raft log and the snapshots to another folder, if the agent restarts to repair its state.
+
+        This must run while the data directory is still locked.
+        """
         if not self.wants_restart:
             return
         try:
@@ -573,7 +592,7 @@ class Agent:
             _log.error("failed to set the log aside, check the disk and repeat the repair", extra=fields(error=error))
 
     def create_successor(self) -> "Agent":
-        """Return an agent with the present configuration and tokens, to start in this process after this one has stopped."""
+        """Return a new agent with the current configuration and tokens, to start in this process after this agent has stopped."""
         successor = Agent(self._schema, self._sources, self._loaded, self.logs, is_standby=self.is_standby)
         successor.systemd, successor._inherited_tokens, successor._api_tokens = self.systemd, self._tokens, self._api_tokens
         successor._is_successor = True
@@ -584,7 +603,7 @@ class Agent:
         self.finish(1)
 
     def set_token(self, slot: str, secret: str) -> None:
-        """Replace a token of this agent, and repeat what the former one was not allowed to do."""
+        """Replace one of this agent's own tokens. Then sync with the catalog, in case the old token lacked a permission."""
         self._tokens.set(slot, secret)
         self._hide_tokens()
         self._dns.reconfigure(settings.dns_options(self.options, self.tokens))
@@ -595,7 +614,7 @@ class Agent:
         return self._tokens.list_set_slots()
 
     def _hide_tokens(self) -> None:
-        """Remove tokens that were set over the API from the log, also after they have been replaced."""
+        """Make the log hide every token that was set over the API, including those that have been replaced since."""
         self._api_tokens |= self._tokens.secrets()
         self.logs.redact = Redactor(self._loaded.secrets | self._api_tokens)
 

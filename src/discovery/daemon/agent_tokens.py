@@ -38,7 +38,7 @@ _SLOTS: Final = {
     "dns": "dns",
     "history": "history",
 }
-"""Field of `TokenSlots` by the names that the API and the file use, also those of older releases."""
+"""Field of `TokenSlots` for each token name that the API or the file may use, including the names of older releases."""
 _STORED_NAMES: Final = {"agent_recovery": "agent_master"}
 """Names in the file that differ from those of the fields."""
 
@@ -58,11 +58,15 @@ class AgentTokens:
         return frozenset(self._set.values())
 
     def list_set_slots(self) -> list[str]:
-        """Return the fields of `slots` whose present token was set over the API."""
+        """Return the fields of `slots` whose current token was set over the API."""
         return [name for name, secret in self._set.items() if secret and getattr(self.slots, name) == secret]
 
     def configure(self, configured: TokenSlots) -> None:
-        """Use the tokens of the configuration, except where another one was set over the API."""
+        """Use the configured tokens.
+
+        A token that was set over the API has precedence only if such tokens are persisted, or if the configuration has no token
+        for that purpose.
+        """
         for name in configured.__struct_fields__:
             secret, stored = getattr(configured, name), self._set.get(name, "")
             if self._file is not None and stored and secret not in ("", stored):
@@ -73,7 +77,11 @@ class AgentTokens:
             setattr(self.slots, name, (stored or secret) if self._file is not None else (secret or stored))
 
     def set(self, slot: str, secret: str) -> None:
-        """Replace a token. Raises `NotFound`, or `RequestFailed` if it cannot be stored. Then it is not used either."""
+        """Replace the token named `slot`.
+
+        Raises `NotFound` for an unknown name, and `RequestFailed` if the token cannot be stored. In both cases, the old token
+        stays in use.
+        """
         name = _SLOTS.get(slot)
         if name is None:
             raise NotFound(f'Token "{slot}" is unknown')
@@ -101,9 +109,9 @@ def _read(file: Path) -> dict[str, str]:
 
 
 class AgentIdentities:
-    """Resolver for the agent's own endpoints (`http.request.identities.Identities`): also accepts its recovery token.
+    """Resolver of tokens for the agent's own endpoints (`acl.resolver.Identities`), which also accepts the recovery token.
 
-    This token works without any server, and only here: servers do not know it.
+    The recovery token works even if no server can be reached. It works only at these endpoints, because servers do not know it.
     """
 
     def __init__(self, identities: Identities, tokens: TokenSlots, node: str) -> None:

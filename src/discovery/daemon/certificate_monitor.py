@@ -24,11 +24,14 @@ _REPORT_SECONDS: Final = 24 * 3600.0
 _DAY_SECONDS: Final = 24 * 3600.0
 WARNING_DAYS: Final = 30.0
 _WARNING_SHARE: Final = 0.25
-"""Share of the validity at whose end the warnings begin, if that is less than `WARNING_DAYS`."""
+"""Fraction of a certificate's lifetime that is left when the warnings begin. They begin at most `WARNING_DAYS` before the end."""
 _ISSUED: Final = "auto_encrypt"
-"""Name that replaces the file for the certificates of the cluster's own authority."""
+"""Text that stands in for the file name of certificates from `auto_encrypt`, which have no file."""
 _ISSUED_WARNING_SHARE: Final = 0.1
-"""An agent has renewed its certificate before this share of the validity begins."""
+"""Fraction of its lifetime that a certificate from `auto_encrypt` has left when the warnings begin.
+
+Normally, the agent has renewed the certificate before then.
+"""
 
 _RENEW_ISSUED: Final = "see the warnings about its renewal in this log; replace a root with PUT /v1/connect/ca/configuration"
 _RENEW: Final = 'renew it with "discovery tls cert renew", the agent uses the new one at once'

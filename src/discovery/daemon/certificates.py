@@ -29,7 +29,7 @@ from discovery.transport.tls import (
 from discovery.transport.tls_handshake import load_issued_certificate
 
 _OTHER_KEYS: Final = {"verify_incoming": ("verify_incoming_rpc",)}
-"""Other flat keys that set an option, by the name of the option."""
+"""Further top-level configuration keys that can set a TLS option, by the name of the option."""
 
 
 class Contexts(msgspec.Struct, frozen=True):
@@ -42,7 +42,7 @@ class Contexts(msgspec.Struct, frozen=True):
     sql: TlsContexts | None
     checks: CheckContexts
     files: FileVersions
-    """Versions of all files from before they were read."""
+    """Versions of the certificate files, recorded before the files were read, so that no later change is missed."""
 
 
 class _Issued(msgspec.Struct, frozen=True):
@@ -78,7 +78,10 @@ class Certificates:
         self._notify()
 
     def use_issued(self, certificate: str, key: str, *, check_names: bool) -> None:
-        """Use a certificate that a server has issued to this client agent. `check_names`: servers must have their name."""
+        """Use a certificate that a server has issued to this client agent.
+
+        With `check_names`, outgoing connections verify the host name in a server's certificate.
+        """
         self._issued = _Issued(certificate, key, check_names)
         self._complete(self._contexts)
         self._notify()
@@ -88,7 +91,7 @@ class Certificates:
         self.rpc.trust(authorities)
 
     def _complete(self, contexts: Contexts) -> None:
-        """Add what is not in files to `contexts`."""
+        """Load the certificate that a server has issued, if there is one, into the contexts that have none from a file."""
         rpc, issued = contexts.rpc, self._issued
         if issued is None:
             return
@@ -161,7 +164,10 @@ def read_certificates(loaded: LoadedConfig) -> Contexts:
 
 
 def _list_files(*interfaces: TlsOptions) -> list[str]:
-    """Return all certificate and key files. A directory is listed with its files, because its own version shows new ones."""
+    """Return the paths of all certificate and key files.
+
+    A CA directory is listed in addition to its files, because a new file changes the directory's modification time.
+    """
     paths: list[str] = []
     for options in interfaces:
         paths += [options.cert_file, options.key_file, options.ca_file, options.client_cert_file, options.client_key_file]
@@ -237,7 +243,10 @@ def _feature_options(options: Options, tls: FeatureTls) -> TlsOptions:
 
 
 def _listener_options(options: Options, interface: TlsInterface, *, uses_issued: bool) -> TlsOptions:
-    """Return the settings of a client interface. Without a certificate every connection fails, whatever `verify_incoming` is."""
+    """Return the TLS settings of a listener for clients, such as HTTPS.
+
+    If the listener has no certificate, every connection fails, whatever `verify_incoming` is.
+    """
     is_issued = uses_issued and options.auto_encrypt.tls and not interface.cert_file
     return msgspec.structs.replace(
         _interface_options(options, interface),

@@ -25,7 +25,7 @@ _BOLT_FILES: Final = ("raft/raft.db", "raft/wal/wal-meta.db")
 _BOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, sys.byteorder)
 _BOLT_MAGIC_OFFSET: Final = 16
 _MAX_PROBES: Final = 8
-"""Limit for concurrent probes. Forged gossip can announce any number of servers."""
+"""Maximum number of servers that are probed at the same time. Forged gossip can announce any number of servers."""
 
 
 def refuse_consul_data_dir(data_dir: Path) -> None:
@@ -48,10 +48,11 @@ def _is_bolt_file(path: Path) -> bool:
 
 
 class ConsulServerDetector:
-    """Reporter of running Consul servers in the LAN pool.
+    """Detector of running Consul servers in the LAN pool, with which our servers cannot form a cluster.
 
-    Gossip may be outdated or forged, so the reply to `probe` decides: it calls a method that Consul lacks. A server without a
-    cluster then calls `leave`. Any other only warns, so that no remote host can stop it.
+    Gossip may be outdated or forged, so `probe` checks each suspect by calling a method that Consul lacks. If it finds a Consul
+    server and this server has no cluster yet, `leave` is called. A server that has a cluster only logs a warning, so that no
+    remote host can stop it.
     """
 
     def __init__(

@@ -83,7 +83,10 @@ _RENAMED: Final = """
     UIConfig.ContentPath=ui_content_path UIConfig.DashboardURLTemplates=ui_config.dashboard_url_templates UIConfig.Dir=ui_dir
     UIConfig.Enabled=ui UnixSocketGroup=unix_sockets.group UnixSocketMode=unix_sockets.mode UnixSocketUser=unix_sockets.user
 """
-"""Names in `DebugConfig` with their keys. A dot in a name separates nested objects."""
+"""Fields of `DebugConfig` whose name does not follow from their configuration key, as pairs `Field=key`.
+
+A dot in a field's name separates nested objects.
+"""
 _KEY_BY_NAME: Final = {
     **{go_name(key.replace(".", "_")): key for key in _SAME_NAME.split()},
     **dict(pair.split("=") for pair in _RENAMED.split()),

@@ -18,7 +18,7 @@ class StartFailed(Exception):
 
 @contextmanager
 def opening(listener: str) -> Iterator[None]:
-    """Raise `StartFailed` if `listener` cannot be opened."""
+    """Turn an error from opening the listener named `listener` within this context into `StartFailed`."""
     try:
         yield
     except OSError as error:

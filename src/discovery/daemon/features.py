@@ -41,10 +41,13 @@ class AgentContext(Protocol):
     """Parts of the running agent that its features and its HTTP API may use."""
 
     options: Options
-    """A reload replaces them, also the values that take effect only after a restart."""
+    """Current options. A reload replaces them completely, including the values that take effect only after a restart."""
     node_id: str
     is_standby: bool
-    """Whether a Consul agent still owns the node. Then this one must neither run checks nor change services."""
+    """Whether a Consul agent still owns this node during a migration.
+
+    If so, this agent must neither run checks nor change services.
+    """
     is_leaving: bool
     """Whether the agent has begun to leave or to stop. Its services may be missing from the catalog."""
     delegate: Delegate
@@ -66,9 +69,12 @@ class AgentContext(Protocol):
     tasks: BackgroundTasks
     """Tasks that are cancelled before any part of the agent stops."""
     before_terminate: list[Callable[[], Awaitable[None]]]
-    """Functions to await after SIGTERM if the agent stays a member, while it still works. Each limits its own time."""
+    """Functions that are awaited after SIGTERM, while the agent still works, if it stops without leaving the cluster.
+
+    Each function must limit its own duration.
+    """
     readiness_checks: list[Callable[[], str]]
-    """Functions that return why a feature does not do its work, or an empty text."""
+    """Functions that each return why a feature is not ready, or an empty text if it is ready."""
 
     def start_task(self, work: Callable[[], Awaitable[object]]) -> None:
         """Add a task to `tasks` that runs `work` once the listeners are open, and again if it fails."""

@@ -1,8 +1,9 @@
-"""Garbage collection in an agent.
+"""Scheduling of Python's garbage collection, so that its pauses are rare.
 
 Reference counts free most objects. The collector only finds those in reference cycles. A full collection visits every object that
-may be part of one, and the event loop cannot run meanwhile. Python would start it whenever there are a quarter more such objects,
-however small they are. So Python collects only the two young generations, and `collect_when_grown` the rest.
+may be part of a cycle, and the event loop cannot run meanwhile. Python would start one whenever the number of such objects has
+grown by a quarter, however small they are. So we let Python collect only the two young generations. `collect_when_grown` starts
+the full collections, when the memory in use has grown.
 
 The rows of the stores are invisible to the collector (`gc=False`), which keeps the pause short. Cycles in our own code are still
 faults, because they hold memory until the next full collection. `tests/cluster/test_memory.py` finds them.
@@ -24,24 +25,29 @@ _log = logging.getLogger(__name__)
 _YOUNG_OBJECTS: Final = 2_000
 """Number of new objects that start a collection of the youngest generation. To visit one object takes up to 2 µs."""
 _YOUNG_COLLECTIONS: Final = 2
-"""Number of these collections after which the next generation is collected too."""
+"""Number of collections of the youngest generation after which the middle generation is collected too."""
 _NEVER: Final = 2**31 - 1
 
 _INTERVAL_SECONDS: Final = 10.0
 """Time between two measurements of the heap, and so the shortest time between two full collections."""
 _LOW_GROWTH: Final = 0.25
-"""Growth, as a fraction of the heap, that starts a collection if the last one was useful."""
+"""Growth, as a fraction of the heap, that starts a full collection if the previous collection freed much memory."""
 _HIGH_GROWTH: Final = 1.0
-"""The same if the last one freed little. Then it is probably the data that grows."""
+"""Growth, as a fraction of the heap, that starts a full collection if the previous collection freed little.
+
+In that case the growth is probably live data, not garbage.
+"""
 _SLOW_GROWTH: Final = 0.05
-"""The same after `_SLOW_SECONDS` without a collection."""
+"""Growth, as a fraction of the heap, that starts a full collection if there has been none for `_SLOW_SECONDS`."""
 _SLOW_SECONDS: Final = 3600.0
 _USEFUL_FRACTION: Final = 0.25
 """Part of the growth that a collection must free to count as useful."""
 _TASK_BYTES: Final = 96 * 1024
 _TASK_BLOCKS: Final = 300
-"""Growth that each further task explains, with its connection. A collection would visit all that in vain: for 0.4 s with 2,500
-client agents, just when they have arrived from a failed server."""
+"""Number of memory blocks that a task and its connection normally use. This growth does not start a collection.
+
+Otherwise a server would pause in vain just when the client agents of a failed server arrive: for 0.4 s with 2,500 agents.
+"""
 
 
 def configure_collector() -> None:
@@ -52,10 +58,10 @@ def configure_collector() -> None:
 
 
 class HeapSize(NamedTuple):
-    """Two measures, because each misses one kind of garbage.
+    """Size of the heap, both as allocated blocks and as resident memory, because each measure misses one kind of garbage.
 
-    A few large objects add hardly any blocks. Small objects reuse the pages of earlier ones, which often remain resident.
-    `tasks` tells how much of both is in use.
+    A few large objects add hardly any blocks. Small objects reuse the pages of earlier ones, which often remain resident. `tasks`
+    is the number of asyncio tasks, whose memory is in use and so is not garbage.
     """
 
     resident_bytes: int

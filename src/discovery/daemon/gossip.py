@@ -54,16 +54,22 @@ _member_log = RateLimitedLog(_log, burst=100)
 """Log for changes of members. Many members may join or fail at once, but forged messages can repeat changes without end."""
 
 _MAX_WAN_JOINS: Final = 8
-"""Limit for concurrent attempts to bring other servers into the WAN pool."""
+"""Maximum number of concurrent attempts to bring other servers into the WAN pool."""
 
 _FIRST_JOIN_SECONDS: Final = 3.0
 """Longest time to wait for the first attempt to join the configured addresses."""
 
 _RESTORE_EVENT: Final = "discovery:restored"
-"""Event after a restore of the whole state. Consul and earlier releases pass it on, and otherwise ignore it."""
+"""Name of the gossip event that announces the restore of a snapshot.
+
+Consul and our earlier releases pass the event on, and otherwise ignore it.
+"""
 _RESTORES_PER_SECOND: Final = 1 / 300
 _RESTORE_BURST: Final = 3
-"""Limit for the syncs that this event causes. Any member can send it, so they must be much rarer than the periodic ones."""
+"""Maximum number of catalog syncs that restore events can cause in quick succession.
+
+Any member can send such an event, so these syncs must be much rarer than the periodic ones.
+"""
 
 _MEMBER_EVENTS: Final = {
     MemberJoined: (logging.INFO, "member joined"),
@@ -200,7 +206,10 @@ class GossipPools:
                     await self._first_join_ended.wait()
 
     async def _rejoin_unless_joined(self) -> None:
-        """Contact the members of an earlier run if the configured addresses, which may be of another cluster, are not enough."""
+        """Contact the members known from an earlier run, if servers are still missing after the first attempt to join.
+
+        The configured addresses go first, because they may belong to a different cluster than those members.
+        """
         await self.wait_for_first_join()
         if self._mode.find_missing_servers():
             self.lan.rejoin()
@@ -302,7 +311,7 @@ class GossipPools:
             )
 
     def _remove_clients_from_wan(self) -> None:
-        """Mark the failed servers of the WAN pool as left that have returned as clients."""
+        """Mark a failed server in the WAN pool as left if it has returned to the LAN pool as a client agent."""
         suffix = f".{self._options.datacenter}"
         failed = {each.name for each in self.wan_members() if each.status == FAILED and each.name.endswith(suffix)}
         for member in self.members() if failed else ():
@@ -395,7 +404,10 @@ class GossipPools:
         return any(file.exists() and not keyring.is_unconfirmed(file) for file in self._keyring_files().values())
 
     def _confirm_keys(self, member: Member, own_name: str) -> None:
-        """Let the stored keys override `encrypt` from now on, if `member` is another agent."""
+        """Confirm the stored gossip keys if `member` is another agent, because meeting it shows that the keys work.
+
+        From then on, the stored keys override the option `encrypt`.
+        """
         if not self._has_met_member and member.name != own_name:
             self._has_met_member = True
             for file in self._keyring_files().values():

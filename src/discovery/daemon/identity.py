@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 _PATHS_WITH_SECRETS = ("raft", "serf", "services", "checks", "acl-tokens.json")
 _FORMAT = "1"
-"""Version of the layout, and of all files in Consul's formats, which have no field for a version."""
+"""Version of the data directory's layout. It also covers the files in Consul's formats, which have no version field."""
 _MACHINE_ID = Path("/etc/machine-id")
 _HOST_NAMESPACE = uuid.UUID("8f6e1c1e-3a39-4d55-9c3e-6f0d1c0e7b52")
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
@@ -64,7 +64,7 @@ class DataDirectory:
                 restrict_to_owner(self.path / name)
 
     def _check_format(self) -> None:
-        """Refuse the directory of a later release. One without a version, such as Consul's, has the first format."""
+        """Refuse a directory that a later release has written. A directory without a version, such as Consul's, has format 1."""
         file = self.path / "format-version"
         with _using(file):
             found = read_surviving_text(file) if file.exists() else None
@@ -80,7 +80,7 @@ class DataDirectory:
             raise IdentityError(f"data_dir {self.path} has format {found:.20}, expected {_FORMAT}; {NEWER_FORMAT_ADVICE}")
 
     def check_content(self, configured_id: str) -> None:
-        """Refuse the directory of a later release or another node, without a lock or a change. Raises `IdentityError`."""
+        """Raise `IdentityError` if the directory is from a later release or another node. Neither lock nor change it."""
         # `acquire` and `load_node_id` report or repair files that cannot be read.
         with suppress(OSError):
             self._require_format(read_surviving_text(self.path / "format-version"))
@@ -139,7 +139,10 @@ class DataDirectory:
         return node_id
 
     def _read_node_id(self, configured: str) -> str:
-        """Return the stored ID, which may be cut off. Raises `OSError`, and `IdentityError` if it is damaged or another."""
+        """Return the stored node ID, which may be incomplete.
+
+        Raises `OSError`, and `IdentityError` if the file is damaged or the ID differs from `configured`.
+        """
         file = self.path / "node-id"
         stored = read_surviving_text(file).lower()
         if not _is_cut_off(stored):

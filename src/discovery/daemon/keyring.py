@@ -66,9 +66,10 @@ class KeyringError(Exception):
 
 
 def load(file: Path | None, encrypt: str, *, pool: str = "LAN") -> list[bytes] | None:
-    """Return the keys, the primary first, or None if gossip is not encrypted. Store `encrypt` if `file` does not exist yet.
+    """Return the gossip keys, the primary key first, or None if gossip is not encrypted. Raises `KeyringError`.
 
-    `file` None: the keys are not stored. `pool` is "LAN" or "WAN", for the log. Raises `KeyringError`.
+    If `file` does not exist yet, store the key `encrypt` in it. If `file` is None, nothing is stored. `pool` is "LAN" or "WAN",
+    for the log.
     """
     try:
         return _load(file, encrypt, pool)
@@ -148,7 +149,7 @@ def save(file: Path, keys: Sequence[bytes]) -> None:
 
 
 def _repair(file: Path, encrypt: str) -> None:
-    """Replace a file that lacks its end by the keys that remain in it, or else by `encrypt`. Raises `OSError`."""
+    """Rewrite a truncated keyring file with the keys that remain in it, or with `encrypt` if none do. Raises `OSError`."""
     text = read_surviving_text(file)
     if text and (not text.startswith("[") or "]" in text):
         return

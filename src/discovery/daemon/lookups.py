@@ -20,10 +20,16 @@ from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequ
 from .mode import AgentMode
 
 TIMEOUT_SECONDS: Final = 1.2
-"""Time for a first connection to a distant datacenter with TLS, but less than any DNS client waits."""
+"""Basic timeout of a read for DNS.
+
+It allows a first TLS connection to a distant datacenter, but is shorter than any DNS client waits.
+"""
 _MAX_TIMEOUT_SECONDS: Final = 4.5
 _CONNECTIONS_PER_LOOKUP: Final = 3
-"""Addition for distant servers: this agent connects to a follower, the follower to the leader, and both wait for a reply."""
+"""Multiple of the time for one connection that is added to the timeout, to allow for distant servers.
+
+This agent connects to a follower, the follower connects to the leader, and both wait for a reply.
+"""
 
 
 @asynccontextmanager
@@ -38,7 +44,7 @@ async def as_timely_reply(mode: AgentMode) -> AsyncIterator[None]:
 
 
 class _ExpiringWatch:
-    """Watch that also counts as fired after `seconds`. That calls no callback: DNS polls its watches."""
+    """Watch that also counts as fired once `seconds` have passed. The expiry calls no callback, because DNS polls its watches."""
 
     def __init__(self, watch: NotifyingWatch, seconds: float) -> None:
         self._watch = watch
@@ -56,9 +62,10 @@ class _ExpiringWatch:
 
 
 def limit_silence(watched: WatchedReply[Any]) -> WatchedReply[Any] | None:
-    """Limit the use of a view's reply to `MAX_SILENCE_SECONDS` after the last sign of the leader. Return None if that is over.
+    """Make the watch of a reply expire `MAX_SILENCE_SECONDS` after the leader was last heard from.
 
-    A subscription waits longer for a silent server, but DNS clients cannot see the age of a response.
+    Return None if that time has already passed. A client agent's view tolerates a silent server for longer, but DNS clients
+    cannot see the age of a response.
     """
     if watched.watch is None:
         return watched

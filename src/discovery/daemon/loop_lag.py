@@ -18,7 +18,10 @@ LAG_INTERVAL_SECONDS: Final = 0.1
 LAG_WARNING_SECONDS: Final = 0.25
 """Lag from which a warning is logged: half of the leader's lease at `raft_multiplier = 1`."""
 _IDLE_SHARE: Final = 0.01
-"""Share of the time since the last measurement below which the agent counts as idle. Its work and its lag both count."""
+"""Fraction of the time since the last measurement below which the agent counts as idle.
+
+It is compared with the sum of the event loop's processor time and its lag.
+"""
 
 
 class LoopLagMonitor:

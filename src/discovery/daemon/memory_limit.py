@@ -1,7 +1,7 @@
-"""Limits of the memory: a warning before the data outgrows it, and a clean end before the address space is exhausted.
+"""Handling of low memory: a warning before the data outgrows the memory, and a clean exit before the address space ends.
 
-The latter is limited by `ulimit -v` or `LimitAS=`. Extensions written in C do not all survive a failed allocation: msgspec's
-encoder ends the process by a segmentation fault if its buffer cannot grow.
+`ulimit -v` or `LimitAS=` limits the address space. The agent exits early because not all C extensions survive a failed
+allocation: msgspec's encoder causes a segmentation fault if its buffer cannot grow.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 INTERVAL_SECONDS: Final = 0.2
 RESERVE_BYTES: Final = 32 << 20
-"""Rest of the address space at which the agent ends."""
+"""Minimum of free address space. If less is left, the agent ends."""
 _STATM: Final = Path("/proc/self/statm")
 _WARNING_INTERVAL_SECONDS: Final = 2.0
 _REPEAT_SECONDS: Final = 3600.0

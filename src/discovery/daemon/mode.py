@@ -23,7 +23,7 @@ class AgentMode(Protocol):
 
     @property
     def delegate(self) -> Delegate:
-        """Executor of RPC methods for the agent itself."""
+        """Delegate that executes the RPC methods which the agent calls for its own purposes."""
 
     @property
     def client_delegate(self) -> Delegate:
@@ -41,7 +41,7 @@ class AgentMode(Protocol):
 
     @property
     def request_limit(self) -> RequestLimit | None:
-        """Limit that `client_delegate` applies. None on a client."""
+        """Rate limit that `client_delegate` applies to requests. None on a client agent."""
 
     @property
     def direct_keys(self) -> DirectKeys:
@@ -81,7 +81,7 @@ class AgentMode(Protocol):
     # --- Gossip events -----------------------------------------------------------------------------------------------
 
     def find_missing_servers(self) -> str:
-        """Return which servers this agent has yet to find in the LAN pool, or an empty text if it has enough."""
+        """Describe the servers that this agent has yet to find in the LAN pool. Return an empty text if it has enough."""
 
     def on_gossip_started(self) -> None: ...
     def on_member_changed(self, member: Member) -> None:

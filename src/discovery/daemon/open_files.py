@@ -11,7 +11,7 @@ from discovery.telemetry import fields
 _log = logging.getLogger(__name__)
 
 RECOMMENDED_LIMIT: Final = 4096
-"""Limit below which an agent with many clients may run out of descriptors."""
+"""Lowest limit for open files that is recommended. With less, an agent with many clients may run out of descriptors."""
 _MACOS_OPEN_MAX: Final = 10240
 """Soft limit that every version of macOS accepts. Its hard limit is "unlimited", which it may refuse as a soft limit."""
 

@@ -139,7 +139,7 @@ class MergeRules:
 
 
 def _log_duplicate_id(member: Member, *, other_name: str) -> None:
-    """Log what to do about a copied machine."""
+    """Log advice about two members with the same node ID, which usually means that a machine was copied."""
     _limited_log.error(
         "two nodes have the same node ID, delete the file node-id in the data_dir of the copied one and restart it",
         id=member.tags.get("id"),

@@ -1,4 +1,4 @@
-"""Checks before a start that change nothing. The start, a reload, `validate`, `doctor` and a migration share them."""
+"""Read-only checks of whether an agent can start. The start, a reload, `validate`, `doctor` and a migration use them."""
 
 import os
 import tempfile
@@ -31,9 +31,10 @@ from .identity import DataDirectory, IdentityError
 
 
 def check_configuration(features: Sequence[Feature], loaded: LoadedConfig, *, is_partial: bool = False) -> Contexts:
-    """Check all that `load` cannot, except the directories, and return the certificates. Raises `ConfigError`.
+    """Check what loading the configuration does not check, except for directories. Raises `ConfigError`.
 
-    With `is_partial`, a check may belong to a service of another file.
+    Return the TLS contexts that the check has created. With `is_partial`, the configuration is incomplete, so a health check may
+    refer to a service that it does not define.
     """
     check_definitions(features, loaded, is_partial=is_partial)
     return read_certificates(loaded)
@@ -51,7 +52,7 @@ def check_definitions(features: Sequence[Feature], loaded: LoadedConfig, *, is_p
 
 
 def _find_invalid_definitions(loaded: LoadedConfig, is_partial: bool) -> Iterator[str]:
-    """Yield the errors of an agent that has no other registrations, which is its state when it starts."""
+    """Yield an error for each configured service or check that a freshly started agent would refuse to register."""
     options = loaded.options
     local = settings.local_settings(options, TlsContexts(), TokenSlots())
     ports: set[int] = set()

@@ -29,12 +29,12 @@ class RetriesExhausted(Exception):
 
 
 class Goal(NamedTuple):
-    """Purpose of joining a pool."""
+    """Condition that an agent wants to reach by joining a gossip pool, such as knowing enough servers."""
 
     missing: Callable[[], str]
     """Returns what the agent still needs, or an empty text."""
     is_alone: Callable[[], bool]
-    """Returns whether an attempt counts as failed although an address responded."""
+    """Returns whether an attempt counts as failed even though an address responded, because no other agent was found."""
     changed: asyncio.Event
     """Set when `missing` may have a new result."""
 
@@ -75,7 +75,10 @@ async def _join_until_reached(
     max_attempts: int,
     jitter: Callable[[], float],
 ) -> None:
-    """Return when the goal is reached and an address has responded. Before that, the cluster may not be the configured one."""
+    """Repeat the join until the goal is reached and one of `addresses` has responded.
+
+    The goal alone is not enough, because the agent may have found the servers of a different cluster than the configured one.
+    """
     failures, failed_seconds, has_contacted = 0, 0.0, False
     # The first pauses are short, so that agents that start together do not wait for a whole interval.
     pause = min(interval, _FIRST_PAUSE_SECONDS)

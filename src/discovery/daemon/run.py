@@ -40,11 +40,14 @@ from .keyring import KeyringError
 _log = logging.getLogger(__name__)
 
 _START_AFTER_SIGNAL_SECONDS: Final = 10.0
-"""Time that a start still gets after SIGINT or SIGTERM, so that the agent can end in the usual way."""
+"""Maximum time for which a start may continue after SIGINT or SIGTERM, so that the agent can then stop in the usual way."""
 
 
 def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_standby: bool = False) -> int:
-    """Run an agent until it ends, and return the exit status. `Agent` explains `is_standby`."""
+    """Run an agent until it ends, and return the exit status.
+
+    `is_standby` means that a Consul agent still owns the node during a migration.
+    """
     output, redact = sys.stdout, Redactor(loaded.secrets)
     if loaded.options.log_json:
         # Libraries and the interpreter write to these streams too, even after the log is closed.
@@ -92,7 +95,7 @@ class _Process:
         """Set when the agent can leave, reload and show metrics. Signals that arrive earlier wait for it."""
         self._tasks = BackgroundTasks()
         self._start_timeout: asyncio.Timeout | None = None
-        """Limit of the start that is in progress. Only a signal gives it a time."""
+        """Timeout of the start that is in progress. It has no deadline until a stop signal arrives."""
         self.has_abandoned_start = False
 
     async def run(self, *, is_standby: bool) -> int:

@@ -28,14 +28,17 @@ class _Service(NamedTuple):
 
     is_down: bool
     age: int
-    """Negative index at which its oldest instance was registered."""
+    """Raft index at which the service's oldest instance was registered, negated so that older services compare as greater."""
     name: str
     instances: Counter[str]
     """Number of instances by status."""
 
 
 async def list_health_series(store: StateStore, datacenter: str, sees_instance: Callable[[str, str], bool]) -> list[Series]:
-    """Return the gauges of the instances for whose node and service `sees_instance` is true. Their names lack the prefix."""
+    """Return the health gauges, counting only the instances that `sees_instance(node, service)` accepts.
+
+    The names of the gauges lack the metrics prefix.
+    """
     while True:
         catalog = store.catalog
         services, omitted = await run_in_steps(_select_services(catalog, sees_instance))
@@ -72,7 +75,10 @@ def _select_services(catalog: Catalog, sees_instance: Callable[[str, str], bool]
 def _count_instances(
     catalog: Catalog, folded_name: str, sees_instance: Callable[[str, str], bool], node_statuses: dict[str, str]
 ) -> Steps[_Service | None]:
-    """Count the visible instances of a service, in all spellings of its name, as a lookup does. None: there are none."""
+    """Count the visible instances of a service by status, or return None if there are none.
+
+    Like a lookup, this ignores the letter case of the service's name.
+    """
     instances: Counter[str] = Counter()
     oldest: tuple[int, str] | None = None
     for key in tuple(catalog.services.by_name[folded_name]):

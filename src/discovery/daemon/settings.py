@@ -312,9 +312,10 @@ def local_settings(options: Options, check_tls: CheckContexts, tokens: TokenSlot
 
 
 def find_remote_refusal(options: Options, route_path: str, subpath: str = "") -> str | None:
-    """Return the setting that forbids other agents what a request to this path does, or None.
+    """Return the setting that forbids other agents to request the action of this HTTP route here, or None if they may.
 
-    An agent does not know where their requests came from, so they get only what every client of its own HTTP API gets.
+    This agent cannot see which client sent the request to the other agent. So it allows only what it would allow every client of
+    its own HTTP API.
     """
     route = next(each for each in CORE_ROUTES if each.path == route_path)
     if route.is_blocked(subpath, options.http_config.block_endpoints):

@@ -23,7 +23,7 @@ _COLLECTION_SECONDS: Final = 0.25
 """Time in which slow requests are collected, so that they share one call to the leader."""
 _CALL_TIMEOUT_SECONDS: Final = 2.0
 _MAX_WAITING: Final = 250
-"""Limit for the lines that share a call. An overloaded agent must not spend its time on logging."""
+"""Maximum number of slow requests that wait to be logged. An overloaded agent must not spend its time on logging."""
 
 
 class SlowRequestLog:
@@ -62,7 +62,10 @@ class SlowRequestLog:
             _log.warning("too many slow requests to log each", extra=fields(suppressed=suppressed))
 
     async def _fetch_delays(self) -> DelaysReply | None:
-        """Return None if there is no leader, or if a server does not know the method."""
+        """Fetch the recent periods in which the leader had to wait.
+
+        Return None if the call fails, for example without a leader.
+        """
         try:
             async with asyncio.timeout(_CALL_TIMEOUT_SECONDS):
                 return await self._delegate.call(methods.STATUS_DELAYS, Empty())
@@ -72,7 +75,10 @@ class SlowRequestLog:
 
 
 def split_duration(request: SlowRequest, end: float, blocked: Sequence[Period], leader: DelaysReply | None) -> dict[str, float]:
-    """Return the duration of a request and its parts in seconds. `blocked` has the delays of this agent's event loop."""
+    """Return the duration of a request, and how much of it each cause of delay explains, in seconds.
+
+    `blocked` has the periods in which this agent's event loop was blocked.
+    """
     # Handlers call the servers after they have received and checked the request.
     call = (end - request.server_seconds, end)
     servers = _measure([call], without=blocked)

@@ -1,12 +1,15 @@
 """Background tasks, their failures, and long work on the event loop.
 
-No task dies unnoticed: start each with `start_task` or `BackgroundTasks.spawn`, which log and count an unexpected exception. Run
-a task that the agent needs with `keep_running`, or with `stop_agent_on_failure` if it cannot be repeated. `follow` repeats a
-blocking query.
+No task may fail unnoticed (`supervision.py`). Start each task with `start_task` or `BackgroundTasks.spawn`, which log and count
+an unexpected exception. Run a task that the agent needs with `keep_running`, or with `stop_agent_on_failure` if it cannot be
+repeated. `follow` repeats a blocking query (`blocking_queries.py`).
 
-Raft shares the event loop, so no callback may take more than 50 ms of processor time. Long work is a generator that `steps.py`
-runs with pauses; `python -m benchmarks.loop_callbacks` finds callbacks that take longer. Large libraries and features
-are imported in a thread (`load_module`), so restart an agent after upgrading its files.
+Raft shares the event loop, so no callback may take more than 50 ms of processor time. `python -m benchmarks.loop_callbacks` finds
+callbacks that take longer. Long work is a generator that `steps.py` runs with pauses, and `scheduler.py` decides whose work runs
+next. `group_commit.py` combines requests that arrive together.
+
+Large libraries and features are imported in a thread when they are first needed (`imports.py`), so restart an agent after
+upgrading its files.
 """
 
 from . import runtime

@@ -1,4 +1,8 @@
-"""Author of the write that a task executes on a server. The dispatcher begins it, and the check of the token completes it."""
+"""Tracking of who has requested the write that a task executes on a server.
+
+The dispatcher calls `track_author`, which records the agent that received the request. The access check later adds the token with
+`set_token`.
+"""
 
 import asyncio
 from collections.abc import Awaitable
@@ -23,7 +27,10 @@ _write: Final[ContextVar[_Write | None]] = ContextVar("write", default=None)
 
 
 async def track_author(execution: Awaitable[T], request: object, datacenter: str) -> T:
-    """Await the execution of a write in `datacenter`. Meanwhile the other functions of this module refer to it."""
+    """Await `execution`, which executes the write `request` in `datacenter`, and track its author.
+
+    Until it ends, `set_token`, `set_author` and `get_author` refer to this write when the same task calls them.
+    """
     received_by = getattr(request, "received_by", "")[: 2 * MAX_TEXT_LENGTH]
     write = _Write(asyncio.current_task(), received_by, datacenter, build_author("", "", received_by, datacenter))
     previous = _write.get()
@@ -42,18 +49,18 @@ def _find_write() -> _Write | None:
 
 
 def set_token(accessor: str, description: str) -> None:
-    """Name the token of the present write."""
+    """Record the token of the write that the calling task executes, as a part of its author."""
     if write := _find_write():
         write.author = build_author(accessor, description, write.received_by, write.datacenter)
 
 
 def set_author(author: Author | None) -> None:
-    """Replace the author of the present write, which an agent has sent for someone else."""
+    """Replace the author of the current write. This is for a write that an agent has sent on behalf of another caller."""
     if write := _find_write():
         write.author = author
 
 
 def get_author() -> Author | None:
-    """Return the author of the present write. None: it is not known, or this task executes no request."""
+    """Return the author of the write that the calling task executes, or None if it is unknown or there is no such write."""
     write = _find_write()
     return write.author if write else None

@@ -10,16 +10,22 @@ from . import runtime
 
 
 class Pacing(NamedTuple):
-    """Pauses of `follow`, in seconds. Those after errors and refusals are random, between half of the value and the value."""
+    """Pauses between the queries of `follow`, in seconds.
+
+    The pause after an error or a refusal is random, between half of the value given here and the full value.
+    """
 
     max_retry_seconds: float = 1.0
     first_retry_seconds: float = 0.25
     """Pause after the first error. It doubles with each further one in a row, up to `max_retry_seconds`."""
     refusal_seconds: float = 30.0
     unchanged_seconds: float = 1.0
-    """Time between the starts of two reads, while a server does not block."""
+    """Minimum time between the starts of two reads if the server repeatedly replies early with an unchanged index."""
     keeps_index: bool = False
-    """Whether the read after an error waits for the former index, so that a lagging server cannot return older data."""
+    """Whether the read after an error still waits for a change after the last index, instead of starting again at 0.
+
+    This keeps a lagging server from returning older data.
+    """
 
 
 async def follow(

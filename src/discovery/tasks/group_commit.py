@@ -12,16 +12,23 @@ from .supervision import BackgroundTasks
 T = TypeVar("T")
 
 MAX_GROUP: Final = 128
-"""Number of requests that are executed together, and answered without a pause."""
+"""Maximum number of requests that are executed together, and then answered without a pause."""
 _MAX_GROUP_BYTES: Final = 512 * 1024
 LARGE_GROUP: Final = 8
-"""Number of simultaneous writes from which the fixed cost of each RPC call and log entry limits the rate."""
+"""Minimum size of a large group.
+
+While a large group is in progress, new requests wait and form the next group. With this many simultaneous writes, the fixed cost
+of each RPC call and log entry is what limits the rate.
+"""
 _MAX_QUEUE_SECONDS: Final = 0.025
-"""Time for which writes queue behind a large group in progress. A slow disk or a lost server delays them no further."""
+"""Maximum time for which new writes wait for a large group to finish, even if the disk is slow or a server has failed."""
 
 
 async def wait_while_growing(items: Sized, limit: int) -> None:
-    """Let the event loop read the requests that have arrived, until an iteration adds none to `items`, or up to `limit`."""
+    """Let the event loop read further requests, for as long as each iteration adds some to `items`.
+
+    Return early when `items` has `limit` elements, or after `MAX_WORK_SECONDS`.
+    """
     # On a busy loop, every iteration may add one.
     count, end = 0, runtime.monotonic() + MAX_WORK_SECONDS
     while count < len(items) < limit and runtime.monotonic() < end:
@@ -30,12 +37,16 @@ async def wait_while_growing(items: Sized, limit: int) -> None:
 
 
 class GroupCommit(Generic[T]):
-    """Groups of requests that arrive together. `execute` runs in one task for each group, and must await `close` first."""
+    """Collector that combines requests which arrive together into groups, so that each group is executed at once.
+
+    Each group gets a task that calls `execute` with the list of its requests. `execute` must first await `close`, because the
+    list grows until then.
+    """
 
     def __init__(self, tasks: BackgroundTasks, execute: Callable[[list[T]], Coroutine[Any, Any, None]]) -> None:
         self._tasks = tasks
         self._execute = WeakMethod(execute)
-        """Method of the object that stores this one. A normal reference would form a cycle."""
+        """Weak reference to `execute`. That method's object owns this one, so a normal reference would form a cycle."""
         self._open: list[T] = []
         self._open_bytes = 0
         self._large_group: asyncio.Task[None] | None = None
@@ -54,9 +65,10 @@ class GroupCommit(Generic[T]):
         self._open.append(request)
 
     async def close(self, group: list[T]) -> None:
-        """Wait until the group may start, however few requests it has by then.
+        """Wait briefly for more requests to join `group`, and then stop adding requests to it.
 
-        Without the queue behind a large group, busy clients would remain divided into small groups that delay each other.
+        If a large group is still in progress, wait for that group first. Otherwise busy clients would remain divided into small
+        groups that delay each other.
         """
         if self._large_group is not None and not self._large_group.done():
             await asyncio.wait([self._large_group], timeout=_MAX_QUEUE_SECONDS)
@@ -71,7 +83,10 @@ class GroupCommit(Generic[T]):
 
 
 async def replace_outcomes(outcomes: list[Any], calls: dict[int, Awaitable[Any]]) -> list[Any]:
-    """Run the calls concurrently, put the result or exception of each at its position in `outcomes`, and return these."""
+    """Run `calls` concurrently, store the result or exception of each in `outcomes`, and return `outcomes`.
+
+    The key of a call is its position in `outcomes`.
+    """
     if calls:
         for position, outcome in zip(calls, await asyncio.gather(*calls.values(), return_exceptions=True), strict=True):
             outcomes[position] = outcome

@@ -9,7 +9,7 @@ from typing import Final
 from . import runtime
 
 _IMPORT_THREAD: Final = ThreadPoolExecutor(1, "import")
-"""Separate from the default threads, which many callers that wait for one library would all occupy."""
+"""Thread for imports. In the default pool, many callers that wait for the same library would occupy all threads."""
 _loaded: Final = runtime.PerRuntime[set[str]](set)
 """Completely imported modules. `sys.modules` also contains those that a thread is still importing."""
 

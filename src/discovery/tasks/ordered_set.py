@@ -6,7 +6,10 @@ T = TypeVar("T")
 
 
 class OrderedSet(dict[T, None]):
-    """Set that iterates in the order of insertion. A `set` orders most objects by their addresses, which no seed repeats."""
+    """Set that iterates in the order of insertion.
+
+    A `set` orders most objects by their memory addresses, so a simulation would differ between two runs with the same seed.
+    """
 
     __slots__ = ()
 

@@ -7,10 +7,10 @@ Work without a share, such as Raft, gossip and DNS, is not affected.
 The size of a response is unknown until it is complete, so it counts as a quarter of the limit. No response counts more, so that
 each can be sent. One client gets half of the limit, and the clients that wait alternate. A body that exists already, as in a
 cache, is sent at once. It is counted, but does not reduce the limit for others: repeated reads of it could otherwise delay them
-for ever.
+forever.
 
 A share without progress is ended when others need its memory. So neither a client that does not read nor a silent server can stop
-other responses, and two agents cannot wait for each other for ever.
+other responses, and two agents cannot wait for each other forever.
 """
 
 import asyncio
@@ -26,18 +26,21 @@ MAX_BYTES: Final = 32 << 20
 SHARE_BYTES: Final = MAX_BYTES // 4
 _CLIENT_BYTES: Final = MAX_BYTES // 2
 LARGE_BYTES: Final = 256 * 1024
-"""Size above which a response needs memory."""
+"""Size above which a response counts as large, and so counts against the memory limit."""
 STALL_SECONDS = 5.0
-"""Time without progress after which a share may be ended."""
+"""Time without progress after which a request may lose its share of the memory limit to other requests."""
 _CHECKS_PER_STALL: Final = 5
 
 
 class LimitReached(Exception):
-    """A result is large, and `Share.try_acquire` has failed."""
+    """Signal that a request has a large result, but must wait for memory because `Share.try_acquire` has failed."""
 
 
 class _Block:
-    """Counted memory, and the number of shares that use it. It counts against `client`, unless that is None."""
+    """Memory that counts against the limit, and the number of requests that use it.
+
+    It also counts against the limit of `client`, unless `client` is None.
+    """
 
     __slots__ = ("client", "key", "size", "users")
 
@@ -46,10 +49,10 @@ class _Block:
 
 
 class Share:
-    """Part of the limit that one request of `client` uses. Its creator must call `close`.
+    """Part of the memory limit for large responses that one request of `client` uses. Its creator must call `close`.
 
-    If it is ended because it has no progress, it stops counting, and `on_stall` is called. That should close the connection if
-    the client does not read.
+    If the request makes no progress while others need memory, its share stops counting, and `on_stall` is called. That callback
+    should close the connection if the client does not read.
     """
 
     __slots__ = ("admitted", "client", "is_admitted", "is_closed", "memory", "on_stall", "progress_at")
@@ -77,7 +80,10 @@ class Share:
             await self.admitted.wait()
 
     def hold(self, body: object, size: int) -> None:
-        """Count a finished `body` instead of the estimate, also above the limit. The same object counts once for all requests."""
+        """Count the real size of the finished `body` instead of the estimate, even if that exceeds the limit.
+
+        If several requests hold the same object, it counts only once.
+        """
         if not self.is_closed:
             self._get_memory().count(self, id(body), min(size, SHARE_BYTES))
 
@@ -101,17 +107,17 @@ class Share:
 
 
 class ResponseMemory:
-    """Shares of one agent. Requests use it through `Share`."""
+    """Accounting of the memory that the large responses of one agent use. Requests use it through `Share`."""
 
     def __init__(self) -> None:
         self.used_bytes = 0
         self._reserved_bytes = 0
-        """Part of `used_bytes` that admitted shares have added."""
+        """Part of `used_bytes` that belongs to requests which were allowed to build a response. Cached bodies are not in it."""
         self._reserved_by_client: Counter[str] = Counter()
         self._blocks: dict[int, _Block] = {}
         self._holders: dict[Share, _Block] = {}
         self._waiting: dict[str, OrderedSet[Share]] = {}
-        """Waiting shares by client. The first client is the next."""
+        """Shares that wait for memory, by client. The clients are served in the order of this dictionary."""
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -194,7 +200,7 @@ class ResponseMemory:
     def _update_timer(self) -> None:
         is_needed = bool(self._waiting) or self.used_bytes > MAX_BYTES
         if is_needed and self._timer is None:
-            # The present context refers to the connection of a client.
+            # The current context refers to the connection of a client.
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(STALL_SECONDS / _CHECKS_PER_STALL, self._end_stalled, context=Context())
         elif not is_needed and self._timer is not None:
@@ -218,13 +224,13 @@ class ResponseMemory:
 NO_SHARE: Final = Share("")
 NO_SHARE.close()
 response_share: Final[ContextVar[Share]] = ContextVar("response_share", default=NO_SHARE)
-"""Share of the request for which a task works."""
+"""Share of the memory limit that belongs to the request for which the current task works."""
 
 _memories: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, ResponseMemory]] = WeakKeyDictionary()
 
 
 def get_response_memory() -> ResponseMemory:
-    """Return the limit of the running event loop."""
+    """Return the accounting of response memory that belongs to the running event loop."""
     loop = asyncio.get_running_loop()
     memory = _memories.get(loop)
     if memory is None:

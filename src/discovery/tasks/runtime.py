@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class Clock(Protocol):
-    """The functions of the module `time` that depend on the present moment."""
+    """The functions of the module `time` that read a clock. A simulation replaces them."""
 
     def monotonic(self) -> float: ...
     def perf_counter(self) -> float: ...
@@ -35,7 +35,10 @@ class Clock(Protocol):
 
 
 class Worker(Protocol):
-    """Executor that runs blocking jobs in their order. It is cheaper than one with futures, and a job must raise nothing."""
+    """Executor that runs blocking jobs one after the other.
+
+    It returns no futures, which makes it cheap, so a job must not raise an exception.
+    """
 
     def submit(self, job: Callable[[], None], /) -> None: ...
 
@@ -74,7 +77,10 @@ class Child(Protocol):
 
 
 StartChild = Callable[[str, Sequence[socket.socket], Mapping[str, str]], Awaitable[Child]]
-"""Runs a module as a program, which gets copies of the sockets and only these variables. Raises `OSError`."""
+"""Function that runs a module in a child process.
+
+Raises `OSError`. The child gets copies of the sockets, and only the given environment variables.
+"""
 
 
 async def start_process(module: str, sockets: Sequence[socket.socket], variables: Mapping[str, str]) -> Child:
@@ -134,12 +140,15 @@ def use_runtime(runtime: Runtime) -> Iterator[None]:
 
 
 def current() -> Runtime:
-    """Return the runtime of this thread. On a hot path, store a function of its clock: that saves a call for each reading."""
+    """Return the runtime of this thread.
+
+    Code on a hot path can store a function of the runtime's clock, and so avoid this call for each reading.
+    """
     return _thread.runtime
 
 
 class PerRuntime(Generic[T]):
-    """Variable of a module that agents in one process must not share. Each runtime has its own value."""
+    """Module-level variable that has a separate value for each `Runtime`, so that simulated agents do not share it."""
 
     def __init__(self, create: Callable[[], T]) -> None:
         self._create = create

@@ -1,4 +1,38 @@
-"""Sharing of the event loop between clients."""
+"""Sharing of the event loop between clients, so that a flood of requests delays neither Raft nor the other clients.
+
+One event loop runs Raft, gossip and all requests. In each iteration, it runs every callback that is ready. If thousands of
+requests are ready at once, the iteration takes seconds, and Raft misses its deadlines. So a request asks `WorkScheduler.has_time`
+before it works, and otherwise calls `wait`, which resumes it in a later iteration. Raft and gossip never wait here.
+
+Terms:
+
+- An *account* is a pair of a client's IP address and an endpoint. `charge` adds the time for which a request runs to its account.
+- The *usage* of an account is the time that it has used in the current *period* of one second and in the period before.
+- An account is *light* if its usage is below 50 ms, and otherwise *heavy*.
+- *Long work*, such as building a large list, pauses between short steps (`Pauses`). It always counts as heavy.
+
+The rules:
+
+- A request of a light account runs at once, ahead of other accounts that wait, until requests have used 5 ms of this iteration.
+- A request of a heavy account runs at once only if no request waits. Its limit is 1 ms of the iteration while several accounts
+  have work, and otherwise 5 ms. Short iterations matter, because even a cheap request needs several of them.
+- An account that has to wait gets a *due time*: the current time plus its usage. The account with the earliest due time is
+  resumed first, even if that time has not come yet, and then gets a new due time. So the account with the lowest usage is
+  preferred, but no account waits forever.
+
+An example:
+
+1. Client A sends 1,000 requests for a long list. After 50 ms of work its account is heavy. Its requests wait, and each iteration
+   resumes only a few of them. Raft runs in every iteration.
+2. Client B updates a TTL check. Its account is light, so the update runs at once, ahead of all of A's waiting requests.
+3. Client C also begins to request lists, and has to wait too. C has used 0.1 s and A has used 0.9 s, so C's due time is earlier.
+4. C's requests are resumed first, until C's new due time is later than A's. From then on, both clients make progress.
+
+One queue in the order of arrival would protect Raft too. But B's update would wait behind A's 1,000 requests, and its check could
+expire meanwhile.
+
+The scheduler cannot interrupt running code. It only decides whether the next request or step may begin.
+"""
 
 import asyncio
 import heapq
@@ -15,25 +49,31 @@ from .request_context import client_address
 T = TypeVar("T")
 
 MAX_WORK_SECONDS: Final = 0.005
-"""Time for which long work may run before it pauses. Raft shares the event loop, and it has deadlines."""
+"""Maximum time for which requests or long work run before other callbacks get to run. Raft shares the event loop."""
 _SHORT_WORK_SECONDS: Final = 0.001
 STEP_SECONDS: Final = _SHORT_WORK_SECONDS / 2
-"""Time after which long work asks the scheduler whether it may continue."""
+"""Interval at which long work asks the scheduler whether it may continue."""
 _SHARED_SECONDS: Final = 0.2
-"""Time for which iterations remain short after the work has changed from one account to another."""
+"""Time for which several accounts count as having work, after the running account has changed.
+
+Meanwhile, heavy accounts get only `_SHORT_WORK_SECONDS` of each iteration.
+"""
 _PERIOD_SECONDS: Final = 1.0
 _LIGHT_SECONDS: Final = 0.05
-"""Time below which an account is light. It applies to the last one or two periods."""
+"""Usage below which an account is light, which lets its requests run ahead of those of other accounts."""
 _MAX_ACCOUNTS: Final = 16_384
-"""Number of accounts at which a period ends early."""
+"""Maximum number of accounts in one period of `Usage`. If it is reached, the next period begins early, to limit memory."""
 _REPORTED_PERIODS: Final = 10
 _REPORTED_SECONDS: Final = _REPORTED_PERIODS * _PERIOD_SECONDS
 _MAX_BUSIEST: Final = 3
 _NOTABLE_SHARE: Final = 0.05
 _MAX_RESUMED: Final = 16
-"""Limit for the tasks that one event loop iteration resumes."""
+"""Maximum number of waiting tasks that one event loop iteration resumes."""
 Account = tuple[str, str]
-"""Address of a client, and the endpoint that it uses. Each is empty if it is not known."""
+"""Key under which time on the event loop is counted: a client's address, and the endpoint that it uses.
+
+Each is empty if it is not known.
+"""
 
 
 class _Period(NamedTuple):
@@ -45,7 +85,7 @@ class _Period(NamedTuple):
 
 
 class Usage:
-    """Seconds of the event loop that each account has used in the present period and in the one before."""
+    """Seconds of the event loop that each account (client and endpoint) has used in the current period and in the one before."""
 
     def __init__(self) -> None:
         self._present: dict[Account, float] = {}
@@ -69,7 +109,7 @@ class Usage:
         self._present[account] = self._present.get(account, 0.0) + min(seconds, _PERIOD_SECONDS)
 
     def add_saturated(self, seconds: float, now: float) -> None:
-        """Record a time in which work has waited."""
+        """Record `seconds` during which the event loop was saturated, which means that requests waited for the scheduler."""
         if now >= self._end:
             self._start_period(now)
         self._saturated_seconds += seconds
@@ -90,7 +130,10 @@ class Usage:
         return min(1.0, sum(period.saturated_seconds for period in self._list_periods()) / _REPORTED_SECONDS)
 
     def list_busiest(self) -> list[tuple[Account, float]]:
-        """Return the few accounts with a notable share of the last 10 seconds, and that share. The largest comes first."""
+        """Return the accounts that used the event loop most in the last 10 seconds, each with its fraction of that time.
+
+        The result has at most three accounts, the busiest first, and none below 5 %.
+        """
         totals: Counter[Account] = Counter()
         for period in self._list_periods():
             totals.update(dict(period.busiest))
@@ -99,46 +142,48 @@ class Usage:
 
 
 _Queue = tuple[Account, bool]
-"""Account, and whether its tasks have paused in long work. A new request does not queue behind those."""
+"""Key of a queue of waiting tasks: their account, and whether they have paused in long work.
+
+Each account has two queues, so that a new request does not wait behind long work.
+"""
 
 
 class WorkScheduler:
-    """Limits the time that all requests together take in one event loop iteration, and shares it between the accounts.
+    """Scheduler that limits the time for requests in each event loop iteration, and shares it between the clients.
 
-    Without it, an iteration in which thousands of requests are ready would block Raft for seconds. Raft and gossip never wait
-    here. For all other work:
-
-    - A light account, which has used little time lately, runs at once, up to `MAX_WORK_SECONDS` for all of them.
-    - Any other account runs at once only if nothing waits. While it is not the only account, it gets `_SHORT_WORK_SECONDS` of an
-      iteration, because a cheap request needs several iterations.
-    - A waiting account is due after as many seconds as it has used lately, and the one that is due first goes next. So the
-      lightest is preferred, and none waits for ever.
+    The docstring of this module has the rules and an example.
     """
 
     def __init__(self) -> None:
         self.usage = Usage()
         self._waiting: dict[_Queue, deque[asyncio.Future[None]]] = {}
         self._due: list[tuple[float, int, _Queue]] = []
-        """Heap with one item for each key of `_waiting`."""
+        """Heap of the due times, with one item for each queue in `_waiting`. The queue with the earliest time is served next."""
         self._count = itertools.count().__next__
         self._left_over: deque[asyncio.Future[None]] = deque()
         """Tasks that were resumed when the time of their iteration was used up. They go first in the next one."""
         self._is_active = False
         """Whether `_continue` is scheduled."""
         self._is_resuming = False
-        """Whether the resumed tasks are running. They follow each other directly, and have a time limit of their own."""
+        """Whether the tasks that `_continue` has resumed are running now.
+
+        They run directly after each other, and share a time limit that is separate from that of new requests.
+        """
         self._work_start: float | None = None
         self._resumed_count = 1
         """Number of tasks to resume in one iteration. It adapts to the time that they take."""
         self._saturated_since: float | None = None
         self._account: Account | None = None
-        """Account that pays for the time since `_account_start`."""
+        """Account to which the time since `_account_start` will be charged. None while no request runs."""
         self._account_start = 0.0
         self._last_account: Account | None = None
         self._shared_until = 0.0
 
     def has_time(self, *, is_long: bool = False) -> bool:
-        """Return whether a request may run now. Otherwise call `wait` first. Long work never counts as light."""
+        """Return whether the calling request may run now. If it may not, the caller must await `wait` first.
+
+        `is_long` marks long work, which does not get the priority of a client that has used little time.
+        """
         now, account = runtime.monotonic(), self._account or (client_address.get(), "")
         is_light = not is_long and self.usage.get(account, now) < _LIGHT_SECONDS
         if not self._is_resuming and ((account, False) in self._waiting if is_light else self._waiting or self._left_over):
@@ -175,7 +220,10 @@ class WorkScheduler:
             self.charge_to(account)
 
     def charge_to(self, account: Account | None) -> None:
-        """Charge the time from now on to `account`. Call this again before the event loop runs anything else."""
+        """Charge the time from now on to `account`, or to no account if it is None.
+
+        The caller must end this with another call before it returns to the event loop.
+        """
         now = runtime.monotonic()
         if self._account is not None and now > self._account_start:
             self.usage.add(self._account, now - self._account_start, now)
@@ -195,7 +243,7 @@ class WorkScheduler:
         self._is_resuming, self._work_start = True, None
 
     def _continue(self) -> None:
-        """Resume some tasks. They run before the next call of this method."""
+        """Resume the next few waiting tasks. This runs once per event loop iteration while there is work."""
         if self._is_resuming:
             self.charge_to(None)
             count = self._resumed_count
@@ -243,7 +291,7 @@ def get_scheduler() -> WorkScheduler:
 
 
 class _Charged(Coroutine[Any, Any, T], Generator[Any, Any, T]):
-    """Coroutine whose steps are charged to an account."""
+    """Wrapper of a coroutine that adds the time for which the coroutine runs, but not the time it waits, to an account."""
 
     __slots__ = ("_account", "_charge_to", "_work")
 
@@ -277,12 +325,15 @@ class _Charged(Coroutine[Any, Any, T], Generator[Any, Any, T]):
         return self
 
     def __getattr__(self, name: str) -> Any:
-        """Return the name and the frames of the work, for logs and stack traces."""
+        """Return the attributes of the wrapped coroutine, such as its name and frame, for logs and stack traces."""
         return getattr(self._work, name)
 
 
 def charge(client: str, endpoint: str, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
-    """Return `work`, with its time charged to a client. `endpoint` is one of a limited number of texts. Do not nest this."""
+    """Wrap `work`, so that the scheduler counts its running time against this client and endpoint.
+
+    `endpoint` must come from a small fixed set of texts. `work` must not call `charge` again.
+    """
     return _Charged((client, endpoint), work)
 
 

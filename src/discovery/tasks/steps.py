@@ -28,7 +28,10 @@ async def run_in_steps(steps: Generator[object, None, T]) -> T:
 
 
 def read_in_thread(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield chunks that a thread reads from a disk, for work in steps. An empty chunk: the disk is slow, so pause and go on."""
+    """Yield the items of `chunks`, which a thread reads, so that a slow disk does not block the event loop.
+
+    If the next chunk is not ready within `MAX_WORK_SECONDS`, yield an empty chunk, so that the caller can pause.
+    """
     thread = ThreadPoolExecutor(1, "reader")
     try:
         reading = thread.submit(next, chunks, None)
@@ -72,7 +75,10 @@ async def sort_in_steps(items: Sequence[T], key: Callable[[T], float]) -> list[T
 
 
 async def release_in_steps(reply: object, *, keep: object = None) -> None:
-    """Empty the long lists of a Struct, except those that `keep` uses too. To free a million objects at once takes long."""
+    """Empty the long lists in the fields of the Struct `reply` in small steps, except for lists that `keep` also has.
+
+    Freeing a million objects at once would block the event loop.
+    """
     pauses, shared = Pauses(), set(map(id, find_long_lists(keep)))
     for items in find_long_lists(reply):
         while items and id(items) not in shared:

@@ -21,12 +21,12 @@ Errors = tuple[type[Exception], ...]
 
 RESTART_SECONDS: Final = 1.0
 _REPEATED_FAILURE_SECONDS: Final = 60.0
-"""Time for which the same failure is only counted, after it was logged."""
+"""Time after a failure was logged during which repetitions of it are counted, but not logged."""
 _MAX_REASON_LENGTH: Final = 200
 
 
 class _Supervisor:
-    """What the agent does with failures. Without an agent, they are only logged."""
+    """Callbacks through which the agent counts failures and stops after a fatal one. By default, they do nothing."""
 
     def __init__(self) -> None:
         self.count: Callable[[], object] = lambda: None
@@ -38,7 +38,10 @@ _supervisor: Final = runtime.PerRuntime(_Supervisor)
 
 
 def supervise(count: Callable[[], object], stop_agent: Callable[[], object]) -> None:
-    """Call `count` for each failure, also of a thread or a callback of the running loop. Call `stop_agent` for a fatal one."""
+    """Install the agent's handlers for unexpected exceptions in tasks, threads and callbacks of the running loop.
+
+    `count` is called for each such failure. `stop_agent` is called if work under `stop_agent_on_failure` fails.
+    """
     loop, supervisor = asyncio.get_running_loop(), _supervisor.get()
     supervisor.count, supervisor.stop_agent = count, stop_agent
     loop.set_exception_handler(_on_loop_error)
@@ -60,7 +63,10 @@ def _on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> 
 
 
 def report_failure(event: str, error: BaseException) -> None:
-    """Count an unexpected exception, and log it with its traceback. `event` is one of a limited number of texts."""
+    """Count an unexpected exception, and log it with its traceback.
+
+    `event` must come from a small fixed set of texts, because it is stored to suppress repeated log lines.
+    """
     supervisor = _supervisor.get()
     supervisor.count()
     key, now = (event, type(error)), runtime.monotonic()
@@ -70,7 +76,10 @@ def report_failure(event: str, error: BaseException) -> None:
 
 
 class Guard:
-    """Context manager that reports an unexpected exception as `event`, and suppresses it. `reason` then describes it."""
+    """Context manager that logs, counts and suppresses an unexpected exception.
+
+    `event` is the text for the log. Afterwards, `reason` is a short description of the exception, or empty if there was none.
+    """
 
     def __init__(self, event: str) -> None:
         self._event = event
@@ -119,9 +128,9 @@ def _get_name(work: object) -> str:
 def start_task(
     work: Coroutine[Any, Any, T], *, expected: Errors = (), name: str | None = None, context: Context | None = None
 ) -> asyncio.Task[T]:
-    """Run `work` in a task, to which the caller must keep a reference. Report its exception, unless that is `expected`.
+    """Run `work` in a new task, and log and count its exception unless the type is in `expected`.
 
-    Code that awaits the task gets the exception in both cases.
+    The caller must keep a reference to the task. Code that awaits the task gets the exception, whether it is expected or not.
     """
     task = asyncio.get_running_loop().create_task(work, name=name, context=context)
     task.add_done_callback(partial(_check_outcome, expected=expected) if expected else _check_outcome)
@@ -134,9 +143,10 @@ def _check_outcome(task: asyncio.Task[Any], expected: Errors = ()) -> None:
 
 
 def cancel_task(task: asyncio.Task[Any] | None) -> None:
-    """Cancel a task, if there is one. Use this instead of `task.cancel()` if the task can reach an object that stores it.
+    """Cancel a task, if there is one, without leaving a reference cycle.
 
-    A cancelled task stores its exception, which refers to all its frames and so to that object: a reference cycle.
+    A cancelled task stores its exception, which refers to the task's frames and their variables. If one of these objects stores
+    the task, `task.cancel()` leaves a cycle. This function also drops the exception.
     """
     if task is not None:
         task.cancel()
@@ -151,7 +161,7 @@ def _drop_cancellation(task: asyncio.Task[Any]) -> None:
 
 
 class BackgroundTasks:
-    """Set of running tasks. It holds a reference to each, because the event loop alone would let them be collected."""
+    """Set of running tasks. It holds a reference to each task, because the event loop has only weak references to them."""
 
     def __init__(self) -> None:
         self._tasks: OrderedSet[asyncio.Task[Any]] = OrderedSet()

@@ -9,17 +9,17 @@ from . import runtime
 
 
 class MinimumRate:
-    """Limit for the time that a download waits for its client, so that a slow one cannot keep an old state in memory for ever."""
+    """Minimum speed for a client that downloads data, so that a slow client cannot keep an old state in memory forever."""
 
     BYTES_PER_SECOND: Final = 64 * 1024
     GRACE_SECONDS = 120.0
-    """Time by which the client may lag behind that rate."""
+    """Maximum time by which the client may fall behind `BYTES_PER_SECOND`."""
 
     def __init__(self) -> None:
         self._allowed_seconds = self.GRACE_SECONDS
 
     async def wait(self, sending: Awaitable[None], size: int) -> bool:
-        """Wait until `size` bytes are sent. Cancel that and return False if the client is too slow."""
+        """Await `sending`, which sends `size` bytes, and return True. If the client is too slow, cancel it and return False."""
         seconds = self._allowed_seconds + size / self.BYTES_PER_SECOND
         deadline, timeout = runtime.monotonic() + seconds, asyncio.timeout(seconds)
         try:

@@ -12,7 +12,7 @@ _MIN_DELAY_SECONDS: Final = 0.02
 _MAX_DELAYS: Final = 256
 
 Period = tuple[float, float]
-"""Start and end."""
+"""Start and end of a period, in seconds of the monotonic clock."""
 RequestKind = Literal["write", "read", "other"]
 """What a request needs from the leader of this datacenter. Stale reads and requests to other datacenters are `other`."""
 
@@ -42,7 +42,10 @@ class Delays:
             self._periods.append((start, end))
 
     def track(self, operation: int | None) -> None:
-        """Record the number of the operation that is waiting now, or None. A new number starts a new period."""
+        """Record which operation is waiting now, by its number, or None if none is.
+
+        A change of the number ends the current period of waiting, and a new number starts the next period.
+        """
         if operation != self._operation:
             now = runtime.monotonic()
             if self._operation is not None:
@@ -50,6 +53,6 @@ class Delays:
             self._operation, self._started = operation, now
 
     def relative_to(self, now: float) -> list[Period]:
-        """Return the periods, including an unfinished one, with `now` as time 0. Other machines can interpret them."""
+        """Return the periods, including an unfinished one, as offsets from `now`, so that other machines can use them."""
         unfinished = [] if self._operation is None else [(self._started, now)]
         return [(start - now, end - now) for start, end in (*self._periods, *unfinished)]

@@ -13,13 +13,16 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 WINDOW: Final = 10.0
-"""Seconds of one window of the JSON output."""
+"""Length in seconds of a window, which is the interval that the JSON output of the metrics summarizes."""
 MILLISECONDS: Final = 1000.0
 PLAIN: Final = 1.0
 _RECENT: Final = 512
 _MAX_CHILDREN: Final = 1024
 MAX_LABEL_LENGTH: Final = 256
-"""Any client can choose the value of a label, such as the name of a service, and a child is never removed."""
+"""Maximum length of a label's value.
+
+Any client can choose such a value, for example the name of a service, and the instrument for it is never removed.
+"""
 QUANTILES: Final = (0.5, 0.9, 0.99)
 
 
@@ -77,7 +80,11 @@ class Counter:
             self._squares += amount * amount * (count - 1)
 
     def merge(self, window: Window, values: Sequence[float]) -> None:
-        """Add the events that another process has recorded. `values` are the last of them, which only a sample stores."""
+        """Add the events that another process has recorded, which `window` summarizes.
+
+        `values` are the most recent individual values. A `Sample` stores them for its quantiles, and a plain counter ignores
+        them.
+        """
         self._count += window.count
         self._total += window.total
         self._squares += window.squares
@@ -191,7 +198,10 @@ T = TypeVar("T", Counter, Sample)
 
 
 class Family(Generic[T]):
-    """Instruments with the same labels and different label values. Surplus and very long values share the child `other`."""
+    """Set of instruments for one metric, with one instrument (a child) for each combination of label values.
+
+    Values that are too long, or exceed the maximum number of children, share the child `other`.
+    """
 
     def __init__(self, make: Callable[[], T], labels: Sequence[str]) -> None:
         self._make: Callable[[], T] = make

@@ -42,17 +42,17 @@ _LEVELS: Final = {
 _DEFAULT_PERMISSIONS: Final = 0o666
 """Permissions of new log files, which the umask reduces."""
 _MONITOR_QUEUE: Final = 512
-"""Lines buffered for a slow subscriber. Above this it loses the oldest."""
+"""Maximum number of lines that are buffered for a slow reader of the log. Beyond it, the oldest lines are dropped."""
 _BARE: Final = re.compile(r"[^\s\"=]*\Z")
 _FOLDER: Final = re.compile(r"^discovery\.(?:features\.|transport\.(?=(?:grpc|listeners)\b))")
-"""Folders that the names of subsystems leave out."""
+"""Pattern of the package names, such as `features`, that are left out when a logger's name becomes a subsystem's name."""
 _AGENT_PACKAGES: Final = frozenset({"local", "daemon", "telemetry"})
 _WARNING_PAUSE_SECONDS: Final = 3600.0
 """Time between two warnings about an output that fails."""
 _SYSLOG_ADDRESS: Final = "/var/run/syslog" if sys.platform == "darwin" else "/dev/log"
 _SYSLOG_SEVERITIES: Final = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
 _SYSLOG_TIMEOUT_SECONDS: Final = 0.05
-"""Time for which a line waits for a busy daemon, unless the previous line has failed."""
+"""Maximum time for which a line waits for a busy syslog daemon. If the previous line has failed, the next does not wait."""
 
 _SILENT_ERRORS: Final = ((TimeoutError, "timeout"), (ConnectionError, "connection closed"), (EOFError, "connection closed"))
 _REASON_FIELDS: Final = ("error", "reason")
@@ -110,7 +110,10 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """Formatter for one JSON object per line. `redact` gets each value alone, because it would damage escapes."""
+    """Formatter for one JSON object per line.
+
+    `redact` removes secrets from each value before it is encoded, because in the finished line it could damage JSON escapes.
+    """
 
     def __init__(self, redact: Callable[[str], str] = str) -> None:
         super().__init__()
@@ -202,7 +205,10 @@ class LogFile(logging.Handler):
         self.write_line(self.format(record), runtime.time())
 
     def write_line(self, text: str, now: float) -> None:
-        """Write a line at the Unix time `now`. Raises `OSError`. If the next file cannot be created, this one continues."""
+        """Write a line at the Unix time `now`.
+
+        Raises `OSError`. If rotation cannot create a new file, keep using the current one.
+        """
         line = text + "\n"
         try:
             if 0 < self._max_bytes <= self._written or now - self._opened_at >= self._max_age > 0:
@@ -269,7 +275,7 @@ class _Syslog(logging.Handler):
 
 
 def _send_to_syslog(kind: socket.SocketKind, message: bytes, timeout: float) -> None:
-    """Send one message. A socket of its own also reaches a daemon that has restarted."""
+    """Send one message to syslog. Each message uses a new socket, so that it also reaches a daemon that has restarted."""
     with socket.socket(socket.AF_UNIX, kind) as connection:
         connection.settimeout(timeout)
         connection.connect(_SYSLOG_ADDRESS)
@@ -359,7 +365,7 @@ class Logs(logging.Handler):
             subscriber.offer(record)
 
     def _warn_of_failure(self, output: str, error: Exception) -> None:
-        """Tell the other outputs. The code that logs must continue, whatever happens to its line."""
+        """Log a warning about a failed output to the other outputs. The code that wrote the line must never see the failure."""
         now = runtime.monotonic()
         if output not in self._warned_at or now - self._warned_at[output] >= _WARNING_PAUSE_SECONDS:
             self._warned_at[output] = now
@@ -396,7 +402,7 @@ def _parse_sublevels(sublevels: Mapping[str, str]) -> dict[str, int]:
 
 
 def _outputs(options: LogOptions, stream: TextIO) -> dict[str, logging.Handler]:
-    """Return the outputs by their names for an operator."""
+    """Create the outputs of the log, and return them by the names that warnings use for them."""
     outputs: dict[str, logging.Handler] = {"standard output": _Stream(stream)}
     if options.syslog_facility:
         outputs[f"syslog at {_SYSLOG_ADDRESS}"] = _Syslog(options.syslog_facility)

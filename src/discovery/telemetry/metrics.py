@@ -28,7 +28,7 @@ _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.
 _UNFIT: Final = re.compile(r"[ .\-=/]")
 
 Declaration: TypeAlias = tuple[str, str, str, float | None]
-"""Series of a feature: a `Metric` of `model/feature.py`."""
+"""Declaration of a metric of a feature. It has the fields of `Metric` in `model/feature.py`."""
 SeesService: TypeAlias = Callable[[str], bool]
 """Returns whether the reader of the metrics may read a service."""
 SeesInstance: TypeAlias = Callable[[str, str], bool]
@@ -50,7 +50,7 @@ class RaftObserver:
         """Record the time until a write of the log was durable."""
 
     def record_apply(self, seconds: float, *, has_completed_entry: bool) -> None:
-        """Record a pass of apply. A long entry needs several."""
+        """Record the time of one round of applying log entries. A long entry needs several rounds."""
 
     def record_new_leader(self) -> None:
         """Record that this server has learned of another leader."""
@@ -122,7 +122,10 @@ class Metrics:
         self.list_health_series: Callable[[SeesInstance], Awaitable[list[Series]]] | None = None
         """On a server, returns the gauges of the health of services."""
         self.raft_observer = RaftObserver()
-        """A feature may replace it. It misses the events before that, such as the first election."""
+        """Receiver of Raft's events, which a feature may replace.
+
+        The new receiver misses earlier events, such as the first election.
+        """
         self._declare_raft()
         self._declare_replication()
         self._declare_gossip()
@@ -181,7 +184,7 @@ class Metrics:
         return instrument
 
     def sample(self, declaration: Declaration) -> Sample:
-        """Return a duration of a feature."""
+        """Return the instrument for a duration that a feature has declared."""
         instrument = self._declare(declaration)
         assert isinstance(instrument, Sample)
         return instrument
@@ -198,7 +201,10 @@ class Metrics:
         return instrument
 
     def declare_copy(self, prefix: str, name: str, label: str) -> Family[Counter] | Family[Sample]:
-        """Return the series `prefix.name`, for the values that child processes record in their counter or duration `name`."""
+        """Declare and return the series `prefix.name`, into which the agent merges the metric `name` of its child processes.
+
+        It has the same kind and help text as the agent's own metric `name`, and the label `label`.
+        """
         copy = f"{prefix}.{name}"
         if copy not in self._copies:
             original = self._get_series(name)
@@ -388,14 +394,14 @@ class Metrics:
         self.certificate_days_left: dict[tuple[str, ...], Gauge] = {}
         """Gauges by the file and the subject of a certificate."""
         self.certificate_actions: dict[tuple[str, ...], Callable[[], str]] = {}
-        """For the same keys, functions that return what the operator must do now, if anything."""
+        """Functions that return what the operator must do now about a certificate, if anything, by its file and subject."""
         text, labels = "Days until a certificate expires", ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
         self.task_failures = self._counter("runtime.task_failures", "Unexpected exceptions in tasks, threads and callbacks")
         self.loop_lag = self._sample("runtime.loop_lag", "Delay of the event loop")
         self.loop_delays = Delays()
         self.usage = Usage()
-        """An agent replaces it with that of its scheduler."""
+        """Time that each client has used on the event loop. The agent replaces this empty record with its scheduler's."""
         text = "Share of the last 10 s in which work has waited for the event loop"
         self._gauge("runtime.saturation", text).read = lambda: self.usage.measure_saturation()
         text = "Share of the last 10 s that one of the three busiest pairs of client and endpoint has used"
@@ -435,7 +441,10 @@ class Metrics:
         return gauge
 
     def _leader_gauge(self, name: str, text: str) -> Gauge:
-        """Declare a gauge that only the leader knows. Other agents omit it: alerts would take 0 or an old value for true."""
+        """Declare a gauge that only the leader reports.
+
+        Other agents omit it, because alerts would mistake 0 or an outdated value for the real one.
+        """
         gauge = Gauge()
         self._series.append(
             _Series(name, "gauge", text, (), lambda: [((), gauge)] if self.is_leader() and gauge.has_value else [])

@@ -10,12 +10,18 @@ from pathlib import Path
 from typing import Final
 
 HIGH_MEMORY_USAGE: Final = 0.7
-"""Part of the limit above which a server warns. Large reads, snapshots and the cache of the log's file need the rest."""
+"""Fraction of the memory limit above which a server warns.
+
+Large reads, snapshots and the page cache of the Raft log need the rest.
+"""
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 _MMAP_BYTES: Final = 4 << 20
 _MAX_RELEASED_BYTES: Final = 1 << 30
-"""To return so many bytes takes about 0.15 s, in which no thread can allocate."""
+"""Maximum size of a process that returns free memory to the system.
+
+Returning this many bytes takes about 0.15 s, during which no thread can allocate.
+"""
 
 
 def read_resident_bytes() -> int:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from prometheus_client import Metric
 
 PROMETHEUS_MODULE: Final = "prometheus_client"
-"""On the event loop, pass this to `load_module` before calling `encode_series`."""
+"""Name of the library that `encode_series` imports. Code on the event loop must pass it to `load_module` first."""
 _COUNTER_HEAD: Final = re.compile(rb"^# HELP (\S+)_total (.*)\n# TYPE \S+ counter$", re.MULTILINE)
 _CHILDREN_PER_STEP: Final = 50
 
@@ -22,7 +22,10 @@ Value = Instrument | float
 
 
 class Series(NamedTuple):
-    """Metric with its exact name. `children` has the values of `labels`, each with an instrument or a number."""
+    """Metric with the exact name under which it is exported.
+
+    `children` has an instrument or a number for each combination of values of `labels`.
+    """
 
     name: str
     kind: Kind
@@ -49,7 +52,7 @@ def encode_series(series: Iterable[Series]) -> bytes:
 
 
 async def encode_gauges(gauges: Iterable[Series]) -> bytes:
-    """Return gauges that have many children, with pauses."""
+    """Encode gauges that have many combinations of labels in Prometheus's text format, with pauses for the event loop."""
     from prometheus_client import generate_latest
 
     parts: list[bytes] = []

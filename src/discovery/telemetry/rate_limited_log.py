@@ -12,32 +12,32 @@ PAUSE: Final = 1.0
 
 
 class RateLimitedLog:
-    """Logs at most one line per event and `PAUSE`. The next line states how many were suppressed.
+    """Log that writes at most one line per event every `PAUSE` seconds. The next line states how many were suppressed.
 
-    After a time without lines, `burst` lines about the same event may follow each other directly.
+    After a quiet time, up to `burst` lines about the same event may follow each other directly.
     """
 
     def __init__(self, log: logging.Logger, burst: int = 1) -> None:
         self._log = log
         self._debt = PAUSE * (burst - 1)
-        """Time in seconds by which the lines may be ahead of their usual distance."""
+        """Maximum time in seconds by which a line may be earlier than the regular rate allows. This is what permits a burst."""
         self._events = runtime.PerRuntime[dict[str, tuple[float, int]]](dict)
-        """Time of the next line without a burst, and number of suppressed lines, by event."""
+        """For each event, the time at which the regular rate allows its next line, and the number of suppressed lines."""
 
     def warning(self, event: str, **values: object) -> None:
         """Log `event`, which must be a constant text, with `values` as fields."""
         self.log(logging.WARNING, event, **values)
 
     def info(self, event: str, **values: object) -> None:
-        """Like `warning`, at the level INFO."""
+        """Log `event`, which must be a constant text, at the level INFO, with `values` as fields."""
         self.log(logging.INFO, event, **values)
 
     def error(self, event: str, **values: object) -> None:
-        """Like `warning`, at the level ERROR."""
+        """Log `event`, which must be a constant text, at the level ERROR, with `values` as fields."""
         self.log(logging.ERROR, event, **values)
 
     def log(self, level: int, event: str, **values: object) -> None:
-        """Like `warning`, at any level."""
+        """Log `event`, which must be a constant text, with `values` as fields, unless it was logged too recently."""
         now, events = runtime.monotonic(), self._events.get()
         next_at, suppressed = events.get(event, (0.0, 0))
         if now < next_at - self._debt:

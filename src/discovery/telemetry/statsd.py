@@ -26,13 +26,16 @@ _TIMEOUT_SECONDS: Final = 10.0
 _WARNING_INTERVAL_SECONDS: Final = 60.0
 _PACKET_BYTES: Final = 1400
 _MAX_TIMER_VALUES: Final = 128
-"""Limit for the values of one timer in one interval. Above it, the lines state a sample rate."""
+"""Maximum number of values that are sent for one timer in one interval. If there were more, the lines state a sample rate."""
 _RESERVED_IN_NAME: Final = re.compile(r"[\s:|@#]")
 _RESERVED_IN_TAG: Final = re.compile(r"[\s|,]")
 
 
 class LineEncoder:
-    """Encoder of the changes of all metrics. `tags` are those of each DogStatsD line. None selects StatsD, which has no tags."""
+    """Encoder that turns the changes of all metrics into lines of StatsD or DogStatsD.
+
+    `tags` are added to each DogStatsD line. If `tags` is None, the format is StatsD, which has no tags.
+    """
 
     def __init__(self, metrics: Metrics, tags: Sequence[str] | None) -> None:
         self._metrics = metrics
@@ -51,7 +54,7 @@ class LineEncoder:
                 yield from (f"{full_name}:{value}{tags}\n".encode(errors="replace") for value in values)
 
     def _add_labels(self, name: str, labels: dict[str, str]) -> tuple[str, str]:
-        """Return the texts before and after a value."""
+        """Return the parts of a StatsD line before and after the value. The labels go into the name or the tags."""
         if self._tags is None:
             return _RESERVED_IN_NAME.sub("_", ".".join((name, *labels.values()))), ""
         tags = [*self._tags, *(f"{label}:{value}" for label, value in labels.items())]
@@ -80,7 +83,7 @@ class LineEncoder:
 
 
 def join_lines(lines: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield packets of whole lines. Omit lines that fit into none: clients choose the names of services, which are labels."""
+    """Yield packets of whole lines. Omit a line that is too long for a packet, which a very long service name can cause."""
     packet = b""
     for line in lines:
         if len(line) > _PACKET_BYTES:

@@ -62,9 +62,9 @@ def _start(config: Mapping[str, Any], cleanup: ExitStack, timeout_seconds: float
 
 @contextmanager
 def _reserve_port() -> Iterator[int]:
-    """Let the system choose a TCP port, and prevent that it chooses this port again.
+    """Reserve a free TCP port by binding a socket to it, so that the system does not hand it out again.
 
-    The agent can open the port nevertheless, because this socket never listens. BSD allows that only for the wildcard address.
+    The agent can still open the port, because this socket never listens. BSD allows that only for the wildcard address.
     """
     with socket.socket() as reservation:
         reservation.bind(("", 0))
@@ -74,7 +74,10 @@ def _reserve_port() -> Iterator[int]:
 
 @contextmanager
 def _run_process(config: Mapping[str, Any], log: IO[bytes]) -> Iterator[subprocess.Popen[bytes]]:
-    """Run the agent under a supervisor. That has its own session, so that it survives signals to the test's process group."""
+    """Run the agent under a supervisor process.
+
+    The supervisor has its own session, so that it survives signals to the test's process group.
+    """
     with tempfile.TemporaryDirectory(prefix="discovery-test-") as directory:
         file = Path(directory, "agent.json")
         file.write_text(json.dumps(config, default=os.fspath))
@@ -97,7 +100,11 @@ def _run_process(config: Mapping[str, Any], log: IO[bytes]) -> Iterator[subproce
 
 
 def _is_ready(agent: Agent, *, has_acls: bool) -> bool:
-    """Return whether the catalog has the agent and its services. Access control lists may hide the one and refuse the others."""
+    """Return whether the catalog has the agent's node and its services.
+
+    With ACLs, the services are not checked, because their registration may be refused. With ACLs and no token, the node may be
+    hidden, so a leader is enough.
+    """
     get = partial(agent.request, "GET", timeout_seconds=_PROBE_SECONDS)
     if has_acls and not agent.token:
         return bool(get("/v1/status/leader"))

@@ -47,7 +47,7 @@ def read_flag(args: Arguments, flag: str, _: Client) -> object:
 
 
 def _link_reader(objects: str) -> _FieldReader:
-    """Return a reader of links by ID and by name, for flags such as `-policy-id=a -policy-name=b`."""
+    """Return a function that reads references to ACL objects from flags such as `-policy-id=a -policy-name=b`."""
 
     def read(args: Arguments, noun: str, client: Client) -> object:
         ids = [find_id(client, noun.removeprefix(_APPEND), objects, text) for text in args.texts(f"{noun}-id")]
@@ -150,7 +150,7 @@ def _select_unused(client: Client, tokens: list[dict[str, Any]], age: Duration) 
 
 
 def _warn_about_gaps(datacenter: str, record: Mapping[str, Any], limit: float) -> None:
-    """Tell if the list may contain tokens that are in use."""
+    """Warn if a datacenter's record of token use is incomplete, because then a token listed as unused may be in use."""
     if record["RecordedSince"] > limit:
         since = datetime.fromtimestamp(record["RecordedSince"], UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         print(f"Warning: {datacenter} has recorded the use of tokens only since {since}.", file=sys.stderr)
@@ -192,9 +192,9 @@ class Resource:
         return f"/v1/acl/{self.name}"
 
     def build_body(self, args: Arguments, client: Client, prefix: str = "") -> dict[str, object]:
-        """Return the fields that the flags set. Raises `CommandError`.
+        """Return the fields of the object that the flags set.
 
-        With `prefix`, read the flags that have it before their name.
+        Raises `CommandError`. With a `prefix` such as `append-`, read the flags whose names begin with that prefix instead.
         """
         if args.values.get("var") and not (args.text("templated-policy") or args.values.get("append-templated-policy")):
             raise CommandError("Cannot specify -var without -templated-policy!")
@@ -203,7 +203,10 @@ class Resource:
         return {field: value for field, value in values.items() if value is not None}
 
     def find_path(self, args: Arguments) -> tuple[str, str, str]:
-        """Return the path for reads, and the kind and the text of what selects the object. Raises `CommandError`."""
+        """Return the API path for reading the object that the flags select.
+
+        Raises `CommandError`. The other two results say how it was selected, `ID` or `name`, and that ID or name.
+        """
         selected = args.text(self.key)
         if selected and self.key == "name":
             return f"{self.path}/{selected}", "name", selected
@@ -361,7 +364,7 @@ class Resource:
 
 
 def _has_flag(args: Arguments, flag: str) -> bool:
-    """Return whether the command has a flag. Links have two, for the ID and the name."""
+    """Return whether the command has `flag`. For a reference such as `policy`, the flag `policy-name` counts."""
     return flag in args.values or f"{flag}-name" in args.values
 
 

@@ -89,7 +89,7 @@ def _init(args: Arguments) -> None:
 
 
 def _allow_anonymous_reads(client: Client) -> None:
-    """Add the policy for DNS to those of the anonymous token, and say so."""
+    """Attach the policy for DNS to the anonymous token, in addition to its other policies, and print a note about it."""
     path = f"/v1/acl/token/{_ANONYMOUS_ACCESSOR}"
     anonymous = client.get(path).json()
     others = [policy for policy in anonymous.get("Policies") or () if policy.get("Name") != "dns"]
@@ -158,7 +158,10 @@ def _reset(args: Arguments) -> None:
 
 
 def _bootstrap_again(client: Client, file: Path) -> dict[str, Any]:
-    """Bootstrap. If this has been done before, write the file that permits it again, which the leader reads."""
+    """Bootstrap the ACL system, and return the new token.
+
+    If it was bootstrapped before, write the reset file `file`, which makes the leader allow one more bootstrap, and try again.
+    """
     token: dict[str, Any]
     try:
         token = client.put(_BOOTSTRAP_PATH).json()

@@ -136,9 +136,9 @@ class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
     promoted: str = ""
     """Primary datacenter, if that is no longer the first one."""
     directories: dict[str, tuple[str, str]] = {}
-    """`config_dir` and `backup_dir` of the later datacenters that have other ones."""
+    """`config_dir` and `backup_dir` of each added datacenter for which they differ from those of the first datacenter."""
     history_prefixes: dict[str, tuple[str, ...]] = {}
-    """`history.kv_prefixes` of the datacenters that have some."""
+    """`history.kv_prefixes` of each datacenter that records keys."""
 
     def get_directories(self, datacenter: str) -> tuple[str, str]:
         return self.directories.get(datacenter, (self.config_dir, self.backup_dir))
@@ -147,7 +147,11 @@ class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.promoted or self.datacenter
 
     def get_suffix(self, datacenter: str) -> str:
-        """Return `Cluster.suffix`. No host has an underscore in its name."""
+        """Return the suffix of a datacenter's shared folders, such as `_dc2`.
+
+        It is empty for the first datacenter. Such a folder cannot collide with a host's folder, because host names contain no
+        underscore.
+        """
         return "" if datacenter == self.datacenter else f"_{datacenter}"
 
 
@@ -277,7 +281,10 @@ def _read_copies(record: _Record, datacenters: Mapping[str, str]) -> dict[str, l
 
 
 def _find_stale_datacenters(record: _Record, own: str) -> list[str]:
-    """Describe the other datacenters whose servers have other shared secrets than `record`. A run writes only its own."""
+    """Return advice for each other datacenter whose servers' files have different shared secrets than `record`.
+
+    A run of `init` rewrites only the files of its own datacenter, `own`.
+    """
     expected = {"encrypt": record.gossip_key, "initial_management": record.tokens["management"]}
     expected |= {name: record.tokens[name] for name in INITIAL_POLICIES}
     datacenters, servers = _find_datacenters(record), list_hosts("server")
@@ -312,7 +319,10 @@ def _describe_comparison(comparison: Comparison) -> list[str]:
 
 
 def _list_tokens(record: _Record) -> list[HostToken]:
-    """Return the tokens of all folders that the servers do not create. A promoted datacenter needs no replication token."""
+    """Return the tokens that must be created over the API: those of named client agents, and those for replication.
+
+    A datacenter that has become the primary one needs no replication token.
+    """
     tokens = (read_token(folder, datacenter) for folder, datacenter in _find_datacenters(record).items())
     return list(dict.fromkeys(token for token in tokens if token and (token.node or token.datacenter != record.get_primary())))
 
@@ -324,7 +334,10 @@ def _send_tokens(tokens: Sequence[HostToken], record: _Record) -> list[HostToken
 
 
 def _create_new_tokens(tokens: Sequence[HostToken], record: _Record | None) -> tuple[bool, list[str]]:
-    """Return whether the tokens exist now, and the lines for the operator. `record` None: the cluster is new."""
+    """Create missing tokens in the running cluster.
+
+    Return whether all exist now, and the lines to print. `record` is None if the cluster is new.
+    """
     if not tokens:
         return True, []
     names, command = [f"      {token.description}" for token in tokens], f"{program_name()} init -create-tokens"
@@ -342,7 +355,10 @@ def _create_new_tokens(tokens: Sequence[HostToken], record: _Record | None) -> t
 
 
 def _require_record(args: Arguments, record: _Record | None, flag: str) -> _Record:
-    """Return the record for an option that applies to the whole directory."""
+    """Return the record of the earlier runs, for a `flag` that applies to the whole directory.
+
+    Raise `UsageError` if hosts or other options are given too, and `CommandError` if there is no record.
+    """
     if args.positional or set(args.explicit) - {flag, "format"}:
         raise UsageError(f"-{flag} applies to all folders of this directory. Leave out the hosts and the other options")
     if record is None:
@@ -414,7 +430,10 @@ def _parse_arguments(args: Arguments, former: _Record | None, datacenters: Mappi
 
 
 def _choose_history_prefixes(args: Arguments, former: _Record | None) -> tuple[str, ...]:
-    """Return the prefixes of this run, or else those of the last one: a server erases the values of a prefix that it loses."""
+    """Return the values of `-history-prefix`, or the previous run's if the flag is not given.
+
+    The old prefixes are kept because a server erases the recorded values of a prefix that is no longer configured.
+    """
     prefixes = args.texts("history-prefix")
     if "" in prefixes:
         raise CommandError("-history-prefix is empty. To record all keys, including secrets, set it to /")
@@ -449,7 +468,7 @@ def _choose_primary(args: Arguments, former: _Record | None, datacenters: Mappin
 
 
 def _name_nodes(clients: Mapping[str, str], servers: Sequence[str]) -> dict[str, str]:
-    """Return the node name of each client agent. `clients` has the chosen ones, or empty texts."""
+    """Return the node name of each client agent. `clients` has the name that the user chose for each, or an empty text."""
     owners = {host.partition(".")[0]: host for host in servers if not is_ip(host)}
     nodes = {}
     for host, chosen in clients.items():
@@ -530,7 +549,10 @@ def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Au
 
 
 def _save_unknown_secrets(replacements: Files, former: _Record) -> None:
-    """Copy each file of secrets that would lose a line which is not derived from `former`. It may be the only copy of a token."""
+    """Back up each file of secrets from which `replacements` would remove a line that has no secret of the record `former`.
+
+    That line may be the only copy of a token.
+    """
     known = [secret.encode() for secret in (former.gossip_key, *former.tokens.values())]
     folder = next(path for number in itertools.count(1) if not os.path.lexists(path := Path(f"replaced_{number}")))
     copies = {}

@@ -29,7 +29,7 @@ _NOT_ACQUIRED: Final = "Shutdown triggered or timeout during lock acquisition"
 
 
 class _Stop:
-    """Reason for which the program is stopped. The first reason counts."""
+    """Reason for stopping the program. If several reasons occur, only the first is kept."""
 
     def __init__(self) -> None:
         self.guard: Guard | None = None
@@ -100,7 +100,7 @@ def _log(args: Arguments, text: str) -> None:
 def _acquire(
     args: Arguments, client: Client, prefix: str, open_session: Callable[[], Session]
 ) -> tuple[DistributedLock, Session]:
-    """Wait for the lock until the timeout, also through outages and the end of its session. Raises `CommandError`."""
+    """Wait for the lock until the timeout, even if the cluster has an outage or the session ends. Raises `CommandError`."""
     with error_context("Lock setup failed: failed to create session"):
         session = open_session()
     lock = _create_lock(args, client, prefix, session.id)
@@ -183,7 +183,10 @@ def _run_program(args: Arguments, lock: DistributedLock, session: Session, stop:
 
 
 def _monitor_lock(lock: DistributedLock, session: Session, retries: int, guard: Guard, stop: _Stop) -> None:
-    """Confirm the lock to the guard, until it is lost or checking it still fails after `retries` retries."""
+    """Check repeatedly that the lock is still held, and report each success to the guard process.
+
+    Stop when the lock is lost, or when a check still fails after `retries` retries.
+    """
     index, failures = 0, 0
     while failures <= retries:
         try:

@@ -71,7 +71,7 @@ _FIELDS_BY_FLAG: Final[Mapping[str, str]] = {
     "disable-upgrade-migration": "DisableUpgradeMigration",
     "upgrade-version-tag": "UpgradeVersionTag",
 }
-"""Fields by flag, in the order of the output."""
+"""Field of the autopilot configuration that each flag sets, in the order of the output."""
 
 _QUOTED_FIELDS: Final = frozenset({"RedundancyZoneTag", "UpgradeVersionTag"})
 
@@ -110,7 +110,10 @@ def _encode_setting(args: Arguments, flag: str) -> object:
 
 
 def _add_builds(args: Arguments, servers: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the servers with their release as `Version`. One that the agent does not list keeps the version of its API."""
+    """Return the servers with `Version` set to the release from their gossip tags.
+
+    A server that is missing from the agent's list of members keeps the version that the API has reported.
+    """
     with error_context("Error retrieving members"):
         response = create_client(args).get("/v1/agent/members", accept=(200, 403))
     members = response.json() or () if response.status == 200 else ()

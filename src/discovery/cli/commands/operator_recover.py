@@ -35,7 +35,7 @@ _CONFIRMATION: Final = "yes"
 
 
 class _Salvage(NamedTuple):
-    """Plan for a damaged group beside the main one, such as `range 7`."""
+    """Recovery plan for a damaged Raft group other than the main one, such as `range 7`."""
 
     name: str
     best: Survivor
@@ -100,7 +100,10 @@ def _create_plans(args: Arguments) -> tuple[RecoveryPlan | None, list[_Salvage],
 
 
 def _plan_group(name: str, replicas: Mapping[Path, ServerId], notes: list[str]) -> _Salvage | None:
-    """Return None if a group needs no change or allows none. A refusal goes to `notes`, so that the other groups continue."""
+    """Return the recovery plan for one Raft group, or None if the group needs no change or cannot be recovered.
+
+    The reason for a refusal is added to `notes` instead of being raised, so that the other groups can continue.
+    """
     own, *copies = replicas.items()
     others = []
     try:
@@ -283,4 +286,4 @@ RECOVER: Final = Action(
 
 # mypy does not accept a named tuple as a callable.
 run: Final[Callable[[Sequence[str]], int]] = partial(RECOVER.__call__, load_schema=lambda: Schema(()))
-"""The command for the main group alone."""
+"""Variant of the command that knows no features, and so recovers only the main Raft group."""

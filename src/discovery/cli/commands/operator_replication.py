@@ -1,4 +1,4 @@
-"""`operator replication`: state of the copies in a secondary datacenter, and the consent to follow another primary one."""
+"""`operator replication`: shows a secondary datacenter's replication, and allows it to follow a new primary datacenter."""
 
 import sys
 from typing import Any, Final

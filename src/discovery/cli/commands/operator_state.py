@@ -16,7 +16,7 @@ from discovery.model.duration import Duration
 _COMPARISON_PATH: Final = "/v1/operator/state/comparison"
 _POLL_SECONDS: Final = 2.0
 _MAX_POLL_SECONDS: Final = 30.0
-"""Limit for the pause between two comparisons, each of which reads the whole state on all servers."""
+"""Maximum pause between two comparisons, each of which reads the whole state on all servers."""
 
 
 def _compare(args: Arguments) -> int:

@@ -42,7 +42,11 @@ def _format_totals(usage: _Usage) -> str:
 
 
 def _format_section(title: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], *, has_sums: bool) -> str:
-    """Return a table with its title. Each row begins with its datacenter. Only a table with `has_sums` shows it."""
+    """Return a table with its title.
+
+    Each row begins with its datacenter. With `has_sums`, the table shows that column and a row of totals. Otherwise it shows
+    neither.
+    """
     if has_sums:
         _, *values = zip(*rows, strict=True)
         sums = [sum(column) if isinstance(column[0], int) else "" for column in values]

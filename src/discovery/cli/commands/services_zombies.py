@@ -29,7 +29,10 @@ HealthEntry = Mapping[str, Any]
 
 
 class Zombie(NamedTuple):
-    """Instance that may be left over. `why` is for people, `reason` for programs: `dead-node`, `duplicate` or `critical`."""
+    """Instance whose registration may be left over.
+
+    `why` explains this to people. `reason` is a code for programs: `dead-node`, `duplicate` or `critical`.
+    """
 
     service: str
     id: str
@@ -53,7 +56,7 @@ def find_zombies(entries: Sequence[HealthEntry], *, long_critical: Collection[Cr
 
 
 def find_critical_checks(entries: Iterable[HealthEntry]) -> set[CriticalCheck]:
-    """Return all critical checks except `serfHealth`, which has its own reason."""
+    """Return all critical checks except `serfHealth`, whose failure is reported as `dead-node`."""
     checks = (check for entry in entries for check in entry["Checks"])
     return {
         CriticalCheck(check["Node"], check["ServiceID"], check["CheckID"])
@@ -113,7 +116,10 @@ def _find_duplicates(entries: Iterable[HealthEntry]) -> Iterable[Zombie]:
 
 
 def _is_one_program(group: Sequence[HealthEntry]) -> bool:
-    """Return whether the instances of one address are a single one, or healthy services with different names on one node."""
+    """Return whether the instances that share an address and port are probably one program, and so not duplicates.
+
+    That holds for a single instance, and for services with different names on one node without a critical check.
+    """
     nodes, names = {entry["Node"]["Node"] for entry in group}, {entry["Service"]["Service"] for entry in group}
     return len(group) == 1 or (len(nodes) == 1 and len(names) == len(group) and not find_critical_checks(group))
 

@@ -159,7 +159,10 @@ def _measure_keys(args: Arguments, file: BinaryIO, conversion: Any) -> list[dict
 
 
 def _find_format(schema: Schema, file: BinaryIO) -> SnapshotFormat | None:
-    """Return the format of a snapshot of another program. None for ours, for pipes, and if `verify` will report damage."""
+    """Return the format of a snapshot that another program, such as Consul, has written.
+
+    Return None for our own snapshots, for a pipe, and for a damaged file, which the verification reports later.
+    """
     if not file.seekable():
         return None
     try:
@@ -206,7 +209,11 @@ def _restore(args: Arguments) -> None:
 
 
 def _asks(args: Arguments) -> bool:
-    """Return whether to ask: only on a terminal, and never under the name `consul`, whose scripts expect no question."""
+    """Return whether to ask the user for a confirmation.
+
+    This needs a terminal. It never happens with `-yes`, with JSON output, or under the name `consul`, whose scripts expect no
+    question.
+    """
     is_terminal = bool(sys.stdin and sys.stdin.isatty() and sys.stdout.isatty())
     return is_terminal and not (args.flag("yes") or is_json(args) or program_name() == "consul")
 
@@ -234,7 +241,10 @@ def _restore_all(args: Arguments, name: str) -> None:
 
 
 def _has_tokens(schema: Schema, file: BinaryIO, conversion: Any) -> bool:
-    """Return whether a snapshot is known to have tokens. The servers may be able to read one that this program cannot."""
+    """Return whether a snapshot contains ACL tokens.
+
+    Return False if this program cannot read it, because the servers may still be able to.
+    """
     try:
         return any(section == "acl_tokens" for section, _ in _read_sections(schema, file, conversion))
     except RequestFailed:
@@ -282,7 +292,10 @@ def _list_keys(label: str, keys: Sequence[str], limit: int | None = _MAX_LISTED_
 
 
 def _check_prefixes(args: Arguments, prefixes: Iterable[str], changed: Sequence[str]) -> None:
-    """Require a confirmation for prefixes that are also keys, if other keys would change: the user may mean that key alone."""
+    """Warn if a prefix of `-only` that is also a key would change other keys, because the user may mean only that key.
+
+    If no confirmation can be asked for and `-yes` is missing, raise `CommandError` instead.
+    """
     for prefix in prefixes:
         if args.flag("yes") or prefix.endswith("/") or not any(key != prefix and key.startswith(prefix) for key in changed):
             continue
@@ -371,14 +384,17 @@ def _read_current_keys(client: Client, keys: set[str], prefixes: tuple[str, ...]
 
 
 def _digest(flags: int, value: bytes) -> bytes:
-    """Return a digest of the content of a key. The values may not fit into memory."""
+    """Return a digest of a key's flags and value. Keys are compared by digest, because all values may not fit into memory."""
     return hashlib.sha256(b"%d %b" % (flags, value)).digest()
 
 
 def _write(
     client: Client, entries: Iterator[DirEntry], written: set[str], deleted: list[str], current: dict[str, _StoredKey]
 ) -> None:
-    """Change the keys that are still as in `current`. Raises `CommandError` afterwards if others remain."""
+    """Write and delete the selected keys, but only those that are unchanged since `current` was read.
+
+    If any key was skipped, raise `CommandError` at the end.
+    """
     writes = (KeyChange(entry.key, entry.flags, entry.value or b"") for entry in entries if entry.key in written)
     changes = chain(islice(writes, len(written)), map(KeyChange, deleted))
     remaining = {*written, *deleted}

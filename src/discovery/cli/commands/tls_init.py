@@ -1,7 +1,7 @@
 """`tls init`: the certificates, the gossip key and the configuration files of a cluster.
 
 The command writes one folder for each host. If it runs again in the same directory, it creates only what is missing, with the
-same authority and gossip key. It remains for the clusters that it has set up; `init` writes more.
+same authority and gossip key. `init` writes a more complete setup. This command remains for clusters that were set up with it.
 """
 
 import json
@@ -77,7 +77,7 @@ def _init(args: Arguments) -> None:
 
 
 def _check_arguments(args: Arguments, servers: Sequence[str], clients: Sequence[str]) -> None:
-    """Refuse arguments before the first file is written."""
+    """Refuse invalid arguments before the first file is written."""
     check_names(servers, clients, args.text("dc"))
     if Path(RECORD_FILE).exists() and not Path(GOSSIP_KEY_FILE).exists() and list_hosts("server"):
         # A new gossip key would not fit the files that are there.

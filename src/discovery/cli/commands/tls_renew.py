@@ -64,9 +64,10 @@ def _renew(args: Arguments) -> None:
 
 
 def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, str]]:
-    """Return the files below this directory that are renewed, and the reason for each other file with a certificate.
+    """Return the certificate files below the current directory to renew, and why each other such file is skipped.
 
-    A certificate is renewed if the hosts trust its authority. A new signature would give any other one access to the cluster.
+    Besides the hosts' own certificates, a certificate is renewed only if the hosts trust its authority. Signing any other
+    certificate would give its owner access to the cluster.
     """
     hosts = set(Path().glob("*/tls/agent.pem"))
     trusted = [one for path in (Path(authority_path), *Path().glob("*/tls/ca.pem")) for one in _read_all(path)]

@@ -45,7 +45,7 @@ def _run(parsed: Arguments) -> int:
         else:
             loaded = load(features, sources)
             check_configuration(features, loaded)
-            # These are no errors, because the agent may run as another user, and systemd creates directories for it.
+            # These are not errors, because the agent may run as another user, and systemd creates directories for it.
             unusable = [f"{text}. An agent of this user would not start." for text in find_unusable_paths(loaded)]
             if not unusable:
                 check_data_dir(features, loaded)

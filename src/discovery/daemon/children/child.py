@@ -1,4 +1,4 @@
-"""The side of a child process: its priority, its signals, its log and its end."""
+"""Code that runs in a child process of the agent: it sets up priority, signals and logging, and ends the process."""
 
 import asyncio
 import logging
@@ -21,14 +21,20 @@ from ..process_control import end_with_parent
 from .channel import Channel, LogLine
 
 NICENESS: Final = 3
-"""Halves the share of a busy processor. With more, a child would hardly run on a machine whose services use all processors."""
+"""Nice value of a child process, which halves its share of a busy processor.
+
+With a higher value, a child would hardly run on a machine whose services use all processors.
+"""
 OOM_SCORE_ADJUSTMENT: Final = 800
 _BLOCKED_SECONDS: Final = 60
 """Time after which the kernel ends a child whose event loop does not run."""
 
 
 def run_child(serve: Callable[[Channel, Sequence[socket.socket]], Awaitable[None]]) -> NoReturn:
-    """Run `serve` with the channel and the inherited sockets, and then end the process. It must return if the channel closes."""
+    """Run `serve` with the channel to the agent and the inherited sockets, and then end the process.
+
+    `serve` must return when the channel closes.
+    """
     # A signal to all processes of the program is meant for the agent, which ends its children itself.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, signal.SIG_IGN)

@@ -1,4 +1,4 @@
-"""The agent's side of a child process: its start, its log, its restart and its end."""
+"""Code with which the agent starts a child process, logs its output, restarts it and ends it."""
 
 import asyncio
 import logging
@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 _FIRST_PAUSE_SECONDS: Final = 0.1
 _MAX_PAUSE_SECONDS: Final = 10.0
 _STABLE_SECONDS: Final = 10.0
-"""Lifetime after which the pause before a restart is the shortest one again."""
+"""Time for which a child must have run so that the pause before its restart is reset to the minimum."""
 _EXIT_SECONDS: Final = 10.0
 """Time that a child has to end after its channel has closed."""
 _VARIABLES: Final = ("PATH", "HOME", "TMPDIR", "TZ", "LANG", "LC_", "LD_", "DYLD_", "PYTHON", "OPENSSL_")
@@ -29,10 +29,10 @@ _VARIABLES: Final = ("PATH", "HOME", "TMPDIR", "TZ", "LANG", "LC_", "LD_", "DYLD
 
 
 class Supervisor:
-    """Supervisor of one child process, which runs `module`. That calls `child.run_child`, and inherits `sockets`.
+    """Supervisor of one child process. The child runs `module`, which must call `child.run_child`, and inherits `sockets`.
 
-    `serve` is called for each start. It sends the settings, and handles messages until the channel closes. `variables` are
-    added to the environment, and must not be secret.
+    `serve` is called for each start of the child. It sends the settings, and handles messages until the channel closes.
+    `variables` are added to the child's environment, and must not be secret.
     """
 
     def __init__(

@@ -46,7 +46,7 @@ from .shared_queries import SharedQueries
 from .views import Views
 
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
-"""Range from which the time until the next change of the preferred server is drawn."""
+"""Minimum and maximum time until the agent switches to another server, to spread the load. The time is random."""
 
 
 class ClientMode:
@@ -227,7 +227,10 @@ class ClientMode:
                 self._shared_queries.on_write()
 
     def _send(self, method: Method[Request, Reply], request: Request) -> Awaitable[Reply]:
-        """Send a request to a server, or straight to the Raft group of its keys."""
+        """Send a request to a server.
+
+        A request for keys that a separate Raft group (a range) stores goes straight to that group.
+        """
         router = self.key_router
         is_local = getattr(request, "datacenter", "") in ("", self._datacenter)
         if router is not None and is_local and method in router.methods and router.takes(method, request):
@@ -246,7 +249,7 @@ class ClientMode:
         return limit_silence(await self._use_views(forward, method, request)) or WatchedReply(await forward(method, request))
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
-        """Ask a server about a token. Fail soon if none can be reached, because a client of the agent waits."""
+        """Fetch a token's permissions from a server. Fail soon if no server can be reached, because a caller is waiting."""
         async with as_timely_reply(self):
             try:
                 return (await self.look_up(methods.ACL_PERMISSIONS, request)).reply
@@ -288,7 +291,7 @@ class ClientMode:
         return is_allowed
 
     def _find_router(self, key: str) -> KeyRouter | None:
-        """Return the router if another Raft group stores a key."""
+        """Return the router for keys in ranges if a Raft group other than the main one stores `key`, and otherwise None."""
         return self.key_router if self.key_router is not None and self.key_router.find_group(key) else None
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> tuple[()]:
@@ -296,7 +299,7 @@ class ClientMode:
         return ()
 
     def _admit(self, requests: Sequence[Request]) -> tuple[list[Request], list[Exception]]:
-        """Count requests. Return those within the rate limit, and an error for each of the following ones."""
+        """Apply the rate limit. Return the first requests, which are within the limit, and an error for each of the others."""
         now = runtime.monotonic()
         admitted = list(takewhile(lambda _: self._rate_limit.try_acquire(now), requests))
         self._metrics.client_rpc.inc_many(1.0, len(requests))
@@ -339,7 +342,7 @@ class ClientMode:
         return False
 
     def leader_contact(self) -> None:
-        """Return None: a client has no contact to the leader of its own."""
+        """Return None, because only servers track their contact with the leader."""
 
     async def confirm_consistency(self) -> bool:
         return False

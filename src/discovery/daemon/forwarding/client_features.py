@@ -15,7 +15,10 @@ from discovery.transport.dialer import Dialer
 
 
 class ClientContext(Protocol):
-    """What a client agent offers to `run(client)` in a feature's `client.py`. That task is cancelled when the tag is gone."""
+    """Interface that a client agent passes to `run(client)` in a feature's `client.py`.
+
+    The task of `run` is cancelled when no live server has the feature's gossip tag any more.
+    """
 
     options: Options
     access: AccessOptions

@@ -1,9 +1,16 @@
-"""Permissions on client agents: a server is queried once for each token, and then reports every change.
+"""Permissions of tokens on a client agent, which caches them and lets a server report every change.
 
-For each token in use, a blocking query waits at a server. So a deleted token or a changed policy takes effect within a second.
-Only a reply in the default consistency mode confirms a token: a server that does not keep up with the leader forwards such a
-query, or fails it. While no server confirms a token, `acl.down_policy` decides. Unless it is `allow`, it never accepts a token
-that no server has returned before.
+A client agent needs a token's permissions for many requests, but only servers store tokens. A cache with a fixed lifetime would
+accept a deleted token until its entry expires. So for each token in use, the agent keeps a blocking query open at a server.
+
+A token is *confirmed* by a reply in the default consistency mode. A server that lags behind the leader forwards such a query or
+fails it, so the reply is current. An example:
+
+1. The first request with a token arrives. The agent fetches the permissions, stores them, and starts the blocking query.
+2. Later requests use the stored permissions without a call.
+3. An operator changes a policy or deletes the token. The blocking query returns, and the change applies within a second.
+4. If no server confirms the token, the stored permissions remain valid for the cache's TTL. Then `acl.down_policy` decides.
+   Unless that is `allow`, the agent never accepts a token that no server has returned before.
 """
 
 import asyncio
@@ -34,11 +41,14 @@ from discovery.telemetry.logs import describe_error
 _log = logging.getLogger(__name__)
 
 _CAPACITY: Final = 1024
-"""Number of tokens whose permissions are stored."""
+"""Maximum number of tokens whose permissions are stored."""
 _UNUSED_SECONDS: Final = 300.0
-"""Time without requests after which no server is queried for changes any more. The last permissions remain for an outage."""
+"""Time without requests after which the agent stops watching a token for changes.
+
+The last known permissions stay stored, for use during an outage.
+"""
 _PACING: Final = Pacing(max_retry_seconds=1.0)
-"""A token that was deleted during an outage must stop working within a second after it."""
+"""Short pauses between retries, so that a token deleted during an outage stops working within a second of its end."""
 _GRACE_SECONDS: Final = 5.0
 _MIN_WAIT_SECONDS: Final = 1.0
 
@@ -55,7 +65,7 @@ class _Known:
         self.update(identity, reply, now)
         self.used_at = now
         self.is_connected = True
-        """Whether the last query was confirmed."""
+        """Whether a server answered the last query for this token. If not, the rules for an outage apply."""
         self.task: asyncio.Task[None] | None = None
         """Task that waits for changes, or None if the token was not used recently."""
 
@@ -67,9 +77,9 @@ class _Known:
 
 
 class ClientIdentityResolver:
-    """Resolver of a client agent (`http.request.identities.Identities`).
+    """Resolver of tokens on a client agent. It implements `acl.resolver.Identities`.
 
-    `read` queries a server, and fails soon if there is none. `wait` does so for a blocking query.
+    `read` fetches permissions from a server, and fails soon if there is none. `wait` sends the same request as a blocking query.
     """
 
     def __init__(
@@ -136,7 +146,7 @@ class ClientIdentityResolver:
         return cancel
 
     def forget_all(self) -> None:
-        """Look up each token again before its next use."""
+        """Drop all stored permissions, so that each token is looked up again before its next use."""
         for secret in list(self._known.keys()):
             self._forget(secret)
             self._notify(secret)
@@ -185,7 +195,10 @@ class ClientIdentityResolver:
         return self._use(secret, self._store(secret, reply, self._clock()), is_connected=True)
 
     async def _look_up_without_leader(self, secret: str) -> Identity:
-        """Apply `acl.down_policy` to the later of the cached permissions and those that any server has stored."""
+        """Resolve a token with a stale read, after the normal read has failed.
+
+        Take the newer of that reply and the cached permissions, and let `acl.down_policy` decide whether they may be used.
+        """
         reply, known = await self._ask(secret, allow_stale=True), self._known.get(secret)
         if reply is not None and (known is None or reply.index >= known.index):
             if not reply.found:
@@ -212,7 +225,7 @@ class ClientIdentityResolver:
         return known
 
     def _use(self, secret: str, known: _Known, *, is_connected: bool) -> Identity:
-        """Follow the changes of a token, and return its identity."""
+        """Return the identity of a token, and start watching the token for changes unless a task already does."""
         known.is_connected, known.used_at = is_connected, self._clock()
         if known.task is None:
             known.task = self._tasks.spawn(keep_running(self._receive_changes, secret, known))
@@ -243,7 +256,10 @@ class ClientIdentityResolver:
         known.task = None
 
     async def _receive_change(self, secret: str, known: _Known, index: int) -> int | None:
-        """Store the permissions after a change, or after the time for which they may be cached. None: the token is unused."""
+        """Run one blocking query for a token's permissions, store the reply, and return its index.
+
+        Return None without a query if the token is no longer in use.
+        """
         is_used = secret in self._listeners or self._clock() - known.used_at < _UNUSED_SECONDS
         if not is_used or self._known.get(secret) is not known:
             return None

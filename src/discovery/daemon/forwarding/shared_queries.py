@@ -1,10 +1,11 @@
-"""Identical blocking queries of a client agent share one call to a server.
+"""Sharing of one call to a server between identical blocking queries on a client agent.
 
-Queries are identical if they differ at most in their wait time. They have the same token, because a server can learn before this
-agent that two tokens no longer have the same permissions.
+Queries are identical if they differ at most in their wait time. They must have the same token, not only equal permissions,
+because a server can learn before this agent that the permissions of two tokens now differ.
 
-A query joins a call whose reply may be on its way already. So it does not join if that reply could lack a write that the caller
-must see: after a write through this agent, and in consistent mode once the call has been sent.
+When a query joins a call, the server may already have sent the reply. That reply could lack a write that the new caller must see.
+So a query starts its own call in two cases: if a write has passed through this agent since the existing call began, or if the
+query is in consistent mode and the existing call has been sent.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ from discovery.model.requests import QueryMeta, QueryOptions
 from discovery.tasks import cancel_task, start_task
 
 _MAX_EXTENSION: Final = 17 / 16
-"""Servers extend a wait by up to a sixteenth."""
+"""Maximum factor by which a server extends the wait time of a blocking query."""
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int)
 """Encoder that writes `Duration` fields as integers."""
 
@@ -43,7 +44,10 @@ class _Call:
 
 
 class SharedQueries:
-    """Executes blocking queries through `send`. The two times are those of the options with these names, in seconds."""
+    """Executor of blocking queries that calls `send` once for all identical ones.
+
+    `default_query_time` and `max_query_time` are the configuration options of the same names, in seconds.
+    """
 
     def __init__(self, send: Send, *, default_query_time: float, max_query_time: float) -> None:
         self._send = send
@@ -53,7 +57,7 @@ class SharedQueries:
         """Calls that further queries may join."""
 
     def on_write(self) -> None:
-        """Let further queries start new calls. Call this when a write has ended, also with an error."""
+        """Keep later queries from joining the calls that are open now. Call this after each write, even if it failed."""
         self._calls.clear()
 
     async def call(self, method: Method[Any, Any], request: QueryOptions) -> Any:
@@ -77,7 +81,7 @@ class SharedQueries:
         return _take_reply(call)
 
     async def _wait(self, key: bytes, call: _Call, seconds: float | None) -> bool:
-        """Return whether `call` has ended within `seconds`. The last query that leaves cancels it."""
+        """Wait up to `seconds` for `call`, and return whether it has ended. Cancel the call if no other query waits for it."""
         call.callers += 1
         try:
             await asyncio.wait([call.task], timeout=seconds)

@@ -1,10 +1,39 @@
-"""Views of a client agent: the instances of watched services, which subscriptions to a server keep current.
+"""Views: a client agent's copies of the instances of watched services, which a server keeps current.
 
-A view answers `Health.ServiceNodes` for stale reads and for blocking queries. All other reads, and all that a view cannot answer
-at the moment, are forwarded, so that errors are those of the servers. A view is not used while it has no server, and not for
-default consistency while its server has no leader.
+A client agent stores no catalog. If it forwarded every blocking query for a service, a server would send all instances again
+after each change, once for each different query of each agent. So the agent keeps a copy of the instances, receives only the
+changes, and answers `Health.ServiceNodes` itself.
 
-Tokens share a view if both this agent and the server find that they have the same permissions.
+Terms:
+
+- A *view* is the copy of one service's instances, as one set of permissions may see them, with the index of its last change.
+- A *subscription* is the stream from a server that feeds a view. It begins with a *snapshot* of all instances. Then come updates
+  with the changed instances, and heartbeats.
+- A service is *watched* if it gets a blocking query, or a second stale read within 10 s. This starts a view. The view ends after
+  five minutes without reads.
+
+The rule: a view answers only stale reads and blocking queries, and only if all of these conditions hold.
+
+- Its subscription is connected, and the server has not been silent for too long.
+- For a query in the default consistency mode, that server has had recent contact with a leader.
+- The view is at least as new as every reply that this agent has returned for the service. So an index does not go back.
+- The caller's token has the permissions for which the server filters the view. Tokens share a view if both this agent and the
+  server find that their permissions are equal.
+
+All other reads are forwarded to a server, so callers get the server's own errors. A blocking query first waits for a short time
+for its view to become usable.
+
+An example:
+
+1. A proxy sends a blocking query for `web` with index 40. The agent subscribes, and receives 500 instances at index 40.
+2. Nine more proxies send such queries, with tokens that have the same permissions. All ten wait on the same view.
+3. One instance fails at index 41. The server sends only that instance, and the agent answers all ten queries from the view.
+4. The server fails. The view stops answering, and the next queries keep waiting at the agent.
+5. After a random delay, the agent subscribes at another server from index 41, and the view answers again. If that takes longer
+   than `performance.rpc_hold_timeout`, the waiting queries are forwarded.
+
+To forward the queries at once in step 4 would be simpler. But then all agents of the failed server would send all their queries
+to the remaining servers at the same moment.
 """
 
 import asyncio
@@ -44,26 +73,33 @@ _log = logging.getLogger(__name__)
 
 MAX_VIEWS = 1024
 MAX_INSTANCES = 100_000
-"""Limit for the instances in all views together."""
+"""Maximum number of instances in all views together."""
 MAX_KEY_LENGTH: Final = 512
-"""Limit for the characters in service, datacenter and token together."""
+"""Maximum total length of a request's service name, datacenter and token. Longer requests never use a view."""
 _MAX_SERVICES: Final = 4096
 UNUSED_SECONDS = 300.0
 """Time without reads after which a view ends."""
 REPEAT_SECONDS = 10.0
-"""Time within which a second stale read starts a view. A view with a more recent read does not yield to another one."""
+"""Time for which a service counts as in use after a read.
+
+A second stale read within this time starts a view. A view that was read within this time is not ended to make space for another
+view.
+"""
 SNAPSHOT_SECONDS = 0.025
-"""Time after the start of a view in which stale reads wait for its instances, so that a server does not send them twice."""
+"""Maximum time after the start of a view for which stale reads wait for its first instances.
+
+If these reads were forwarded at once, the server would send the same instances twice.
+"""
 RETRY_SECONDS = 60.0
-"""Time without subscriptions after a server lacked the method, or to a service that exceeded the limit."""
+"""Pause before new subscriptions: to any service if a server lacks the method, or to one that exceeded `MAX_INSTANCES`."""
 SPREAD_SECONDS = 2.0
 """Longest random delay before a lost subscription is resumed. It doubles with each failure in a row, up to eight times that."""
 SILENCE_SECONDS = 1.5 * HEARTBEAT_SECONDS
 """Time without an update or a heartbeat after which a view is not used."""
 MAX_CONTACT_SECONDS: Final = 2.0
-"""Time without a message of the leader after which the data of a server does not serve default consistency."""
+"""Maximum time since a server last heard from the leader. Beyond it, the views that this server feeds answer only stale reads."""
 _CATCH_UP_SECONDS: Final = 0.5
-"""Time for which a read waits for an index that this agent has returned before."""
+"""Maximum time for which a read waits for data that is as new as an earlier reply of this agent."""
 
 Forward = Callable[[ServiceSpecificRequest], Awaitable[IndexedCheckServiceNodes]]
 Subscribe = Callable[[ServiceSpecificRequest, str], AsyncGenerator[ServiceUpdate, None]]
@@ -76,14 +112,17 @@ class ViewReply(IndexedCheckServiceNodes, frozen=True, kw_only=True):
 
 
 class _Key(NamedTuple):
-    """Key of a view. `name` is not folded, because rules distinguish spellings."""
+    """Key of a view. `name` keeps its letter case, because ACL rules distinguish `web` from `Web`."""
 
     name: str
     connect: bool
     datacenter: str
     sharing_key: str
     token: str
-    """Empty, unless this agent cannot compare permissions: without ACLs, and in another datacenter."""
+    """Token of the requests, if ACLs are off on this agent or the service is in another datacenter.
+
+    In those cases the agent cannot compare permissions, so each token gets its own view. Otherwise this is empty.
+    """
 
 
 class _Service:
@@ -94,14 +133,14 @@ class _Service:
     def __init__(self, topic: Topic) -> None:
         self.topic = topic
         self.index = 0
-        """Highest index that the data of a reply has had."""
+        """Highest index of the data that this agent has returned for the service. A view with a lower index must not answer."""
         self.found_at = -math.inf
         """Time of the last stale read for which a server returned instances."""
         self.retry_at = -math.inf
 
 
 class _View:
-    """Instances at `index`, in the order of the servers. `request` is the subscription."""
+    """Local copy of a service's instances at `index`, sorted as servers sort them. `request` is sent to subscribe."""
 
     def __init__(self, key: _Key, request: ServiceSpecificRequest, topic: Topic) -> None:
         self.key = key
@@ -112,16 +151,17 @@ class _View:
         self.instances: list[CheckServiceNode] = []
         self._keys: list[tuple[str, str]] = []
         self.status: ServiceUpdate | None = None
-        """Last update without its instances. None: the view has no server."""
+        """Last update from the server, without its instances. It is None while the view has no working subscription."""
         self.received_at = self.used_at = runtime.monotonic()
         self.waiting = 0
         self.is_ended = False
         self.task: asyncio.Task[None] | None = None
 
     async def apply(self, update: ServiceUpdate) -> bool:
-        """Apply an update, and return whether it changes the replies, except for their age. Raises `ViewInvalid`.
+        """Apply an update, and return whether replies from this view change in more than their age. Raises `ViewInvalid`.
 
-        Reads see the former instances until it is complete. Unchanged instances stay the same objects.
+        A large update is applied with pauses, and reads see the old instances until it is complete. Unchanged instances stay the
+        same objects.
         """
         if update.is_snapshot or update.nodes or update.removed:
             keys, instances = ([], []) if update.is_snapshot else (self._keys.copy(), self.instances.copy())
@@ -153,7 +193,10 @@ class _View:
 
     @property
     def reply_index(self) -> int:
-        """Index of a direct read, which is higher than `index` if the permissions have changed later than the instances."""
+        """Index that a server would return for the same read.
+
+        It is higher than `index` if the permissions have changed more recently than the instances.
+        """
         return max(self.index, self.status.changed_index if self.status else 0)
 
     def has_leader(self) -> bool:
@@ -280,7 +323,10 @@ class Views:
         return service
 
     def _is_permitted(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> bool:
-        """Return whether the server would filter a request as it filters a view, as far as that is known yet."""
+        """Return whether the server would show this request the same instances as it shows the view.
+
+        Return True while the view has no server, because the view's permissions are unknown until its next update.
+        """
         if view.status is None or view.status.permissions == identity.authorizer.key:
             return True
         # The token of the view has just changed, or its permissions are those of another datacenter.
@@ -295,7 +341,10 @@ class Views:
         )
 
     async def _wait(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> ServiceSpecificRequest | None:
-        """Wait until a view can answer a blocking query. Else return the request for a server."""
+        """Wait until the view can answer a blocking query, and return None.
+
+        If the view cannot answer, return the request to forward to a server, with a shortened wait time.
+        """
         options, min_index, first_index = self._options, request.min_query_index, view.index
         wait = draw_wait(
             request.max_query_time / 1e9, self._rng, default=options.default_query_time, limit=options.max_query_time
@@ -357,7 +406,10 @@ class Views:
             await get_scheduler().wait()
 
     def _is_still_valid(self, token: str, identity: Identity) -> bool:
-        """Return whether a token has the same permissions as before a wait. An expiry and an outage are not notified."""
+        """Return whether a token still has the permissions of `identity`.
+
+        Call this after a wait, because no callback reports that a token has expired or that the servers are unreachable.
+        """
         try:
             return self._identities.find(token).sharing_key == identity.sharing_key
         except DiscoveryError:
@@ -465,7 +517,7 @@ class Views:
         self._notify(view.topic)
 
     def _may_resume(self, view: _View, error: DiscoveryError) -> bool:
-        """Handle the end of a subscription. Return whether the view remains."""
+        """Handle the error that has ended a subscription. Return whether to keep the view and subscribe again."""
         _log.debug("subscription ended", extra=fields(service=view.key.name, error=error))
         if is_unknown_method(error):
             self._retry_at = max(self._retry_at, runtime.monotonic() + RETRY_SECONDS)
@@ -509,7 +561,10 @@ class Views:
             self._notify(view.topic)
 
     def _fits(self, view: _View) -> bool:
-        """End unused views until all instances are within the limit. Return False if `view` has to end for that."""
+        """End unused views until all views together have at most `MAX_INSTANCES`.
+
+        Return False if that is not enough. The caller must then end `view`.
+        """
         while self._instance_count > MAX_INSTANCES:
             if not self._end_unused():
                 _log.warning(
