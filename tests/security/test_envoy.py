@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model.proxy_values import _VARIABLES
+from discovery.features.mesh.proxy_values import _VARIABLES
 from tests.cluster.agents import Agent, until
 from tests.features.mesh.xds.proxies import ACL, REFUSED, Mesh, new_port, request
 from tests.transport.peers import needs

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.features.mesh.envoy.api_gateway import convert_route
+from discovery.features.mesh.proxy_values import check_entry
 from discovery.features.mesh.state.entry_limits import measure_entry, require_limits
 from discovery.model.config_entries import FIXED_NAMES, WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
 from discovery.model.duration import decode_duration
@@ -20,7 +21,6 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.filters.syntax import Comparison, Expression, FilterError, Not, parse_filter
 from discovery.model.naming import match_names
 from discovery.model.patterns import InvalidPattern, PatternBudget
-from discovery.model.proxy_values import check_entry
 
 from . import api_gateway
 from .base import PROTOCOLS, NewerEntry, find_duplicate, require, validate_parts

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator, Sequence
 
+from discovery.features.mesh.proxy_values import HOST_NAME
 from discovery.model.central_merge import overlay
 from discovery.model.config_entries import WILDCARD
-from discovery.model.proxy_values import HOST_NAME
 
 from .clusters import build_clusters, get_cluster_name
 from .inputs import IngressInputs, Resources

@@ -4,7 +4,7 @@ Each name has a filter chain. Envoy could also select any cluster by the name, b
 which lead to the agent and to the admin interface.
 """
 
-from discovery.model.proxy_values import HOST_NAME
+from discovery.features.mesh.proxy_values import HOST_NAME
 
 from .clusters import HASHING_POLICIES, build_cluster
 from .inputs import Endpoint, MeshGatewayInputs, Resources

@@ -4,7 +4,7 @@ Callers name the service in their TLS handshake (SNI). For each name, the listen
 intentions of that service. No chain accepts other names.
 """
 
-from discovery.model.proxy_values import HOST_NAME
+from discovery.features.mesh.proxy_values import HOST_NAME
 
 from .clusters import build_cluster
 from .inputs import Endpoint, Inputs, LinkedService, Resources, TerminatingInputs

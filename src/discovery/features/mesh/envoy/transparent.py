@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from discovery.features.mesh.ca.identity import service_host
-from discovery.model.proxy_values import HOST_NAME
+from discovery.features.mesh.proxy_values import HOST_NAME
 
 from .clusters import build_clusters
 from .inputs import Destination, Inputs, Resources, TransparentUpstream

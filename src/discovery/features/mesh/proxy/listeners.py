@@ -11,7 +11,7 @@ from typing import Final
 
 from discovery.cli.client import Client
 from discovery.features.mesh.ca.identity import ServiceIdentity, parse_uri, service_host
-from discovery.model.proxy_values import HOST_NAME
+from discovery.features.mesh.proxy_values import HOST_NAME
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
