@@ -1,7 +1,32 @@
-"""Writes the difference between the wanted instances and those of one node of the catalog.
+"""Synchronization of Kubernetes' Services into the catalog, where their instances are registered on one node.
 
-Several agents may do that at once, without a lock. Each write is a check-and-set, and a change by another writer is undone only
-after Kubernetes has been listed again. So an agent with an old copy does not overwrite the work of one with a newer copy.
+Several agents may synchronize the same Kubernetes cluster at once, without a lock or a leader. Each has its own copy of
+Kubernetes' objects, and that copy may be outdated. An agent with an old copy must not undo the work of an agent with a newer
+copy.
+
+Terms:
+
+- The mirror is this agent's copy of Kubernetes' objects. A watch updates it, and a refresh lists all objects again.
+- The wanted instances are the instances that the catalog should have according to the mirror.
+- The stored instances are the instances on the node, as this agent last read or wrote them.
+- A round compares the wanted with the stored instances, and writes the differences.
+- A claim is a Service's request for a name in the catalog. It is lost if the name is already in use (`registrations.admit`).
+
+Two rules protect newer data. First, each write is a check-and-set, so it fails if another writer has changed the instance since
+this agent read it. Second, if a read of the catalog shows a change by another writer, this agent refreshes its mirror before it
+writes to the instances of that Service. The mirror is then newer than the other writer's change.
+
+An example with the agents A and B:
+
+1. A pod of the Service `web` is deleted. A's watch reports that, but B's watch hangs.
+2. A removes the pod's instance from the catalog.
+3. B reads the catalog, as it does every `READ_SECONDS`. It finds that another writer has removed an instance that B's mirror
+   still wants.
+4. B does not register the instance again, but refreshes its mirror first. If Kubernetes is unreachable, B waits.
+5. The refreshed mirror no longer has the pod, so B has nothing to write.
+
+Check-and-set alone would not be enough. After step 3, B knows the catalog's latest state, so its write would succeed and send
+callers to a pod that no longer exists.
 """
 
 import asyncio
@@ -34,21 +59,24 @@ _log = logging.getLogger(__package__)
 READ_SECONDS: Final = 30.0
 """Time between two reads of the catalog. A blocking query would return all instances after each of our own writes."""
 _PAUSE_SECONDS: Final = 0.05
-"""Time after a round in which changes accumulate."""
+"""Pause after a round, so that several changes accumulate and are written together."""
 _UNREADY_SECONDS: Final = 10.0
-"""Duration of a failure from which the pod is not ready. An election is shorter."""
+"""Time for which the synchronization must fail before the agent's pod reports that it is not ready.
+
+A leader election takes less time, so it does not affect readiness.
+"""
 _MAX_OPERATIONS: Final = 127
 _MAX_BYTES: Final = 256 * 1024
 _CLUSTER_META: Final = "external-k8s-cluster"
 _CLUSTER_SERVICE: Final = Key("default", "kubernetes")
-"""Its UID identifies the Kubernetes cluster, and needs no further permission."""
+"""Service whose UID identifies the Kubernetes cluster. The mirror has it anyway, so no further permission is needed."""
 
 
 class _Write(NamedTuple):
     owner: Key
     verb: str
     instance: NodeService
-    """It has the index that the catalog must have."""
+    """Instance to write or delete. Its `modify_index` is the index that the check-and-set expects in the catalog."""
 
 
 class _Conflict(Exception):
@@ -56,7 +84,7 @@ class _Conflict(Exception):
 
 
 class Synchronizer:
-    """Keeps the catalog equal to `mirror`. `read_token` may raise `DiscoveryError`."""
+    """Loop that keeps the node's instances equal to the wanted ones. `read_token` may raise `DiscoveryError`."""
 
     def __init__(
         self,
@@ -76,21 +104,24 @@ class Synchronizer:
         self._wanted: dict[Key, Wanted] = {}
         self._admission = Admission({}, set(), {}, set())
         self._lost: set[Claim] = set()
-        """Lost claims of the last complete round. A plan within a round may rest on old names."""
+        """Claims that were lost in the last complete round.
+
+        Earlier plans within a round do not count, because they may be based on an outdated list of the names in use.
+        """
         self._node: Node | None = None
         self._own_marks: set[str | int] = set()
-        """Cluster IDs and create indexes with which the node has been ours."""
+        """Values by which we recognize the node as ours: the UIDs that our cluster has had, and the node's create indexes."""
         self._stored: dict[Key, dict[str, NodeService]] = {}
         """Our instances in the catalog, by Service and ID."""
         self._other_ids: dict[str, str] = {}
-        """Names of the other instances on our node, by ID. Both are folded."""
+        """Service names of the instances on our node that no synchronizer has registered, by ID. Both are in lower case."""
         self._foreign: set[str] | None = None
         self._pending: set[Key] = set()
         """Services whose instances may differ from the stored ones."""
         self._changed_by_others: set[Key] = set()
         """Services whose stored instances may be newer than the mirror."""
         self._errors: dict[Key, str] = {}
-        """Why the servers have refused a write. It is repeated after the next read of the catalog."""
+        """Error for each Service whose write was refused. The write is repeated after the next read of the catalog."""
         self._problems: dict[Key, list[str]] = {}
         self._is_started = False
         self._writes = metrics.counter(WRITES)
@@ -148,7 +179,10 @@ class Synchronizer:
         self._pending |= changed | self._errors.keys()
 
     async def _read_names(self) -> None:
-        """Find the names that the instances of others have."""
+        """Read the service names that instances from other sources use, and store them in `_foreign`.
+
+        `_foreign` becomes None if ACLs hide some of the names.
+        """
         reply = await self._delegate.call(methods.INTERNAL_SERVICE_SUMMARIES, r.QueryOptions(**self._options))
         own = fold(self._settings.node_name)
         foreign = {
@@ -246,7 +280,7 @@ class Synchronizer:
         return sorted(writes, key=lambda write: write.verb == "cas")
 
     async def _write(self, writes: list[_Write]) -> None:
-        """Apply the writes in one transaction, without those that the servers refuse."""
+        """Apply the writes in one transaction. If the servers refuse some of them, record the errors and retry without those."""
         while True:
             node = self._require_own_node()
             # The first operation creates the node, or makes sure that it is still ours.

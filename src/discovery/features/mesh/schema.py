@@ -1,6 +1,8 @@
-"""Certificate authority of Connect: what servers store, and the messages of its RPC methods.
+"""Records and RPC methods of the service mesh.
 
-Field order and omitted fields are those of Consul's HTTP API, and the messages are those of Consul 1.8.7, as observed.
+They cover the certificate authority, intentions, configuration entries, discovery chains and the topology.
+
+Field order and omitted fields are those of Consul's HTTP API. Messages that Consul 1.8.7 also has follow its observed format.
 """
 
 from ipaddress import IPv4Network
@@ -451,7 +453,7 @@ class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):
 
     `expected_version` is that of the authority that this command replaces, and 0 if there is none. Servers of versions
     without the authority cannot read this command and the next one. The leader writes them only when all servers announce it in
-    their gossip tags (`server.leader.connect_ca`).
+    their gossip tags (`features.mesh.leader.connect_ca`).
     """
 
     authority: CaAuthority

@@ -1,4 +1,36 @@
-"""Loops that ask for changes, and pass them on as jobs for the writer. They raise `DiscoveryError`."""
+"""Loops that read the cluster's changes for the history, and pass them to the writer's thread as jobs.
+
+The history must contain each change once, or else state that changes may be missing. That is hard because servers hold only their
+latest changes in memory, while the recorder may be stopped or disconnected for any length of time.
+
+Terms:
+
+- The source is what the loops query: the server's own store, or the servers if the recorder runs on a client agent.
+- A position is the index up to which a loop has read the changes, together with a time that precedes all later changes.
+- A loss is a reply that says that the source no longer has the changes after the requested index.
+- A gap is a period in which changes may be missing. The history stores its gaps and shows them to users.
+- A part is a prefix of keys that ranges (additional Raft groups) serve. Each part has its own loop and position.
+
+There are separate loops for the catalog, for objects (configuration entries, intentions and ACLs) and for keys. Each loop asks
+for the changes after its position, and the writer stores them in one transaction with the new position. After a loss, the loop
+records a gap. The loops for the catalog and for keys then fetch the complete current state, and the writer adds a row for each
+difference from the history. They also make this comparison once after each start, because a restore can bring back old indexes
+with different data.
+
+An example with the catalog:
+
+1. The recorder stores the position "index 100, 12:00", and its agent is stopped.
+2. A check becomes critical at index 130, and many other changes follow.
+3. At 12:30 the recorder starts again, and asks for the changes after index 100.
+4. If the server still has them, the recorder stores them with their original times, and there is no gap.
+5. Otherwise the server replies with a loss and the current state. The recorder stores a gap from 12:00 to 12:30 with the reason
+   `agent_down`, and a row that says that the check is now critical.
+
+Comparing the results of ordinary blocking queries would be simpler. But it would miss a check that fails and recovers between two
+replies, and the history could not even say that something is missing.
+
+The loops raise `DiscoveryError` if the source fails.
+"""
 
 import asyncio
 import logging
@@ -23,10 +55,13 @@ from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Progres
 _log = logging.getLogger(__name__)
 
 _WAIT_SECONDS: Final = 10.0
-"""Time between two stored positions while nothing changes. A gap may begin up to three times as much too early."""
+"""Time between two stored positions while nothing changes.
+
+A gap begins at the time of the last stored position, so its start may be too early by up to three times this value.
+"""
 _POLL_SECONDS: Final = 0.1
 _PAUSE_SECONDS: Final = 0.05
-"""Time in which changes are collected for one transaction."""
+"""Pause between two queries, so that several changes accumulate and are written in one transaction."""
 _RETRY_SECONDS: Final = 5.0
 _NO_WAIT: Final = 1
 _ROW_BYTES: Final = 1024
@@ -36,7 +71,7 @@ Submit = Callable[[Callable[[], None], int], Awaitable[None]]
 
 
 class Source(Protocol):
-    """The own store of a server, or the servers of a client agent."""
+    """Source of the changes. A server reads its own store, and a client agent queries the servers."""
 
     async def is_current(self) -> bool:
         """Return whether later replies include all writes that ended before this call."""
@@ -53,7 +88,10 @@ def read_clock() -> int:
 
 
 class Followers:
-    """Loops of one run of the recorder. `interruption` is the reason for a gap before their first replies."""
+    """Loops that read changes from the start of the recorder until it stops or fails.
+
+    `interruption` says why the recorder was not running before. If a loop's first reply is a loss, the gap gets this reason.
+    """
 
     def __init__(self, source: Source, writer: Writer, submit: Submit, options: History, interruption: r.Reason) -> None:
         self._source = source
@@ -67,7 +105,11 @@ class Followers:
         """Time at which the source last had all writes. A server may lag, and then skip to a snapshot."""
 
     async def wait_until_current(self) -> None:
-        """Wait until a restarted server has caught up. If its index is then below the recorded one, its state was replaced."""
+        """Wait until the source has all completed writes, for example after a server's restart.
+
+        Before that, an index below the recorded position may only mean that the server is catching up. Afterwards, it means that
+        the server's state was replaced.
+        """
         while True:
             started = read_clock()
             if await self._source.is_current():
@@ -86,7 +128,11 @@ class Followers:
             await self._source.read_keys(r.KeyChangesRequest(max_query_time=_NO_WAIT, prefixes=self._prefixes))
 
     async def follow_catalog(self, position: Position | None) -> None:
-        """Record the catalog after `position`. Once it has caught up, compare the whole state, because indexes may repeat."""
+        """Record the catalog's changes after `position`.
+
+        When the loop has caught up for the first time, it also compares the whole catalog with the history, because the same
+        index may stand for different data after a restore.
+        """
         is_resuming = True
         while True:
             request = r.CatalogChangesRequest(
@@ -122,9 +168,10 @@ class Followers:
             await asyncio.sleep(_PAUSE_SECONDS)
 
     async def follow_keys(self, position: Position | None, parts: dict[str, Position], start_time: int) -> None:
-        """Record the keys of the main group after `position`, and those of other Raft groups after their positions in `parts`.
+        """Record the changes of keys, and start or stop a loop for each part as keys move between Raft groups.
 
-        Without a position, begin with the changes since `start_time`.
+        `position` is the stored position for the main Raft group, and `parts` has the stored position of each part by its prefix.
+        A loop without a position begins with the changes since `start_time`.
         """
         tasks: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
@@ -143,7 +190,10 @@ class Followers:
                 position = reached
 
     async def _follow_part(self, part: str, position: Position | None, start_time: int) -> None:
-        """Record the keys under a prefix that other Raft groups serve. Their failure must not stop the rest of the history."""
+        """Record the keys under the prefix `part`, which ranges serve.
+
+        Retry after errors, because a failed range must not stop the rest of the history. Only a lasting ACL refusal is raised.
+        """
         interruption = self._interruption
         while True:
             try:
@@ -226,7 +276,11 @@ def _intersect_prefixes(first: Iterable[str], second: Iterable[str]) -> set[str]
 def _measure_progress(
     old: Position | None, reply: r.ChangesReply, current_at: int, reason: str, tables: tuple[str, ...]
 ) -> Progress:
-    """Return the progress by a reply whose source had all writes at `current_at`. `reason` is that of a gap, or empty."""
+    """Return the position after `reply`, and the gap between `old` and now if there is one.
+
+    `current_at` is the last time at which the source was known to have all writes. `reason` is the reason for the gap in
+    `tables`, or empty if no changes were lost.
+    """
     now = read_clock()
     gap = r.Gap(start_time=min(old.time, now), end_time=now, reason=r.Reason(reason), tables=tables) if old and reason else None
     # The times of changes are rounded down to seconds.

@@ -1,7 +1,32 @@
-"""Resources of an API gateway: a listener for each port, with the routes that the servers have bound to it.
+"""Envoy's configuration for an API gateway, built from the gateway's entry and the routes that are bound to it.
 
-A rule of an `http-route` becomes one route of a `service-router` for each of its matches and services. Envoy draws one random
-number for a request, so routes for rising fractions of the requests divide them by weight. So each keeps its own filters.
+Entries and Envoy describe a gateway differently. An entry may have several listeners on one port, but Envoy has one listener for
+each address and port. A rule may name several services, each with its own filters, but an Envoy route has only one path rewrite,
+timeout and retry policy. In addition, different teams write the routes, so one team's mistake should close as little as possible,
+and must never send requests to the wrong service.
+
+Terms:
+
+- A listener is an item of `Listeners` in the `api-gateway` entry, unless the text says "Envoy listener".
+- A rule of an `http-route` has matches (conditions for a request) and services with weights.
+- A chain is a service's discovery chain: its compiled router, splitter and resolver. A filter chain is the part of an Envoy
+  listener that handles a connection.
+- A closed listener, route or service refuses its traffic. `Resources.problems` has the reason.
+
+Each port becomes an Envoy listener. With TLS, each listener of the port gets its own filter chain, which Envoy selects by the
+server name. Without TLS, they share one. Each combination of a rule's match and service is converted to a route of a
+`service-router`, so the code that builds the routes of sidecars builds these too. Envoy uses the first route that matches, so the
+most specific matches come first.
+
+For example, a rule for the path `/api` gives `v1` the weight 1 and `v2` the weight 3:
+
+1. The first Envoy route matches `/api` for the lowest 25 % of random numbers. It leads to `v1`, with the filters of `v1`.
+2. The second route matches `/api` for all numbers. It leads to `v2`, with the filters of `v2`.
+3. Envoy draws one random number for each request, and uses it for all routes. So `v1` gets 25 %, and `v2` the other 75 %.
+4. If `v1` is closed, its route stays in place and responds with status 503.
+
+A single route with weighted clusters would be simpler, but all its services would share one path rewrite. Leaving out a route
+that cannot be built would be simpler too, but its requests would then reach a later, less specific route.
 """
 
 from collections import Counter
@@ -82,7 +107,7 @@ def build_api_gateway(inputs: IngressInputs) -> Resources:
 
 
 def _add_clusters(resources: Resources, inputs: IngressInputs) -> dict[str, Chain]:
-    """Add the clusters of all services. Return the chains of those that are usable."""
+    """Add Envoy's clusters for all services of the routes. Return the chains of the usable services, by name."""
     chains, uses = {}, _count_uses(inputs.entry)
     pending = set(inputs.destinations)
     for service in list_services(inputs.entry):
@@ -116,13 +141,16 @@ def _count_uses(gateway: Json) -> Counter[str]:
 
 
 def _find_first_node(chain: Chain) -> str:
-    """Return the splitter or resolver of the service itself. The last route of a router leads to it."""
+    """Return the name of the chain's first splitter or resolver, skipping the service's router.
+
+    A router's last route is its default route, which leads to that node.
+    """
     router = chain.nodes[chain.start_node].routes
     return router[-1].next_node if router else chain.start_node
 
 
 def _measure_action(chain: Chain) -> int:
-    """Return the bytes of a chain that each route to its service repeats."""
+    """Return the size in bytes of a chain's splits and load balancer settings, which each route to the service repeats."""
     node = chain.nodes[_find_first_node(chain)]
     splits = [(split.definition, chain.nodes[split.next_node].load_balancer) for split in node.splits or ()]
     return len(splits) * PART_BYTES + measure_bytes([splits, node.load_balancer])
@@ -131,7 +159,10 @@ def _measure_action(chain: Chain) -> int:
 def _add_chain(
     resources: Resources, inputs: IngressInputs, chains: dict[str, Chain], listeners: list[Json], *, has_tls: bool
 ) -> Json:
-    """Return the filter chain of one listener with TLS, or of all listeners of a port without it. Add what it refers to."""
+    """Return the filter chain for one listener with TLS, or for all listeners of a port without TLS.
+
+    The certificates and the route table that the filter chain uses are added to `resources`.
+    """
     first, port = listeners[0], listeners[0]["Port"]
     server_name = _get_server_name(first) if has_tls else ""
     try:
@@ -194,7 +225,11 @@ def _build_tcp_filters(listener: Json, chains: dict[str, Chain]) -> list[Json]:
 
 
 def _build_virtual_hosts(resources: Resources, listener: Json, chains: dict[str, Chain], others: list[str]) -> Iterator[Json]:
-    """Yield the hosts of a listener. Each belongs to the most specific one of `others`, so that no route avoids its settings."""
+    """Yield Envoy's virtual hosts for a listener. `others` has the host names of all listeners on the same port.
+
+    A host is left out if a more specific listener covers it. Otherwise a route on `*.example.com` could serve `admin.example.com`
+    and bypass the settings of the listener for that name.
+    """
     own = get_host(listener)
     if listener["Problem"]:
         yield {"name": own, "domains": [own], "routes": [_respond(ALL_PATHS, 403)]}
@@ -255,7 +290,10 @@ def _build_rule(resources: Resources, name: str, rule: Json, match: Json, chains
 
 
 def convert_route(entry: Json) -> Iterator[Json]:
-    """Yield routes of a `service-router` that together have all values of an `http-route`, so that the same checks apply."""
+    """Yield the matches and services of an `http-route` in the form of `service-router` routes.
+
+    The caller can then validate their values with the checks for a `service-router`.
+    """
     for rule in entry.get("Rules") or ():
         yield from ({"Match": {"HTTP": _convert_match(match)}} for match in rule.get("Matches") or ())
         yield from (_convert_rule(rule, {}, service) for service in rule.get("Services") or ())
