@@ -196,7 +196,7 @@ SQL:
   sql.statement_timeout: Time after which a statement is cancelled. A reload applies it to new connections.
   sql.max_memory: Memory that the SQL process may use, such as `2GiB`, and at least `256MiB`.
   sql.max_connections: Largest number of clients that are logged in to the SQL port. One token may have half, and one address three quarters.
-  sql.idle_timeout: Time after which an unused connection without `LISTEN` is closed. `0s` is no limit. A reload applies it to new connections.
+  sql.idle_timeout: Time after which an unused connection without `LISTEN` is closed. `0s` means no limit. A reload applies it to new connections.
   sql.idle_transaction_timeout: The same for a connection with an open transaction, also with `LISTEN`.
 
 Ranges:

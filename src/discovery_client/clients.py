@@ -48,7 +48,7 @@ class AsyncClient:
     ) -> AbstractAsyncContextManager[HeldLock]:
         """Hold the lock on `key` during an `async with` block. If it is lost, cancel the block and raise `LockLost`.
 
-        `ttl` is the lifetime of the session in seconds. `timeout` limits the wait for the lock: None waits for ever, also for the
+        `ttl` is the lifetime of the session in seconds. `timeout` limits the wait for the lock: None waits forever, even for the
         agent, and 0 tries once. Raises `TimeoutError`, `ClientClosed`, `LockConflict`, `ValueError`, and `AgentError` if a retry
         would not help.
         """

@@ -329,7 +329,7 @@ class Contender:
         try:
             self._session = (await self._request("PUT", "/v1/session/create", json=body)).body["ID"]
         except ApiError as error:
-            # Consul reports this mistake with status 500, which would be retried for ever.
+            # Consul reports this mistake with status 500, which would be retried forever.
             if "Invalid Session TTL" in error.text:
                 raise ValueError(f"the servers refuse the ttl: {error.text}") from error
             raise

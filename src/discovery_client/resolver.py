@@ -56,7 +56,7 @@ class Resolver:
         """Mutex by process, because a fork may copy a locked one."""
 
     def begin(self, method: str, host: str, port: int | None = None) -> "Attempts | None":
-        """Begin a request, or return None if `host` is no service name. `port` replaces the ports in the catalog."""
+        """Begin a request, or return None if `host` is not a service name. `port` replaces the ports in the catalog."""
         match = self._pattern.fullmatch(host)
         if match is None:
             return None

@@ -36,7 +36,7 @@ _CHECK_SECONDS: Final = 0.2
 
 
 class LimitReached(Exception):
-    """End of the time of a `limit`. It is no `TimeoutError`, which would look like a failure of the agent."""
+    """End of the time of a `limit`. It is not a `TimeoutError`, which would look like a failure of the agent."""
 
 
 class AsyncioRuntime:

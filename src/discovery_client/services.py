@@ -33,7 +33,7 @@ class Address(NamedTuple):
 
 @dataclass(frozen=True)
 class Instance:
-    """Healthy instance of a service. `weight` is the one for its present status. `port` is 0 if it has none."""
+    """Healthy instance of a service. `weight` is the one for its current status. `port` is 0 if it has none."""
 
     id: str
     node: str

@@ -1,6 +1,6 @@
 """Reads of lists, once or as a sequence of blocking queries.
 
-A watch yields the present value, and then each different one. A slow consumer gets the latest value and misses those before it.
+A watch yields the current value, and then each different one. A slow consumer gets the latest value and misses those before it.
 While the agent is unavailable or responds with status 429 or 5xx, the watch tries again. It raises any other `AgentError`.
 
 Source: Consul documentation, "Blocking Queries".

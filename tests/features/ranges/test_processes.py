@@ -295,7 +295,7 @@ def test_stopped_server_neither_leads_the_range_nor_keeps_old_rights(cluster: Se
             until(lambda: put(new) == 200, "a write with the new token", SETTLE_SECONDS)
             until(lambda: not client.http("GET", f"/v1/kv/{PREFIX}held")[0].get("Session"), "the release of the lock")
             until(lambda: healthy.http("GET", "/v1/operator/range/list")["Ranges"][0]["Leader"], "the leader in the list")
-            until(lambda: "does not know the present tokens" in read_stale(), "the refusal of stale reads")
+            until(lambda: "does not know the current tokens" in read_stale(), "the refusal of stale reads")
         finally:
             stopped.signal(signal.SIGCONT)
         until(is_serving_again, "the replica to serve again", SETTLE_SECONDS)

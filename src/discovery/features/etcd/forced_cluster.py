@@ -63,7 +63,7 @@ class ForcedCluster:
         survivor = read_survivor(self._data_dir)
         others = [server for server in survivor.configuration.servers if server.id != survivor.id]
         is_alone = survivor.can_vote and survivor.configuration.voters() == {survivor.id}
-        # Like etcd, continue also if the others run: under a supervisor, they do so without their data.
+        # Like etcd, continue even if the others run: under a supervisor, they do so without their data.
         plan = None if is_alone else plan_recovery([survivor], is_reachable=lambda _server: False)
         atomic_write(self._file, msgspec.json.encode(list(dict.fromkeys([*(dropped or ()), *others]))))
         if plan is not None:

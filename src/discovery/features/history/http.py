@@ -48,7 +48,7 @@ _ALL_FILTERS: Final = frozenset(name for names in _FILTERS.values() for name in 
 class HistoryPage(Record, Generic[RowsT], frozen=True):
     """Rows from the history of the agent `node`, which begins at `start`.
 
-    `more`: the next page may have rows, also if this one has none. `reset`: the rows of earlier pages must be dropped.
+    `more`: the next page may have rows, even if this one has none. `reset`: the rows of earlier pages must be dropped.
     `recorded`: whether the values of the requested key are recorded. `stopped_seconds`: the duration of a gap that has not ended.
     `recorded_index`: the index up to which each change of the requested key is in its rows or in a gap.
     `unreachable`: with the parameter `optional` and no history, the servers that may have one.

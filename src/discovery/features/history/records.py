@@ -219,7 +219,7 @@ class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):
 class KeyValues(ChangesReply, frozen=True, kw_only=True):
     """Page of keys in order. `next_key` is the start of the next page, or empty after the last.
 
-    With `loss`, these are the present keys instead of the requested state. `excluded` is as in `KeyChanges`.
+    With `loss`, these are the current keys instead of the requested state. `excluded` is as in `KeyChanges`.
     """
 
     rows: list[KeyRow] = always(new_list)

@@ -22,7 +22,7 @@ from .records import CATALOG, CHECKS, DELETED, KV, OBJECTS, AuthoredRow, Catalog
 
 FORMAT_VERSION: Final = 2
 FOREVER: Final = 2**62
-"""Value of `ended` in the row with the present state of an item."""
+"""Value of `ended` in the row with the current state of an item."""
 PROTECTED_VERSIONS: Final = 2
 """Versions that a busy key retains, so that it can be rolled back."""
 
@@ -172,12 +172,12 @@ def _to_columns(row: Row) -> dict[str, object]:
 
 
 def select_present(connection: sqlite3.Connection, table: str, condition: str = "1", *parameters: object) -> Iterator[Any]:
-    """Yield the rows with the present state of the items that exist, as far as they meet an SQL condition."""
+    """Yield the rows with the current state of the items that exist, as far as they meet an SQL condition."""
     return _select(connection, table, f"INDEXED BY {table}_present WHERE ended = {FOREVER} AND {condition}", parameters)
 
 
 def select_newest_keys(connection: sqlite3.Connection, rows: Sequence[Row]) -> Iterator[KeyRow]:
-    """Yield the newest row of each key in `rows` that has one, also if it is a deletion."""
+    """Yield the newest row of each key in `rows` that has one, even if it is a deletion."""
     keys = ",".join(["(?)"] * len(rows))
     ids = f"SELECT (SELECT max(id) FROM {KV} WHERE key = column1) FROM (VALUES {keys})"
     return _select(connection, KV, f"WHERE id IN ({ids})", [row.item for row in rows])

@@ -199,7 +199,7 @@ class Synchronizer:
             await self._refresh_mirror()
         node = self._require_own_node()
         if self._node and node != self._node:
-            # The next start must recognize the node, also if no instance changes until then.
+            # The next start must recognize the node, even if no instance changes until then.
             await self._write([])
         if was_read:
             await self._read_names()

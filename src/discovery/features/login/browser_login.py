@@ -45,7 +45,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Type", "text/plain; charset=utf-8")
         self.end_headers()
         self.wfile.write(
-            b"Close this tab. The terminal shows the result.\n" if is_expected else b"This is not the present login.\n"
+            b"Close this tab. The terminal shows the result.\n" if is_expected else b"This is not the current login.\n"
         )
         if is_expected:
             self.server.responses.put(params)

@@ -108,7 +108,7 @@ class ServerPod:
         self._is_stopping = True
         replies = await asyncio.gather(*(self._ask(ServerId(each)) for each in quorum.list_current_voters()))
         staying = [reply.id for reply in replies if reply and not reply.is_stopping]
-        return "" if quorum.is_majority(staying) else "the other voters that work are no majority"
+        return "" if quorum.is_majority(staying) else "the other voters that work are not a majority"
 
 
 def install(server: ServerContext) -> ServerPod:

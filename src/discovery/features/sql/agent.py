@@ -59,7 +59,7 @@ def _listen(host: str, port: int) -> socket.socket:
 
 
 class _ProcessLink:
-    """Sends settings to the present SQL process, and handles its messages."""
+    """Sends settings to the current SQL process, and handles its messages."""
 
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent

@@ -82,7 +82,7 @@ class Session:
         shared: Shared | None = None,
         idle_seconds: tuple[float, float] = (0, 0),
     ) -> None:
-        """Start idle. `timeout_seconds` is the highest `statement_timeout`, which the caller enforces; 0 is no limit.
+        """Start idle. `timeout_seconds` is the highest `statement_timeout`, which the caller enforces; 0 means no limit.
 
         `idle_seconds` are the same for the idle timeouts, outside and inside a transaction.
         Queries see only the keys with `kv_prefix`.

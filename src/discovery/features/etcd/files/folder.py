@@ -57,7 +57,7 @@ class EtcdFolder:
             raise UnusableFolder(
                 f"{self.database} has appeared or changed since the first start in {self._data_dir}, and would be ignored. "
                 f"To use it, stop ALL members, and on each move away everything else in the data directory, and all files "
-                f"except *.wal in wal-dir; that loses the present data. To keep the present data, remove "
+                f"except *.wal in wal-dir; that loses the current data. To keep the current data, remove "
                 f"{self._data_dir / 'member'}"
             )
 

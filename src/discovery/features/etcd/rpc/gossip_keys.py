@@ -65,7 +65,7 @@ class GossipKeys:
         if not peers:
             # A member that restarts with a new key does not call a server that has not been added yet.
             return missing | self._list_join_addresses()
-        # Servers that come later call this one. So the join addresses, which are often outdated, are not needed for ever.
+        # Servers that come later call this one. So the join addresses, which are often outdated, are not needed forever.
         return missing | (self._list_join_addresses() - self._contacted) if missing else missing
 
     def _list_join_addresses(self) -> set[Address]:

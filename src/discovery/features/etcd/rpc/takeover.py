@@ -53,7 +53,7 @@ class Takeover:
             server.log.warning(
                 "etcd's database was NOT taken over, because the cluster was already in use. That is right if other members "
                 'have just restored the same file. Otherwise run "discovery snapshot restore" with it, or stop ALL members '
-                "and restore their directories with etcdutl. Both lose the present keys of the cluster",
+                "and restore their directories with etcdutl. Both lose the current keys of the cluster",
                 extra=fields(file=self._folder.database),
             )
 

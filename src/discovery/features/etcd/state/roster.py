@@ -32,7 +32,7 @@ class Member(NamedTuple):
 
     @property
     def addresses(self) -> set[str]:
-        """Addresses of its server port, as `host:port`: the present one, and those that a client has declared."""
+        """Addresses of its server port, as `host:port`: the current one, and those that a client has declared."""
         present = [self.server.address] if self.server else []
         return {*present, *(self.announcement.addresses if self.announcement else ())}
 
@@ -66,7 +66,7 @@ class Roster:
         return [member for member in self.members if member.addresses & wanted]
 
     def id_of(self, server_id: str) -> int:
-        """Return the member id of a server, also if it is not in the Raft configuration."""
+        """Return the member id of a server, even if it is not in the Raft configuration."""
         if member := self._by_server.get(server_id):
             return member.id
         announcement = self._joined.get(derive_id(server_id))

@@ -16,7 +16,7 @@ from .versions import parse_key
 
 _PATH: Final = "/v1/history/erasure"
 _POLL_SECONDS: Final = 0.2
-_PRESENT_VALUES: Final = "The present value of a key remains, and is recorded again. Replace or delete a secret first."
+_PRESENT_VALUES: Final = "The current value of a key remains, and is recorded again. Replace or delete a secret first."
 
 
 def _erase(args: Arguments) -> None:

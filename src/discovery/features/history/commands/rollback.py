@@ -20,7 +20,7 @@ from .timeline import describe_gap, format_time, note
 from .versions import Content, describe_unrecorded, format_difference, parse_key
 
 _CATCH_UP_SECONDS: Final = 3.0
-"""Time to wait for the history to record the present value."""
+"""Time to wait for the history to record the current value."""
 _POLL_SECONDS: Final = 0.1
 _PAGE_ROWS: Final = 20
 _SHOWN_BY_VERSIONS: Final = (Reason.OVERWRITTEN, Reason.SIZE_LIMIT)
@@ -32,7 +32,7 @@ _SHOWN_BY_INDEX: Final = (Reason.TOO_MANY_CHANGES, Reason.KEYS_MOVED, Reason.PRE
 class Target(NamedTuple):
     """Version to restore. `state_index` is 0 for the time before the key was created.
 
-    `doubts` are the reasons why it may not be the version directly before the present one.
+    `doubts` are the reasons why it may not be the version directly before the current one.
     """
 
     content: Content
@@ -97,7 +97,7 @@ def _find_version(reader: Reader, key: str, index: int) -> Target:
 
 
 def _find_previous(reader: Reader, key: str) -> tuple[Row | None, Target]:
-    """Return the present entry, and the newest version that differs from it. Raises `CommandError` if there is none.
+    """Return the current entry, and the newest version that differs from it. Raises `CommandError` if there is none.
 
     The target has no doubts only if the history has lost no change of the key, either before its newest version or after it.
     """
@@ -116,7 +116,7 @@ def _find_previous(reader: Reader, key: str) -> tuple[Row | None, Target]:
     if newest is None or (target := _select_previous(Content.of(entry), chain([newest], versions))) is None:
         start = f"It begins at {format_time(reader.start)}, or at the last erasure of the key."
         raise CommandError(f"Error! The history has no earlier version of this key. {start}")
-    doubts = [] if is_current else ["the history has not recorded the present value, so it may lack others too"]
+    doubts = [] if is_current else ["the history has not recorded the current value, so it may lack others too"]
     if newest["AfterGap"]:
         doubts.append(f"the history has a gap: versions of this key before index {newest['Index']} may be missing")
     harmless = (*_SHOWN_BY_VERSIONS, *(_SHOWN_BY_INDEX if is_same_write else ()))
@@ -165,7 +165,7 @@ ROLLBACK: Final = Action(
     _roll_back,
     (
         *SOURCE_FLAGS,
-        Flag("index", FlagType.UINT, 'Index of the version, from "kv history". Default: the version before the present one.'),
+        Flag("index", FlagType.UINT, 'Index of the version, from "kv history". Default: the version before the current one.'),
         Flag("dry-run", FlagType.BOOL, "Whether to show the difference without changing anything."),
         Flag("force", FlagType.BOOL, "Whether to change a key that a session has locked."),
         Flag("yes", FlagType.BOOL, "Whether to skip the confirmation."),

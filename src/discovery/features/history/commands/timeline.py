@@ -102,5 +102,5 @@ def shorten(text: str) -> str:
 
 
 def note(text: str) -> None:
-    """Print a line that is no part of the result."""
+    """Print a line that is not part of the result."""
     print(escape_unprintable(text), file=sys.stderr)

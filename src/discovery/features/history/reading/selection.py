@@ -131,7 +131,7 @@ class Selection:
         """
         source, order = self._table.source, "ASC" if ids.step > 0 else "DESC"
         within = f"FROM {source} WHERE id BETWEEN min(:first, :last) AND max(:first, :last)"
-        # Old rows remain while they are the present state, so most ids between them are unused.
+        # Old rows remain while they are the current state, so most ids between them are unused.
         bounds = {**self._parameters, "first": ids[0], "last": ids[-1]}
         existing = connection.execute(f"SELECT id {within} ORDER BY id {order} LIMIT 1", bounds).fetchone()
         if existing is None:

@@ -1,8 +1,8 @@
 """Times and order of the rows of the history.
 
-The order is that of `time + clock_offset`, which clients get as `Sequence`. Indexes are no order, because a restore brings old
-ones back. A counter would tell a client how many rows are hidden from it, and would put the keys after all checks when the
-recorder catches up, because it reads them separately.
+The order is that of `time + clock_offset`, which clients get as `Sequence`. Indexes do not give the order, because a restore
+brings old ones back. A counter would tell a client how many rows are hidden from it, and would put the keys after all checks when
+the recorder catches up, because it reads them separately.
 """
 
 import sqlite3

@@ -234,7 +234,7 @@ class Followers:
                 await self._add_keys(reply.rows, replace(progress, position=position), part)
             yield reply, position
             if is_before_erasures and not (reply.loss or reply.has_more):
-                # Only this reply is certain to have reached the present. The comparison then finds the erased keys again.
+                # Only this reply is certain to include the latest change. The comparison then finds the erased keys again.
                 is_before_erasures, is_resuming = False, True
                 await self._submit(partial(self._writer.pass_erasures, part), 0)
             if reply.loss or (is_resuming and not reply.has_more):

@@ -35,7 +35,7 @@ def read_displaced_bytes(connection: sqlite3.Connection) -> int:
 
 
 class Limits:
-    """Removal of rows. Those whose state has ended first are removed first, so the present states remain longest."""
+    """Removal of rows. Those whose state has ended first are removed first, so the current states remain longest."""
 
     def __init__(self, connection: sqlite3.Connection, options: History) -> None:
         self._connection = connection

@@ -30,7 +30,10 @@ MAX_OUTPUT_CHARACTERS: Final = 4096
 _PAGE_ROWS: Final = 1000
 _PAGE_BYTES: Final = 2 << 20
 _KEY_POLL_SECONDS: Final = 0.5
-"""Time after which a recorder gets the index of changes that are no versions for it. The next leader holds few of them."""
+"""Time after which a recorder gets the index of changes that it does not record as versions.
+
+The next leader holds few of them.
+"""
 _CATALOG_TOPICS: Final = (catalog.NODES, catalog.SERVICES, catalog.CHECKS)
 
 

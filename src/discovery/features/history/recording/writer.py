@@ -1,6 +1,6 @@
 """Changes of the history's file. All methods block, and raise `sqlite3.Error`.
 
-Changes are stored in one transaction with the position after them, so each is stored once. A state is compared with the present
+Changes are stored in one transaction with the position after them, so each is stored once. A state is compared with the current
 rows, and only differences are added. That can be repeated, so it may take several transactions.
 """
 
@@ -124,7 +124,7 @@ class Writer:
             self._write_meta(_ERASURES, self.executed)
 
     def pass_erasures(self, part: str) -> None:
-        """Note that the position of `part` is that of a reply that has reached the present. Later changes follow all erasures."""
+        """Note that the position of `part` has caught up with the latest change, so later changes follow all erasures."""
         self._write_meta(_PASSED_ERASURES, {**self._read_passed_erasures(), part: len(self.executed.erasures)})
 
     def _drop_erased(self, rows: Sequence[r.KeyRow], part: str) -> Sequence[r.KeyRow]:
@@ -220,7 +220,7 @@ class Writer:
     # --- All tables ---
 
     def _compare(self, table: str, state: Iterable[r.Row], index: int, *condition: Any) -> list[r.Row]:
-        """Return the rows that turn the present ones, as far as they meet the SQL condition, into `state`."""
+        """Return the rows that turn the current ones, as far as they meet the SQL condition, into `state`."""
         found = {row.item: row for row in state}
         deleted: list[r.Row] = []
         for known in tables.select_present(self._connection, table, *condition):

@@ -89,7 +89,7 @@ function snap({ segments, periods }, time, reach) {
   return Math.max(segments[0].start, findAt(combined, moment)?.start ?? moment);
 }
 
-/** `at` is the selected moment, or NaN. `onSelect` gets a new one, or nothing for the present. */
+/** `at` is the selected moment, or NaN. `onSelect` gets a new one, or nothing for the current time. */
 export function Chart({ timeline, at, onSelect }) {
   const element = useRef(null);
   const width = useWidth(element);

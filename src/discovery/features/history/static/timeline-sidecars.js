@@ -7,7 +7,7 @@ import { ownerKey } from "./timeline-segments.js";
 const MAX_NAMES = 3;
 
 /**
- * Return the service `names` of the present sidecars, and `owners`: pairs of a sidecar's key and the ID of its instance.
+ * Return the service `names` of the current sidecars, and `owners`: pairs of a sidecar's key and the ID of its instance.
  * If the names are too many, those with problems are preferred, and `isPartial` is true.
  */
 export function listSidecars(instances) {

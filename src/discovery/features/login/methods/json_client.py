@@ -25,7 +25,7 @@ class ProviderFailed(DiscoveryError):
 
 
 class ProviderUnavailable(ProviderFailed):
-    """Request that the provider has not answered, or could not execute at present."""
+    """Request that the provider has not answered, or cannot execute right now."""
 
 
 async def request_json(

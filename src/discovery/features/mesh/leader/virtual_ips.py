@@ -65,7 +65,7 @@ class VirtualIpAllocator:
 
     async def _wait_for_changes(self) -> None:
         self._is_due.clear()
-        # The watch also fires when a snapshot is installed, which is no pass of apply.
+        # The watch also fires when a snapshot is installed, which happens without applying log entries.
         watch = self._server.store.watches.watch((VIRTUAL_IPS,))
         watch.on_fire(self._is_due.set)
         try:

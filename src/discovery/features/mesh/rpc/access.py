@@ -135,7 +135,7 @@ def _require_destination_write(call: Call, destination: str) -> None:
 
 
 def check_intention_change(call: Call) -> None:
-    """Require write access to the new destination and the present one. The store refuses to delete an unknown intention."""
+    """Require write access to the new destination and the current one. The store refuses to delete an unknown intention."""
     intention: schema.Intention | None = call.request.intention
     if intention is None:
         return

@@ -73,7 +73,7 @@ class ConsulReplacement(NewServer):
         return self.has_leader() and bool(self.client.get("/v1/agent/self"))
 
     def wait_for_snapshot(self) -> None:
-        """Wait until the server on temporary ports has saved its present state. The others do so at the same time."""
+        """Wait until the server on temporary ports has saved its current state. The others do so at the same time."""
 
         def read_index(name: str) -> int:
             return int(self.client.get("/v1/agent/self").json()["Stats"]["raft"][name])

@@ -163,7 +163,7 @@ async def _wait_until(is_done: Callable[[], bool]) -> None:
 def _add_staged(ranges: Sequence[tuple[RangedPrefix, Span]], survey: Survey) -> RangeTable:
     """Return the table whose only staged ranges are new ones with these spans. Raises `InvalidRequest`.
 
-    They are placed as if the present ranges were gone. Otherwise a cluster above half its limit could not restore its own backup.
+    They are placed as if the current ranges were gone. Otherwise a cluster above half its limit could not restore its own backup.
     """
     table = replace(survey.table, ranges=())
     servers = len(list_candidates(dataclasses.replace(survey, table=table), ()))

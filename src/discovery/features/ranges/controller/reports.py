@@ -40,7 +40,7 @@ class Reports:
         self._small_since, self._needless_boundaries = {}, set()
 
     def get_survey(self) -> Survey:
-        """Return the present table with the latest reports."""
+        """Return the current table with the latest reports."""
         table, deadlines = self._server.store.feature(State).table, self._deadlines
         return Survey(table, self._servers, self._replicas, deadlines.overdue, self._needless_boundaries, deadlines.avoided_until)
 

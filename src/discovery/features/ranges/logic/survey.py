@@ -190,7 +190,7 @@ class RangeView:
         return [each for each in silent if self._survey.get_server(each.server).is_up and not self.is_lost(each)]
 
     def needs_server(self, server_id: str) -> bool:
-        """Return whether the healthy voters on the other servers are no majority."""
+        """Return whether the healthy voters on the other servers are not a majority."""
         own = {each.id for each in self.row.replicas if each.server == server_id and self.is_voter(each)}
         voters = [each for each in self.members.values() if each.voter]
         return bool(own) and 2 * sum(each.healthy and each.id not in own for each in voters) <= len(voters)

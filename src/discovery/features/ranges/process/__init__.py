@@ -10,7 +10,7 @@
 |               | `group.py`        | one replica: Raft node, store, dispatcher and endpoints                 |
 |               | `port.py`         | serves the connections for Raft and RPC                                 |
 |               | `server_link.py`  | calls the main group through the server                                 |
-|               | `server_check.py` | notices that the server does not know the present tokens and sessions   |
+|               | `server_check.py` | notices that the server does not know the current tokens and sessions   |
 
 `addresses.py` names processes and replicas, `calls.py` has the form of RPC calls to a range, and `messages.py` that of the
 channel between a server and its process.

@@ -82,7 +82,7 @@ class Directories:
         fsync_dir(self.root)
 
     def mark_damaged(self, range_id: int, replica_id: int) -> None:
-        """Make `delete` keep the files. Raise nothing: the replica must be replaced also if its disk refuses writes."""
+        """Make `delete` keep the files. Raise nothing: the replica must be replaced even if its disk refuses writes."""
         with suppress(OSError):
             (self.locate(range_id, replica_id) / DAMAGED).touch(0o600)
 

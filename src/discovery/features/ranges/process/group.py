@@ -213,7 +213,7 @@ class RunningReplica:
             replica.bootstrap(Configuration((Server(replica.server_id, self.raft_node.addresses.find(replica.server_id)),)))
 
     def update(self) -> None:
-        """Apply the host's present settings and table. Raft accepts connections from the replicas that the table names."""
+        """Apply the host's current settings and table. Raft accepts connections from the replicas that the table names."""
         host = self.group.host
         self.raft_node.snapshots.policy = host.settings.snapshots
         row = host.table.find_range(self.group.range_id)

@@ -31,7 +31,7 @@ _log = logging.getLogger(__name__)
 _CONNECTIONS_PER_SERVER: Final = 1024
 """Addition to `limits.rpc_max_conns_per_client` for a server, which has Raft connections to each replica of the process."""
 _DRAIN_SECONDS: Final = 3.0
-_OUTDATED: Final = "its server does not know the present tokens and sessions"
+_OUTDATED: Final = "its server does not know the current tokens and sessions"
 
 Methods = Mapping[str, Method[Any, Any]]
 
@@ -105,7 +105,7 @@ class Port:
         self._listener.take_over(connection)
 
     def reconfigure(self, limits: Limits) -> None:
-        """Apply new limits, and the present rule of the gate."""
+        """Apply new limits, and the current rule of the gate."""
         self._gate.end_refused_calls(self._rpc)
         self._listener.max_per_client = limits.rpc_max_conns_per_client
         self._request_limits.reconfigure(limits.request_limits)

@@ -1,4 +1,4 @@
-"""The check that the server of a range process still knows the present tokens and sessions (`logic/freshness.py`)."""
+"""The check that the server of a range process still knows the current tokens and sessions (`logic/freshness.py`)."""
 
 import asyncio
 import logging

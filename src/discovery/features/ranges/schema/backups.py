@@ -31,7 +31,7 @@ class RemoveRetired(msgspec.Struct, array_like=True, tag=75, frozen=True):
 
 
 class OpenViewRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request to hold the present rows of a range. It fails with `Moved` unless the range owns exactly `span`."""
+    """Request to hold the current rows of a range. It fails with `Moved` unless the range owns exactly `span`."""
 
     span: Span = Span("", "")
 

@@ -176,7 +176,7 @@ class ReplicaReport(Record, frozen=True, kw_only=True):
 
     `members` is the Raft configuration that the replica knows. Only a leader knows their health. `last_term` and `last_index`
     describe the last entry of the log. `size` is in bytes, and `write_rate` per second. `split_key` divides a range that is
-    too large into halves. `is_outdated`: it serves no requests, because its server does not know the present tokens and sessions.
+    too large into halves. `is_outdated`: it serves no requests, because its server does not know the current tokens and sessions.
     `unfit_to_lead` has the followers of a leader that might not keep the leadership, for example because of their disks.
     `is_replaying`: its store is older than it once was, so `keys` and `size` say nothing about the range.
     `is_rebuilding`: it may have lost entries, and has no vote until a leader has rebuilt it.

@@ -131,7 +131,7 @@ class State(FeatureState):
         return attempt > status.attempt and status.phase not in (s.RELEASED, s.OWNED, s.DROPPED)
 
     def _end_attempt(self) -> Steps[None]:
-        """Give up the present attempt, if there is one, as its source or its target."""
+        """Give up the current attempt, if there is one, as its source or its target."""
         yield from self._source.abort(s.Abort(self.status.move_id, self.status.attempt))
         yield from self._target.discard()
         self._owner.take_sessions()

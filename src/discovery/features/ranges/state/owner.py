@@ -60,7 +60,7 @@ class Owner:
         return self.status
 
     def is_in(self, move_id: int, attempt: int, *phases: str) -> bool:
-        """Return whether an attempt is the present one, and in one of `phases`."""
+        """Return whether an attempt is the current one, and in one of `phases`."""
         return (self.status.move_id, self.status.attempt) == (move_id, attempt) and self.status.phase in phases
 
     def take_sessions(self) -> list[Session]:

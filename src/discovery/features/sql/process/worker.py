@@ -28,7 +28,7 @@ _IGNORED_SECONDS: Final = 120.0
 
 class Interruptible(Protocol):
     def interrupt(self, *, is_timeout: bool = False) -> None:
-        """Make the present statement fail. Any thread may call this."""
+        """Make the current statement fail. Any thread may call this."""
 
 
 class Threads:

@@ -134,7 +134,7 @@ class Settings:
     """Values by name in lower case. Changes are part of the current transaction."""
 
     def __init__(self, max_timeout_seconds: float, max_idle_seconds: tuple[float, float] = (0, 0)) -> None:
-        """Use the defaults. The arguments limit the settings of `_TIMEOUT_KEYS`, in that order; 0 is no limit."""
+        """Use the defaults. The arguments limit the settings of `_TIMEOUT_KEYS`, in that order; 0 means no limit."""
         limits = zip(_TIMEOUT_KEYS, (max_timeout_seconds, *max_idle_seconds), strict=True)
         self._limits_ms = {name: round(seconds * 1000) for name, seconds in limits}
         self._defaults = {name: setting.default for name, setting in _SETTINGS.items()}

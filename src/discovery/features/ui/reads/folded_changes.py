@@ -27,7 +27,7 @@ _BURST_PAUSE_SECONDS: Final = 10
 """Longest time between two changes of a burst."""
 _FLAPPING_PAUSE_SECONDS: Final = 300
 _MIN_FLAPS: Final = 3
-"""A failure and its recovery are no flapping."""
+"""A failure and its recovery do not count as flapping."""
 _MIN_KEYS: Final = 3
 _MAX_LISTED: Final = 50
 """Number of changes that a line lists."""
