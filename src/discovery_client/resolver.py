@@ -20,7 +20,8 @@ from .errors import AgentError
 from .runtime import ThreadJob
 from .services import Instance, NoInstance, describe_missing
 
-Address = tuple[str, int]
+_Target = tuple[str, int]
+"""Host and port to which a request is sent. The port is 0 if neither the URL nor the catalog has one."""
 
 _IDEMPOTENT_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
 """RFC 9110, section 9.2.2."""
@@ -120,7 +121,7 @@ class _Service:
         self.process_id: int | None = os.getpid()
         """Process in which the watch runs. None: it has ended."""
         self.used_at = time.monotonic()
-        self.failed_at: dict[Address, float] = {}
+        self.failed_at: dict[_Target, float] = {}
         self.position = random.random()
         self.ready: Future[None] = Future()
         # A request that is cancelled must not cancel the future for the others.
@@ -158,15 +159,15 @@ class Attempts:
         self._service = service
         self._port = port
         self._repeats_left = _MAX_REPEATS if method in _IDEMPOTENT_METHODS else 0
-        self._unreachable: set[Address] = set()
-        self._chosen: Address = ("", 0)
+        self._unreachable: set[_Target] = set()
+        self._chosen: _Target = ("", 0)
 
     async def wait(self) -> None:
         """Wait for `ready` without blocking the event loop."""
         if not self.ready.done():
             await asyncio.wrap_future(self.ready)
 
-    def choose(self) -> Address:
+    def choose(self) -> _Target:
         """Return the host and the port for the next attempt. The port is 0 if the instance has none. Raises `NoInstance`."""
         service, weights = self._service, self._list_weights()
         if not weights:
@@ -197,8 +198,8 @@ class Attempts:
             self._unreachable.add(self._chosen)
         return (not was_sent or self._repeats_left >= 0) and bool(self._list_weights())
 
-    def _list_weights(self) -> dict[Address, int]:
-        weights: Counter[Address] = Counter()
+    def _list_weights(self) -> dict[_Target, int]:
+        weights: Counter[_Target] = Counter()
         for instance in self._service.instances or ():
             if (address := (instance.address, self._port or instance.port)) not in self._unreachable:
                 weights[address] += instance.weight
