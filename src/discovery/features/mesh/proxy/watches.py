@@ -14,7 +14,12 @@ _log = logging.getLogger("discovery.cli")
 T = TypeVar("T")
 
 RETRY_SECONDS: Final = 0.5
-"""Pause after an error, and after a response without a change that did not block."""
+"""Pause after an error, and minimum time between two requests if the agent returns unchanged data without blocking.
+
+The growing, random pauses of `tasks.follow` protect the servers from many agents that retry at once. A proxy queries only its own
+agent, and its intentions and certificates age while it waits, so a short fixed pause suits it better. `follow` also cannot block
+on a hash.
+"""
 _WAIT_SECONDS: Final = 300
 _TIMEOUT_SECONDS: Final = _WAIT_SECONDS + 30
 """The agent adds up to a sixteenth to the wait time."""
