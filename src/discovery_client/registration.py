@@ -57,6 +57,7 @@ class Service:
     health_path: str = ""
     check: Mapping[str, Any] = field(default_factory=dict)
     drain_seconds: float = 3.0
+    handle_signals: bool = True
     enabled: bool = True
     client: Client = field(default_factory=Client)
 
@@ -114,7 +115,7 @@ class Registration:
         """Subject of the last log line."""
         self._has_warned = False
         self._stop_requests: SimpleQueue[int] = SimpleQueue()
-        self._signals = SignalDelay(self._stop_requests.put)
+        self._signals = SignalDelay(self._stop_requests.put) if service.handle_signals else None
         self._thread = threading.Thread(target=self._run, name="discovery-registration", daemon=True)
         self._thread.start()
         call_at_exit(self.close)
@@ -140,7 +141,8 @@ class Registration:
             elif not (self.has_served and self._group.has_supervisor()):
                 self._deregister_if_last()
         finally:
-            self._signals.release(numbers)
+            if self._signals:
+                self._signals.release(numbers)
 
     def _keep_registered(self) -> int:
         """Return the first stop request."""

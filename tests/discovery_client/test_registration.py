@@ -1,8 +1,9 @@
 """Registration of applications under real servers."""
 
 import signal
+import socket
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,8 @@ import psutil
 import pytest
 
 from discovery.testing import Agent, run_agent
-from discovery_client import Service
+from discovery_client import Client, Service
+from discovery_client.registration import Registration
 from tests.support.ports import free_port
 
 from .web_servers import GUNICORN, UVICORN, WAIT_SECONDS, Server, run_server, wait_for
@@ -77,6 +79,21 @@ def test_server_deregisters_and_stops_at_sigterm(agent: Agent, kind: str, tmp_pa
         # Gunicorn would kill a worker that misses the signal after 120 seconds.
         server.process.wait(WAIT_SECONDS / 2)
         wait_for(lambda: not list_instances(agent, tmp_path), "the deregistration")
+
+
+def test_registration_can_leave_signals_alone(agent: Agent) -> None:
+    numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+    handlers = list(map(signal.getsignal, numbers))
+    client = Client(agent.environment["CONSUL_HTTP_ADDR"], token="secret")
+    reader, writer = socket.socketpair()
+    with reader, writer, closing(client):
+        writer.setblocking(False)
+        previous = signal.set_wakeup_fd(writer.fileno())
+        with closing(Registration(Service("own-signals", free_port(), handle_signals=False, client=client))):
+            assert signal.set_wakeup_fd(previous) == writer.fileno()
+            assert list(map(signal.getsignal, numbers)) == handlers
+            wait_for(lambda: agent.request("GET", "/v1/health/service/own-signals"), "the registration")
+    wait_for(lambda: not agent.request("GET", "/v1/health/service/own-signals"), "the deregistration")
 
 
 def list_workers(server: Server) -> set[int]:
