@@ -1,11 +1,18 @@
 """Decisions about requests, from the rules of a token.
 
-The rule whose name is nearest decides: an exact rule, otherwise the one with the longest prefix. So a rule for `app/secret`
-overrides one for `app/`, in whichever policy it is. Patterns apply only to names that no other rule matches. If no rule matches,
-the default policy applies.
+A token can have several policies, and several of their rules can match one name. The most specific rule decides, no matter which
+policy has it: an exact rule, or else the rule with the longest prefix. Patterns apply only to names that no other rule matches.
+If no rule matches, the default policy applies. Of two rules for the same name, `deny` wins, and otherwise the higher access.
 
-Names of nodes, services and queries are case-insensitive. Access to them needs both the decision for the given spelling and the
-one that ignores the case, so that another spelling neither avoids a rule nor gains from one.
+For example, a token has `key_prefix "app/"` with `write`, and `key "app/secret"` with `read`:
+
+1. A write to `app/config` matches only the prefix, and is allowed.
+2. A write to `app/secret` matches both rules. The exact rule decides, so the write is refused.
+3. A read of `other` matches no rule, so the default policy decides.
+
+Names of nodes, services and queries are case-insensitive in the catalog. To compare only the given spelling would let a client
+avoid a rule that denies `web` by requesting `WEB`. So access must be granted twice: for the given spelling, and with the letter
+case ignored. A different spelling then neither avoids a rule nor gains from one.
 
 Source: Consul's documentation of ACL rules.
 """
@@ -36,36 +43,43 @@ from .rules import Match, Rule
 RESOURCES: Final = (ACL, AGENT, EVENT, INTENTION, KEY, KEYRING, MESH, NODE, OPERATOR, PEERING, QUERY, SERVICE, SESSION)
 """All resources that a request can need access to."""
 FALLBACKS: Final = {MESH: OPERATOR, PEERING: OPERATOR}
-"""Resources whose access is that to another resource, unless a rule states it."""
+"""Resources that use the rules of another resource if the token has no rule for them: `mesh` and `peering` use `operator`."""
 CASE_INSENSITIVE: Final = (AGENT, INTENTION, NODE, QUERY, SERVICE, SESSION)
-"""Resources whose objects are found in every spelling."""
+"""Resources whose object names are case-insensitive."""
 _NO_RULES: Final[dict[str, Access]] = {}
 ALL_SERVICES: Final = "*"
 """Name that stands for all services in an intention."""
 
 
 def stronger(first: Access, second: Access) -> Access:
-    """Return the access that applies if two rules for the same name differ: deny, then write, list and read."""
+    """Return the access that wins if two rules for the same name differ. The order of precedence is deny, write, list, read."""
     return Access.DENY if Access.DENY in (first, second) else max(first, second)
 
 
 def fold_letters(name: str) -> str:
-    """Return `name` in lower case, so that its parts stay parts of the result. `fold` writes a sigma at the end differently."""
+    """Return `name` in lower case, converting each letter independently of its position.
+
+    A prefix of the name then remains a prefix of the result. `fold` does not ensure this, because it gives a Greek sigma at the
+    end of a word a different form.
+    """
     return fold(name).replace("\N{GREEK SMALL LETTER FINAL SIGMA}", "\N{GREEK SMALL LETTER SIGMA}")
 
 
 def implied_intentions(access: Access) -> Access:
-    """Return the access to the intentions of a service if no rule states it. Access to a service includes reading them."""
+    """Return the access to a service's intentions that follows from `access` to the service, if no rule sets `intentions`.
+
+    Any access to the service allows reading its intentions, and `deny` denies it.
+    """
     return Access.DENY if access is Access.DENY else Access.READ
 
 
 def count_fixed_characters(pattern: str) -> int:
-    """Return how specific a pattern is. Of several that match, the one with the most fixed characters decides."""
+    """Return the number of characters other than `*` in a pattern. If several patterns match, the highest number decides."""
     return len(pattern) - pattern.count("*")
 
 
 def matches_pattern(name: str, pattern: str) -> bool:
-    """Return whether `name` matches, in a time that is proportional to its length for each `*`."""
+    """Return whether `name` matches `pattern`, in which `*` stands for any text. It scans the name at most once for each `*`."""
     first, *middle, last = pattern.split("*")
     if len(name) < len(first) + len(last) or not name.startswith(first) or not name.endswith(last):
         return False
@@ -79,11 +93,13 @@ def matches_pattern(name: str, pattern: str) -> bool:
 
 
 class _Names:
-    """Access to the objects of one resource, by name. `default` applies to names without a rule.
+    """Compiled rules for one resource, such as `key`: the access to each name.
 
-    A rule for the empty prefix is the default. `lengths` are those of the other prefixes, longest first. `patterns` are sorted by
-    precedence, after all prefixes. `is_uniform`: the default applies to all names that are not in `exact`. `folded` has the same
-    rules in lower case, if they can give less access.
+    - `default` applies to names without a rule. A rule for the empty prefix sets it.
+    - `lengths` has the lengths of the other prefixes, longest first.
+    - `patterns` is sorted by precedence. Patterns apply only if no prefix matches.
+    - `is_uniform` is true if `default` applies to all names that are not in `exact`.
+    - `folded` has the same rules in lower case. It is None if ignoring the case could never reduce the access.
     """
 
     __slots__ = ("default", "exact", "folded", "is_uniform", "lengths", "patterns", "prefixes")
@@ -99,7 +115,7 @@ class _Names:
         self.folded: _Names | None = None
 
     def add_folded(self, rules: Mapping[Match, dict[str, Access]]) -> None:
-        """Make the decisions also depend on `rules` without regard to case."""
+        """Add a lower-case copy of `rules` that must allow each access too. Skip it if it could never reduce the access."""
         levels = {access for names in rules.values() for name, access in names.items() if name}
         if len(levels) <= 1 and all(access >= self.default for access in levels):
             return
@@ -114,9 +130,10 @@ class _Names:
         return self.find_match(name) if granted is None else granted
 
     def find_match(self, name: str, *, is_tree: bool = False) -> Access:
-        """Return the access of the longest prefix that matches `name`, or else of a pattern.
+        """Return the access that the longest matching prefix grants to `name`.
 
-        With `is_tree`, return the access to all names that begin with `name`, as far as rules for longer names do not change it.
+        If no prefix matches, use the patterns or the default. With `is_tree`, return the access to all names that begin with
+        `name`. Rules for longer names are ignored, so the caller must check those separately.
         """
         for length in self.lengths:
             # A slice that is longer than the name is the name itself, which is then the longest possible prefix.
@@ -139,7 +156,10 @@ class _Names:
 
 
 class _Resources(dict[str, _Names]):
-    """Rules by resource. Those for resources without own rules are added on first use, because there may be many tokens."""
+    """Compiled rules of a token, by resource.
+
+    A resource for which the token has no rules is added on first use. This saves memory, because there may be many tokens.
+    """
 
     __slots__ = ("_default",)
 
@@ -161,7 +181,7 @@ class _Resources(dict[str, _Names]):
         return names
 
     def _create_intentions(self, stated: Mapping[Match, dict[str, Access]]) -> _Names:
-        """Return the access to intentions, from the rules for services and those that state it."""
+        """Compile the rules for intentions. They follow from the service rules, unless `stated` has an explicit access."""
         services = self[SERVICE]
         rules = {Match.EXACT: services.exact, Match.PREFIX: services.prefixes, Match.PATTERN: dict(services.patterns)}
         implied = {
@@ -177,9 +197,9 @@ class _Resources(dict[str, _Names]):
 
 
 class Authorizer:
-    """Decides what the holder of certain rules may do.
+    """Compiled rules of a token, which decide whether the token has a permission.
 
-    `key` identifies the set of rules and the default policy: two authorizers with the same key decide alike.
+    `key` identifies the set of rules and the default policy: two authorizers with the same key make the same decisions.
     """
 
     __slots__ = ("_resources", "allows_by_default", "key")
@@ -191,7 +211,10 @@ class Authorizer:
 
     @property
     def actual(self) -> "Authorizer":
-        """Authorizer that applies the rules, also in report mode."""
+        """Authorizer that enforces the rules.
+
+        In report mode, which allows requests without permission, this is the wrapped authorizer.
+        """
         return self
 
     def allows(self, resource: str, access: Access, name: str = "") -> bool:
@@ -206,7 +229,7 @@ class Authorizer:
         return granted >= access
 
     def denies(self, rule: Rule) -> bool:
-        """Return whether a rule for the same name denies the access, so that adding `rule` would not grant it."""
+        """Return whether the token has a `deny` rule for the same name as `rule`. Adding `rule` would then grant nothing."""
         names = self._resources[rule.resource]
         if names is self._resources.get(FALLBACKS.get(rule.resource, "")):
             return False
@@ -240,9 +263,10 @@ _Merged = dict[Match, dict[str, Access]]
 
 
 def _merge(rules: Iterable[Rule]) -> tuple[dict[str, _Merged], _Merged]:
-    """Return the access by resource, kind of match and name, and the stated access to intentions.
+    """Merge the rules that have the same name, and return two tables.
 
-    Rules for the same name become one.
+    The first has the access by resource, kind of match and name. The second has the explicit access to intentions, by kind of
+    match and service name.
     """
     merged: dict[str, _Merged] = {}
     intentions: _Merged = {}
@@ -265,7 +289,7 @@ def _pattern_order(item: tuple[str, Access]) -> tuple[int, bool, int]:
 
 
 def _create_names(resource: str, default: Access, rules: _Merged) -> _Names:
-    """Return the access to a resource. Most tokens share that to all nodes."""
+    """Compile the rules for one resource. A single rule for all names, which most tokens have for nodes, gets a shared object."""
     if rules.keys() == {Match.PREFIX} and rules[Match.PREFIX].keys() == {""}:
         return _WHOLE[rules[Match.PREFIX][""]]
     # The default policy never gives access to tokens and policies.
@@ -276,12 +300,12 @@ def _create_names(resource: str, default: Access, rules: _Merged) -> _Names:
 
 
 _WHOLE: Final = {access: _Names(access, {Match.PREFIX: {"": access}}) for access in Access}
-"""Access by a single rule for all names."""
+"""Shared compiled rules for a resource whose only rule has the empty prefix, by the access that this rule grants."""
 _WITHOUT_RULES: Final = {
     default: {resource: _Names(Access.DENY if resource == ACL else default, {}) for resource in RESOURCES}
     for default in (Access.DENY, Access.WRITE)
 }
-"""Access to resources without any rule, by default policy."""
+"""Shared compiled rules for the resources for which a token has no rule, by default policy and resource."""
 
 ALLOW_ALL: Final = Authorizer([Rule(ACL, "", Access.WRITE, Match.PREFIX)], allow_by_default=True, key="")
 """Authorizer of every request while ACLs are disabled."""

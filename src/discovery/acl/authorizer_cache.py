@@ -1,4 +1,4 @@
-"""Authorizers that tokens with the same rules share, so that rules are compiled once for each change of a policy."""
+"""Cache of authorizers. Tokens with the same rules share one, so the rules are compiled once per change of a policy."""
 
 from collections.abc import Iterable
 from functools import lru_cache
@@ -9,7 +9,10 @@ from .authorizer import Authorizer
 from .rules import Rule, parse
 
 _CAPACITY: Final = 8192
-"""Number of authorizers, and of policies. Resolvers store the authorizers of tokens that are in use."""
+"""Maximum number of cached authorizers, and of cached parsed policies.
+
+Eviction does not affect tokens that are in use, because the token resolvers hold their authorizers.
+"""
 
 
 class AuthorizerCache:
@@ -37,5 +40,8 @@ class AuthorizerCache:
 
 @lru_cache(_CAPACITY)
 def parse_stored(text: str) -> tuple[Rule, ...]:
-    """Return the rules of a stored policy. It may come from Consul, which ignores unknown words. Raises `InvalidRules`."""
+    """Return the rules of a stored policy. Raises `InvalidRules`.
+
+    Unknown resources and fields are ignored, because the policy may come from Consul, which accepts them.
+    """
     return parse(text, strict=False).rules

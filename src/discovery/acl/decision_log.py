@@ -18,7 +18,7 @@ from .permissions import ACL, KEY, Access, Permission
 _MAX_REFUSALS: Final = 1000
 _MAX_TOKENS: Final = 200
 _MAX_NEEDS: Final = 2000
-"""Number of different permissions that are recorded for a token."""
+"""Maximum number of different permissions that are recorded for one token."""
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -31,7 +31,7 @@ class Refusal(msgspec.Struct, frozen=True):
 
 
 class DecisionLog:
-    """Latest decisions of an agent. `clock` returns seconds since 1970."""
+    """An agent's latest ACL refusals, and the permissions that requests needed. `clock` returns seconds since 1970."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.counts: Counter[tuple[str, Access]] = Counter()
@@ -67,9 +67,10 @@ class DecisionLog:
 
 
 class ReportingAuthorizer(Authorizer):
-    """Authorizer that allows requests without permission, and records which permissions are needed and which are missing.
+    """Authorizer for report mode: it allows requests without permission, and records the needed and the missing permissions.
 
-    It does not open the ACLs themselves, and the snapshots that contain them: their secrets remain valid after report mode.
+    It still enforces the resource `acl`, which also protects snapshots. Token secrets that leaked would remain valid after report
+    mode ends.
     """
 
     __slots__ = ("_accessor_id", "_actual", "_log")

@@ -25,7 +25,7 @@ def _to_fields(permission: Permission) -> dict[str, Any]:
 
 
 def merge(replies: Iterable[AccessDecisions]) -> AccessDecisions:
-    """Combine the decisions of several agents. Refusals for the same reason become one, the latest are first."""
+    """Combine the decisions of several agents. Merge refusals with the same token and permission, newest first."""
     refused: dict[RefusedPermission, RefusedPermission] = {}
     needed: dict[NeededPermission, None] = {}
     unreachable: list[str] = []

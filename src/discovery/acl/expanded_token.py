@@ -35,9 +35,10 @@ async def expand_token(
     access: AccessOptions,
     node_name: str,
 ) -> ExpandedToken:
-    """Add the policies and roles of a token. Its owner may read them, and everyone who may read all tokens.
+    """Return `token` with the full content of its policies and roles.
 
-    `secret` is the token of the request. Raises the `DiscoveryError` of `call`.
+    `secret` is the token of the request. It must be `token` itself, or a token that may read all tokens. Raises the
+    `DiscoveryError` of `call`.
     """
 
     async def read(own: Method[Any, Any], other: Method[Any, Any], request: object) -> Any:

@@ -27,7 +27,7 @@ from .rules import Match, Rule, granting_rule, quote
 
 _EXACT: Final = float("inf")
 _PATTERN: Final = 1e9
-"""Difference between the precedence of prefixes and patterns."""
+"""Amount that is subtracted from the precedence of a pattern, so that every prefix rule ranks above every pattern."""
 _EVERY_SERVICE: Final = Rule(SERVICE, "", Access.READ, Match.PREFIX).header
 
 
@@ -48,7 +48,7 @@ class _Sourced(NamedTuple):
 
     @property
     def nearness(self) -> float:
-        """Return the precedence. The rule with the highest value decides."""
+        """Precedence of the rule: exact rules rank highest, then longer prefixes, then patterns. The highest value decides."""
         if self.rule.match is Match.PATTERN:
             return count_fixed_characters(self.rule.name) - _PATTERN
         return len(self.rule.name) if self.rule.match is Match.PREFIX else _EXACT
@@ -119,7 +119,7 @@ def _find_decisive_without_case(candidates: Iterable[_Sourced], name: str) -> _S
 
 
 def _find_strongest(candidates: Iterable[_Sourced]) -> _Sourced | None:
-    """Return the rule that applies among those for the same name, or None if there are none."""
+    """Return the rule that wins among rules for the same name, or None if `candidates` is empty."""
     result = None
     for candidate in candidates:
         if result is None or stronger(result.access, candidate.access) is not result.access:
@@ -128,7 +128,7 @@ def _find_strongest(candidates: Iterable[_Sourced]) -> _Sourced | None:
 
 
 def _decide_for_all_services(candidates: Iterable[_Sourced], access: Access) -> _Sourced | None:
-    """Return the rule that decides about the intentions of all services. One readable service is enough to read them."""
+    """Return the rule that decides about an intention for all services (`*`). Reading it needs only one readable service."""
     names: dict[str, list[_Sourced]] = {}
     for candidate in candidates:
         names.setdefault(candidate.rule.header, []).append(candidate)
@@ -142,7 +142,7 @@ def _decide_for_all_services(candidates: Iterable[_Sourced], access: Access) -> 
 
 
 def _reason(candidate: _Sourced, decisive: _Sourced) -> str:
-    """Return why a rule did not decide."""
+    """Return a text that explains why the rule `decisive` overrides the rule `candidate`."""
     if candidate.nearness == decisive.nearness:
         if candidate.access is decisive.access:
             return "another rule for the same name grants the same"

@@ -1,6 +1,7 @@
-"""Built-in policies, and the rules that identities of services and nodes stand for.
+"""Built-in policies, and the rules that service identities, node identities and templated policies grant.
 
-All rules are text, because servers send the text of policies to client agents, which then decide alike.
+All rules are produced as text, because servers send the text of policies to client agents, which must reach the same decisions.
+
 Source: Consul's documentation of ACL policies, identities and templated policies.
 """
 
@@ -69,7 +70,7 @@ def check_templated_policy(policy: TemplatedPolicy) -> None:
 
 
 def has_service_identity(holder: IdentityHolder, service: str) -> bool:
-    """Return whether a token or role stands for a service, by an identity or by the equivalent templated policy."""
+    """Return whether a token or role has the service identity `service`, or the equivalent templated policy `builtin/service`."""
     return any(identity.service_name == service for identity in holder.service_identities or ()) or any(
         policy.template_name == _SERVICE_TEMPLATE and _get_variable(policy) == service
         for policy in holder.templated_policies or ()
@@ -114,7 +115,7 @@ BUILTIN_POLICIES: Final = (GLOBAL_MANAGEMENT, GLOBAL_READ_ONLY)
 
 
 class InitialPolicy(NamedTuple):
-    """Policy of a token that every protected cluster needs."""
+    """Policy for one of the standard tokens that a cluster with ACLs needs, such as the token of the agents."""
 
     name: str
     description: str
@@ -141,7 +142,7 @@ INITIAL_POLICIES: Final = {
         'agent_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }\nservice_prefix "" { policy = "read" }\n',
     ),
 }
-"""Policies that `acl init` and `acl.initial_tokens` create, by the keys of that block."""
+"""Policies that the command `acl init` and the option `acl.initial_tokens` create. The keys are those of that option."""
 REPLICATION_POLICY: Final = InitialPolicy(
     "replication",
     "Replication to secondary datacenters",
@@ -199,7 +200,10 @@ def _nomad_server_rules(_: str) -> str:
 
 
 def _nomad_client_rules(name: str) -> str:
-    """Return the rules for the client on one node, or without a name for any client, which may also read all keys."""
+    """Return the rules for the Nomad client on the node `name`.
+
+    Without a name, they fit any node, and also allow reading all keys.
+    """
     write_services = Rule(SERVICE, "", Access.WRITE, Match.PREFIX)
     if not name:
         return _write(*(Rule(resource, "", Access.READ, Match.PREFIX) for resource in (AGENT, NODE, KEY)), write_services)

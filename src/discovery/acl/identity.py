@@ -1,4 +1,4 @@
-"""Token of a request together with its permissions, and the error for missing ones."""
+"""The token of a request together with its permissions, and the errors for refused requests."""
 
 import re
 from typing import Final, Protocol
@@ -52,8 +52,9 @@ def is_refusal(error: DiscoveryError) -> bool:
 def is_lasting_refusal(error: DiscoveryError) -> bool:
     """Return whether `error` shows that the token is unknown or lacks a permission.
 
-    A server that cannot check tokens yet refuses too, but that says nothing about the token. So use this function to give up
-    or to advise an operator, and `is_refusal` to withhold a cached answer.
+    A server that cannot check tokens yet also refuses requests, but that says nothing about the token. So use this function to
+    decide whether to stop retrying or to advise an operator. Use `is_refusal` to decide whether a cached response must be
+    withheld.
     """
     return is_refusal(error) and error.kind is not ErrorKind.TOKEN_UNCHECKED
 
@@ -63,7 +64,10 @@ _ADVICE: Final = re.compile(rf"(; |\()(?=grant it with: |a rule for |{_HIDDEN_NA
 
 
 def add_token_source(text: str, source: str) -> str:
-    """Add where the token came from to the text of `Identity.denial`. Only the agent that received the request knows this."""
+    """Insert the place where the token came from into the error text that `Identity.denial` has built.
+
+    Only the agent that received the request knows this place.
+    """
     if "token with AccessorID" not in text:
         return text
     return _ADVICE.sub(lambda start: f"(token from {source}; " if start[0] == "(" else f" from {source}; ", text, count=1)
@@ -74,10 +78,12 @@ UNKNOWN_ACCESSOR: Final = "unknown"
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Valid token of a request. `accessor_id` is empty while ACLs are disabled. `description` is that of the token.
+    """Valid token of a request, with its permissions.
 
-    `log` records refusals. `changed_index` is the state index, in this datacenter, at which the permissions may have changed
-    last, or 0. No filtered result has a lower index, so that a watcher notices the change.
+    `accessor_id` is empty while ACLs are disabled. `description` is the token's description, and `log` records refusals.
+
+    `changed_index` is the state index in this datacenter at which the token's permissions may last have changed, or 0. Filtered
+    results have at least this index, so that a blocking query notices a change of permissions.
     """
 
     authorizer: Authorizer
@@ -88,7 +94,10 @@ class Identity(msgspec.Struct, frozen=True):
 
     @property
     def is_anonymous(self) -> bool:
-        """Whether this is the token of requests without one. Their replies do not tell whether results were filtered."""
+        """Whether this is the anonymous token, which requests without a token use.
+
+        Replies to it never reveal that ACLs hid results.
+        """
         return self.accessor_id == ANONYMOUS_ACCESSOR
 
     @property
@@ -98,7 +107,10 @@ class Identity(msgspec.Struct, frozen=True):
 
     @property
     def sharing_key(self) -> str:
-        """Text that is equal for the identities that get equal results and indexes in this datacenter. See `acl.sharing`."""
+        """Cache key for results: identities with the same key get the same results and indexes in this datacenter.
+
+        See `acl.sharing`.
+        """
         # Each cached response needs it, so it does not call `is_anonymous`.
         key = f"{self.authorizer.key} anonymous" if self.accessor_id == ANONYMOUS_ACCESSOR else self.authorizer.key
         return f"{key}@{self.changed_index}" if self.changed_index else key
@@ -109,17 +121,18 @@ class Identity(msgspec.Struct, frozen=True):
             raise self.denial(Permission(resource, access, name))
 
     def require_stored(self, resource: str, access: Access, name: str, requested: str = "") -> None:
-        """Like `require`, for a name that was looked up. The error contains it only if it equals the `requested` name.
+        """Raise `PermissionDenied` unless the token has `access` to `name`, which was read from stored data.
 
-        Raises `PermissionDenied`.
+        The error reveals `name` only if it equals `requested`, the name that the client has sent.
         """
         if not self.authorizer.allows(resource, access, name):
             raise self.denial(Permission(resource, access, name), hides_name=name != requested)
 
     def denial(self, missing: Permission, *, hides_name: bool = False) -> PermissionDenied:
-        """Return the error that names the missing permission and the rule that grants it. The first sentence is Consul's.
+        """Return the error that names the missing permission, and the rule that would grant it. Its first sentence is Consul's.
 
-        `hides_name`: the request does not contain the name, so only the log of decisions gets it.
+        Set `hides_name` if the client has not sent the object's name. The name then appears only in the log of decisions, and not
+        in the error.
         """
         if self.log is not None:
             self.log.add_refusal(self.accessor_id, missing)
@@ -151,7 +164,7 @@ EVERYONE: Final = Identity(ALLOW_ALL)
 
 
 class IdentityResolver(Protocol):
-    """Finds the token and the permissions that belong to a secret. Servers read their state, client agents ask a server."""
+    """Lookup of the token and the permissions for a secret. Servers read their own state, and client agents call a server."""
 
     @property
     def enabled(self) -> bool:

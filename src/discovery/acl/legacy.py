@@ -12,7 +12,7 @@ _PREFIX = "_prefix"
 
 
 def translate(text: str) -> str:
-    """Return old rules in the present language. Raises `InvalidRules`."""
+    """Translate rules from before Consul 1.4 into the current rule language. Raises `InvalidRules`."""
     try:
         blocks = [block for entry in read(text).entries for block in _translate(entry)]
     except SyntaxFault as fault:

@@ -33,9 +33,9 @@ class Access(IntEnum):
 
 
 class Permission(msgspec.Struct, frozen=True):
-    """Access to the object `name` of a resource. The name of a session or an agent is that of its node.
+    """Access that a request needs to the object `name` of a resource. For sessions and agents, `name` is the name of their node.
 
-    `is_prefix`: access to all objects whose names begin with `name`, for example to delete a tree of keys.
+    With `is_prefix`, the request needs access to all objects whose names begin with `name`, for example to delete a tree of keys.
     """
 
     resource: str

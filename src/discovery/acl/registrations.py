@@ -1,10 +1,16 @@
 """Permissions to register nodes, services and checks. Agents and servers both decide with `RegistrationRules`.
 
-Names of nodes and services are case-insensitive, but a rule grants only its own spelling. A change therefore also needs the
-permission for the spelling that is stored.
+It is not enough to check the names in a request, because a registration can replace an existing object. For example:
 
-Write access to a service covers only the traffic for its name. A setting that attracts other traffic needs `mesh:write`. The
-intentions cannot limit such a setting, because the owner of a service writes those that lead to it.
+1. The catalog has an instance of the service `db` with the ID `db1`.
+2. A token that may write only `web` registers a service `web` with the ID `db1`, on the same node.
+3. This would replace the instance of `db`. So the request also needs write access to `db`, and is refused.
+
+For the same reason, a change also needs the permission for the spelling that is stored. Names of nodes and services are
+case-insensitive, but a rule grants only its own spelling.
+
+Write access to a service covers only the traffic for that service's name. A setting that attracts other traffic needs
+`mesh:write`. Intentions cannot limit such a setting, because the owner of a service also writes the intentions that lead to it.
 """
 
 from collections.abc import Iterator, Mapping
@@ -25,7 +31,7 @@ _MESH_GATEWAY: Final = "mesh-gateway"
 
 
 class Registered(Protocol):
-    """Present content of the catalog, or of one agent. Names and IDs are found in any spelling."""
+    """Lookup of what is currently registered, in the catalog or at one agent. It ignores the letter case of names and IDs."""
 
     def spell_node(self, name: str) -> str:
         """Return the stored spelling of a node's name, or `name` if there is none."""
@@ -40,7 +46,10 @@ class Registered(Protocol):
 
 
 class RegistrationRules:
-    """Checks the changes of one request, in their order. Methods raise `PermissionDenied`."""
+    """Permission checks for the changes of one request.
+
+    Call the methods in the order of the changes. They raise `PermissionDenied`.
+    """
 
     def __init__(self, identity: Identity, registered: Registered) -> None:
         self._identity = identity
@@ -61,7 +70,7 @@ class RegistrationRules:
                 self._identity.require_stored(SERVICE, Access.WRITE, stored)
 
     def require_service(self, node: str, service: NodeService, *, is_removal: bool = False) -> None:
-        """Require write access to a service, to the one that has its ID at present, and to the one that it is a proxy of."""
+        """Require write access to a service, to any service that currently has its ID, and to a proxy's destination."""
         proxy, service_id = service.proxy, service.id or service.service
         self.require_service_name(service.service)
         if service.kind == CONNECT_PROXY or proxy.destination_service_name:
@@ -77,14 +86,17 @@ class RegistrationRules:
             self._added[fold(node), fold(service_id)] = service.service
 
     def require_check(self, node: str, check_id: str, service_id: str) -> None:
-        """Require write access to the service or node of a check, and to that of the check which has its ID at present."""
+        """Require write access to the owner of a check, which is its service or else its node.
+
+        If a check with this ID already exists, also require write access to the owner of that check.
+        """
         self._require_owner(node, self._find_service_name(node, service_id))
         present = self._registered.find_check(node, check_id)
         if present is not None:
             self._require_owner(node, self._find_service_name(node, present.service_id))
 
     def _find_service_name(self, node: str, service_id: str) -> str | None:
-        """Return the name of the service with an ID, or None. The empty ID is never that of a service."""
+        """Return the name of the service that has `service_id` on `node`. Return None if there is none, or if the ID is empty."""
         if not service_id:
             return None
         name = self._added.get((fold(node), fold(service_id)))
@@ -111,7 +123,11 @@ class RegistrationRules:
                 self._identity.require(MESH, Access.WRITE)
 
     def _attracts_other_traffic(self, service: NodeService) -> bool:
-        """Return whether proxies would send a service connections that are not for its name, without an operator's consent."""
+        """Return whether a registration would attract mesh traffic that is not addressed to its service.
+
+        Such a registration needs `mesh:write`. Settings that an operator has already allowed, by an ACL rule or a config entry,
+        do not count.
+        """
         if service.kind == _MESH_GATEWAY and not self._identity.authorizer.allows(SERVICE, Access.WRITE, _MESH_GATEWAY):
             return True
         if (service.kind or service.connect.native) and "virtual" in (service.tagged_addresses or ()):
@@ -124,7 +140,10 @@ class RegistrationRules:
 
 
 def is_dialed_directly(entry: Mapping[str, Any]) -> bool:
-    """Return whether a config entry, which may be invalid, lets proxies claim the addresses of their instances."""
+    """Return whether a config entry sets `TransparentProxy.DialedDirectly`. The entry need not be valid.
+
+    With this setting, proxies claim the traffic to the IP addresses of their instances.
+    """
     settings = entry.get("TransparentProxy")
     return isinstance(settings, Mapping) and bool(settings.get("DialedDirectly"))
 
@@ -135,8 +154,8 @@ def find_raw_settings(document: object) -> Iterator[tuple[str, object]]:
     These are the extensions for Lua and WebAssembly, and all keys such as `envoy_*_json` and `envoy_*_tpl`, in every spelling
     that a proxy reads. Source: Consul's documentation of escape-hatch overrides.
 
-    The `Path` of access logs counts too, because Envoy would append any text to that file. It counts without `Type` and
-    `Enabled`, which `proxy-defaults` can add later.
+    The `Path` of access logs counts too, because Envoy would append any text to that file. It counts even if `Type` and `Enabled`
+    are not set, because `proxy-defaults` can add them later.
     """
     remaining = [document]
     while remaining:

@@ -8,14 +8,17 @@ from discovery.acl.identity import EVERYONE, Identity, IdentityResolver
 
 
 class Identities(IdentityResolver, Protocol):
-    """Resolver of this agent, which can also decide at once about tokens that it knows."""
+    """Token resolver of this agent. It can also resolve the tokens that it already knows without waiting."""
 
     @property
     def own_decisions(self) -> DecisionLog | None:
-        """Decisions that no server records. None: this agent is a server."""
+        """Log of the ACL decisions that this client agent has made itself. It is None on a server."""
 
     def find(self, secret: str) -> Identity:
-        """Return the identity of a secret without a call to another agent. Raises `TokenUnknown`, also if one is needed."""
+        """Return the identity for a secret, using only what this agent already knows.
+
+        Raises `TokenUnknown` if the token does not exist, or if only a call to a server could find it.
+        """
 
     def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` once when the permissions of a token change or end. Return a function that cancels this."""

@@ -1,7 +1,7 @@
-"""Rules of a policy: the text in HCL or JSON, and its meaning.
+"""Parser for the rules of a policy, which are written in HCL or JSON.
 
-Consul accepts unknown resources and fields without effect, so that a typing error removes a permission or a refusal. Here they
-are errors, which name the position and the most similar valid name. Source: Consul's documentation of ACL rules.
+Consul ignores unknown resources and fields, so a typing error silently removes a permission or a denial. Here they are errors
+that name the position and the most similar valid name. Source: Consul's documentation of ACL rules.
 """
 
 import re
@@ -40,7 +40,7 @@ _NAMED: Final = (AGENT, EVENT, KEY, NODE, QUERY, SERVICE, SESSION)
 
 
 class Match(Enum):
-    """Names to which a rule applies. The value is the end of the word in a policy.
+    """How a rule matches names: exactly, by prefix or by pattern. The value is the suffix in a policy, as in `key_prefix`.
 
     A `*` in a pattern stands for any text. Consul has no patterns.
     """
@@ -53,13 +53,19 @@ class Match(Enum):
 _RESOURCES: Final = {name: (name, Match.PREFIX) for name in (ACL, KEYRING, MESH, OPERATOR, PEERING)} | {
     name + match.value: (name, match) for match in Match for name in _NAMED
 }
-"""Resource and kind of match, by the word in a policy. A rule for a resource without names matches all names."""
+"""Resource and kind of match for each keyword of a policy, such as `key_prefix`.
+
+A resource without names, such as `operator`, is treated as a prefix rule that matches everything.
+"""
 _WITHOUT_EFFECT: Final = frozenset(
     {"identity", "identity_prefix", "namespace", "namespace_prefix", "partition", "partition_prefix"}
 )
 """Resources of other editions and later releases of Consul, which protect nothing here."""
 MAX_LENGTH: Final = 65_536
-"""Characters of the rules of a policy. The first use of a policy parses it on the event loop: 200 ms at this length."""
+"""Maximum length of a policy's rules, in characters.
+
+The first use of a policy parses it on the event loop, which takes 200 ms at this length.
+"""
 _POLICY, _INTENTIONS, _SENTINEL = "policy", "intentions", "sentinel"
 _FIELDS: Final = {KEY: (_POLICY, _SENTINEL), SERVICE: (_POLICY, _INTENTIONS, _SENTINEL)}
 
@@ -106,7 +112,7 @@ class ParsedRules(msgspec.Struct, frozen=True):
 
 
 def quote(name: str) -> str:
-    """Return a name as text in HCL."""
+    """Return `name` as a quoted HCL string."""
     return msgspec.json.encode(name).decode()
 
 
@@ -226,7 +232,10 @@ class _Parser:
         return Access[level]
 
     def _add(self, rule: Rule, offset: int) -> None:
-        """Add a rule. Several rules for a name are merged later, but for a resource without names only the last one counts."""
+        """Add a parsed rule, and warn if the policy already has a rule for the same name.
+
+        Such rules are merged later. But for a resource without names, such as `operator`, only the last rule counts.
+        """
         line, _ = self._position(offset)
         rule = msgspec.structs.replace(rule, line=line)
         is_unnamed = rule.resource in UNNAMED

@@ -9,7 +9,7 @@ class TokenSlots(msgspec.Struct):
     """Tokens that an agent uses itself. They can change at any time, so read them for each request."""
 
     default: str = ""
-    """For requests of clients without a token."""
+    """Token for client requests that have no token of their own."""
     agent: str = ""
     agent_recovery: str = ""
     """Secret for an operator on this agent, which also works while no server can be reached."""
@@ -34,7 +34,7 @@ class TokenSlots(msgspec.Struct):
 
     @property
     def history_token(self) -> str:
-        """Token with which a client agent reads what its history records."""
+        """Token with which a client agent reads the changes that it records in its history."""
         return self.history or self.node_token
 
 
@@ -49,7 +49,10 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     allow_by_default: bool = True
     """Whether a request is allowed if its token has no rule that matches."""
     default_intention_policy: str = ""
-    """`allow` or `deny`, also without access control lists. Empty: their default policy decides, even if they are off."""
+    """Decision for mesh connections that match no intention: `allow` or `deny`. It applies even if ACLs are disabled.
+
+    If it is empty, the default policy of the ACLs decides, again even if ACLs are disabled.
+    """
     report_only: bool = False
     """Whether requests without permission are allowed and recorded."""
     down_policy: str = "extend-cache"
@@ -63,7 +66,7 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     initial_tokens: dict[str, str] = {}
     """Secrets of further tokens that the first leader creates, by the keys of `INITIAL_POLICIES`. Empty ones are not set."""
     primary_datacenter: str = ""
-    """Empty: the own datacenter."""
+    """Name of the primary datacenter. If it is empty, this agent's datacenter is the primary."""
     replicate_tokens: bool = False
     tokens: TokenSlots = msgspec.field(default_factory=TokenSlots)
 
@@ -73,14 +76,15 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def denies_in_outage(self) -> bool:
-        """Whether permissions end when they cannot be confirmed within `cache_ttl`."""
+        """Whether the agent refuses a token when no server has confirmed its permissions within `cache_ttl`."""
         return self.down_policy == "deny" and not self.report_only
 
     def connects_by_default(self, authorizer: Authorizer, *, is_denied_by_servers: bool = False) -> bool:
-        """Return whether a connection between services is allowed if no intention matches. `authorizer` is the caller's.
+        """Return whether a connection between services is allowed if no intention matches.
 
-        Without ACLs, and in an outage with the down policy `allow`, it allows everything. That must not open the mesh.
-        Nor must an agent that lacks the setting with which the servers deny.
+        `authorizer` belongs to the caller's token. It cannot decide alone, because it allows everything while ACLs are disabled,
+        and during an outage with the down policy `allow`. Neither case may open the mesh. `is_denied_by_servers` says that the
+        servers deny by default, which applies even if this agent lacks that setting.
         """
         if self.default_intention_policy:
             return self.default_intention_policy == "allow"

@@ -1,4 +1,4 @@
-"""Small policy that grants the permissions which recorded requests needed."""
+"""Suggestion of a small policy that grants the permissions that recorded requests have needed."""
 
 import heapq
 import re
@@ -11,7 +11,7 @@ from .permissions import INTENTION, NODE, SERVICE, UNNAMED, Access, Permission
 from .rules import Match, Rule
 
 _MIN_COMBINED: Final = 3
-"""Number of names with a common prefix that are replaced by one rule for the prefix."""
+"""Minimum number of names with a common prefix for which one prefix rule replaces the single rules."""
 _PARENT: Final = re.compile(r".*[/._:-](?=.)", re.DOTALL)
 """Part of a name before its last word, with the separator."""
 _READ_AS_A_WHOLE: Final = frozenset({NODE, SERVICE})
@@ -66,7 +66,10 @@ def _cover_services(services: dict[_Name, Access], intentions: dict[str, Access]
 
 
 def _cover(resource: str, names: dict[_Name, Access]) -> Iterator[Rule]:
-    """Yield rules that grant at least the needed access. Names that a stronger prefix covers need no rule, so none weakens it."""
+    """Yield rules that grant at least the needed access to each name of a resource.
+
+    A name gets no rule if a prefix with higher access already covers it, because the more specific rule would reduce that access.
+    """
     covered: set[str] = set()
     for access in (Access.WRITE, Access.LIST, Access.READ):
         needed = {name for name, level in names.items() if level is access}
@@ -82,9 +85,10 @@ def _remove_covered(names: set[_Name], prefixes: set[str]) -> set[_Name]:
 
 
 def _combine(names: set[_Name], *, may_be_empty: bool) -> set[_Name]:
-    """Replace names that have a common prefix by the prefix, beginning with the longest prefixes.
+    """Replace groups of names that have a common prefix by that prefix, beginning with the longest prefixes.
 
-    The result contains no name that one of its prefixes covers. `may_be_empty`: the empty prefix is permitted, too.
+    The result contains no name that one of its prefixes covers. With `may_be_empty`, names may also be combined into the empty
+    prefix, which matches everything.
     """
     groups: defaultdict[str, set[_Name]] = defaultdict(set)
     queue: list[tuple[int, str]] = []
@@ -108,7 +112,7 @@ def _combine(names: set[_Name], *, may_be_empty: bool) -> set[_Name]:
 
 
 def _remove_nested(names: set[_Name]) -> set[_Name]:
-    """Remove names that a different prefix among them covers."""
+    """Return `names` without the names that another prefix in the set already covers."""
     prefixes = {name for name, is_prefix in names if is_prefix}
     lengths = {len(prefix) for prefix in prefixes}
     return {

@@ -20,7 +20,7 @@ _MAX_DEPTH: Final = 32
 
 
 def read(text: str) -> Table:
-    """Return the content of a policy, which has no `Array`. Raises `SyntaxFault`."""
+    """Parse the text of a policy into a tree. Lists become tables, so the tree contains no `Array`. Raises `SyntaxFault`."""
     return _create_parser().parse(text)
 
 

@@ -55,10 +55,11 @@ class TemplatedPolicy(Record, frozen=True):
 
 
 class TokenRow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """Token as the servers store it, with the ids of its policies and roles. There may be many, so it is small.
+    """Token as the servers store it, with only the ids of its policies and roles.
 
-    `expires` and `created` are nanoseconds since 1970; `expires` is 0 if the token does not expire. The endpoints of Consul
-    before 1.4 create tokens with a `legacy_type`, which have rules of their own in the old language.
+    It is compact, because there may be many tokens. `expires` and `created` are nanoseconds since 1970, and `expires` is 0 if the
+    token does not expire. `legacy_type` is set for tokens from the API before Consul 1.4, which have their own `legacy_rules` in
+    the old rule language.
     """
 
     accessor: str
@@ -212,9 +213,9 @@ class AuthMethod(Record, frozen=True, kw_only=True):
 
 
 class BindingRule(Record, frozen=True, kw_only=True):
-    """Permissions for tokens that an auth method creates, if `selector` matches the attributes of the login.
+    """Rule that gives permissions to the token of a login, if `selector` matches the attributes of that login.
 
-    `bind_vars` belongs to templated policies.
+    `bind_vars` has the variables for a rule that binds a templated policy.
     """
 
     id: str = always(str)
@@ -249,7 +250,7 @@ class TokenResponse(QueryMeta, frozen=True, kw_only=True):
 
 
 class TokenSetRequest(Request, frozen=True, kw_only=True):
-    """`create`: a token with the given accessor must not exist yet."""
+    """Request to create or update a token. With `create`, a token with the given accessor ID must not exist yet."""
 
     acl_token: AclToken = msgspec.field(name="ACLToken", default_factory=AclToken)
     create: bool = always(bool)
@@ -260,7 +261,7 @@ class TokenDeleteRequest(Request, frozen=True, kw_only=True):
 
 
 class TokenListRequest(QueryOptions, frozen=True, kw_only=True):
-    """The texts select the tokens with this policy, role, auth method or service identity."""
+    """Request for a list of tokens. `policy`, `role`, `auth_method` and `service_name` filter the list if they are not empty."""
 
     include_local: bool = always(bool)
     include_global: bool = always(bool)
@@ -401,7 +402,10 @@ class AuthorizationResult(AuthorizationQuery, frozen=True):
 
 
 class AuthorizeRequest(QueryOptions, frozen=True, kw_only=True):
-    """Check of the caller's own token, or the one with `accessor_id`. `explain`: return the rules that decided, too."""
+    """Request to check permissions of the caller's token, or of the token with `accessor_id` if that is set.
+
+    With `explain`, the reply also has the rules that decided.
+    """
 
     requests: list[AuthorizationQuery] | None = always(new_list)
     explain: bool = False
@@ -420,7 +424,7 @@ class LegacyToken(Record, frozen=True, kw_only=True):
 
 
 class LegacyApplyRequest(Request, frozen=True, kw_only=True):
-    """`op` is `set` or `delete`."""
+    """Request to write a token through the API before Consul 1.4. `op` is `set` or `delete`."""
 
     op: str = always(str)
     acl: LegacyToken = always(LegacyToken)
@@ -437,7 +441,7 @@ class LegacyResponse(QueryMeta, frozen=True, kw_only=True):
 
 
 class PermissionsRequest(QueryOptions, frozen=True, kw_only=True):
-    """Request for all that an agent needs to decide about requests with the secret `token`.
+    """Request for the permissions of the token with the secret `token`, so that an agent can check requests itself.
 
     As a blocking query it returns as soon as the token, one of its policies or one of its roles changes.
     """
@@ -451,9 +455,10 @@ class PolicyText(Record, frozen=True):
 
 
 class Permissions(QueryMeta, frozen=True, kw_only=True):
-    """Token without its secret, and the text of all rules that apply to it. `found`: whether the token exists.
+    """Reply with a token's properties and the text of all rules that apply to it, but without its secret.
 
-    `expiration_time` is nanoseconds since 1970, or 0. `changed_index` is that of `Identity`.
+    `found` is whether the token exists. `expiration_time` is nanoseconds since 1970, or 0 if the token does not expire.
+    `changed_index` is the state index at which its permissions last changed (see `acl.identity.Identity`).
     """
 
     found: bool = always(bool)
@@ -465,7 +470,7 @@ class Permissions(QueryMeta, frozen=True, kw_only=True):
 
 
 class TokenUseRequest(Request, frozen=True, kw_only=True):
-    """Request for the records of all servers. `forwarded` marks a request from another server."""
+    """Request to all servers for the last use of each token. `forwarded` marks a request from another server."""
 
     forwarded: bool = always(bool)
 
@@ -492,7 +497,11 @@ class AccessDecisionsRequest(Request, frozen=True, kw_only=True):
 
 
 class NeededPermission(Record, frozen=True):
-    """Permission that requests need. `access` is the word in a policy. `is_prefix`: for all names that begin with `name`."""
+    """Permission that recorded requests have needed.
+
+    `access` is a level as written in a policy, such as `read`. With `is_prefix`, it is needed for all names that begin with
+    `name`.
+    """
 
     resource: str = always(str)
     access: str = always(str)
@@ -509,7 +518,7 @@ class RefusedPermission(NeededPermission, frozen=True):
 
 
 class AccessDecisions(Record, frozen=True):
-    """Reply of all servers. `unreachable` names the servers whose decisions are missing."""
+    """Refused and needed permissions, collected from all servers. `unreachable` names the servers whose records are missing."""
 
     refused: list[RefusedPermission] | None = always(new_list)
     needed: list[NeededPermission] | None = always(new_list)

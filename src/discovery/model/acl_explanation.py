@@ -5,9 +5,10 @@ from .records import Record
 
 
 class RuleOrigin(Record, frozen=True):
-    """Rule with its policy or identity, and the role through which the token has it.
+    """ACL rule with its origin: the policy or identity that contains it, and the role through which the token has it.
 
-    `line` is that in the text of the policy. `reason` says why the rule did not decide, and is empty for the one that did.
+    `line` is the rule's line in the text of the policy. `reason` says why the rule did not decide, and is empty for the deciding
+    rule.
     """
 
     rule: str = always(str)

@@ -132,7 +132,7 @@ class LocalServices(Protocol):
 
     def remove_service(self, service_id: str) -> None: ...
     def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> list[str]:
-        """Register a check, after `permit` has allowed it."""
+        """Register a check, after `permit` has allowed it. Return warnings about its definition."""
 
     def remove_check(self, check_id: str) -> None: ...
     def update_ttl(self, check_id: str, status: str, output: str) -> None: ...
@@ -172,7 +172,7 @@ class AgentControl(Protocol):
     def members(self, *, wan: bool) -> Sequence[MemberInfo] | None: ...
     def local_member(self) -> MemberInfo: ...
     def has_living_agent(self, node: str) -> bool:
-        """Return whether a node of this datacenter is a member that is alive."""
+        """Return whether gossip reports the agent of `node`, in this datacenter, as alive."""
 
     async def join(self, address: str, *, wan: bool) -> None: ...
     async def leave(self) -> None:
@@ -183,10 +183,13 @@ class AgentControl(Protocol):
         """Replace a token that this agent uses. Raises `NotFound` for an unknown slot."""
 
     async def wait_for_sync(self) -> None:
-        """Wait briefly until the latest change of a service or check is in the catalog. It is no error if that fails."""
+        """Wait briefly until the latest change of a service or check is in the catalog.
+
+        Return normally even if it does not arrive.
+        """
 
     async def wait_for_first_sync(self) -> None:
-        """Wait briefly until an agent that has just started is in the catalog. It is no error if that fails."""
+        """Wait briefly until an agent that has just started is in the catalog. Return normally even if it does not arrive."""
 
     async def reload(self) -> None:
         """Read the configuration files again and apply the options that can change at runtime."""
@@ -210,7 +213,10 @@ def unknown_id_error(kind: str, given_id: str) -> NotFound:
 
 
 def parse_drain_seconds(text: str) -> float:
-    """Return the time between the removal from health results and DNS and the deregistration. Raises `InvalidRequest`."""
+    """Parse the `wait` of a drain: the seconds from hiding a service in health results and DNS until it is deregistered.
+
+    An empty text gives the default. Raises `InvalidRequest`.
+    """
     try:
         seconds = Duration.parse(text).seconds if text else _DEFAULT_DRAIN_SECONDS
     except InvalidDuration as error:

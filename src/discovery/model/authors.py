@@ -7,13 +7,19 @@ import msgspec
 
 MAX_TEXT_LENGTH: Final = 256
 WITHOUT_TOKEN: Final = "anonymous"
-"""`switched_by` of a request without a token. Servers take it for the anonymous token."""
+"""Value of `switched_by` if maintenance mode was switched without a token. Servers record the anonymous token as the author."""
 COMMAND_PREFIX: Final = "command:"
-"""Start of a `switched_by` that is no token, but the ID of a command that an agent has received through the servers."""
+"""Prefix of a `switched_by` value that has the ID of a remote command instead of a token.
+
+It is used when an agent switches maintenance mode because of a command that it received through the servers.
+"""
 
 
 class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Token of a change as it was then, and the agent that has received the request. What is not known is empty."""
+    """Author of a change: the token's accessor and description at that time, and the agent that received the request.
+
+    Fields that are not known are empty.
+    """
 
     accessor: str = ""
     description: str = ""

@@ -31,7 +31,10 @@ class BoundedMap(Generic[K, V]):
         return len(self._entries)
 
     def put(self, key: K, value: V, size: int = 0) -> list[V]:
-        """Store a value of `size` bytes. Return the evicted values; it is the last if it alone exceeds a limit."""
+        """Store a value of `size` bytes, and return the values that were evicted to make space.
+
+        If the new value alone exceeds a limit, it is evicted too, and is the last item of the result.
+        """
         entries = self._entries
         if key in entries:
             self.pop(key)
@@ -47,7 +50,7 @@ class BoundedMap(Generic[K, V]):
         return evicted
 
     def pop(self, key: K) -> V | None:
-        """Remove an entry, and return its value. None: there was none."""
+        """Remove an entry and return its value, or None if the key is missing."""
         self.total_bytes -= self._sizes.pop(key, 0)
         return self._entries.pop(key, None)
 

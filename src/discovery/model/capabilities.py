@@ -1,8 +1,24 @@
 """Capabilities: additions to the log, the snapshot and RPC that a cluster uses only when all its servers know them.
 
-Each new command, snapshot section or RPC method belongs to a `Capability` of the `Schema`. Servers announce their capabilities in
-gossip, and refuse the commands and methods of one until all of them do (`server.replication.capability_gate`). `tests/upgrade`
-fails if an addition has none. `docs/changing-formats.md` has the rules. Gossip tags, snapshots and messages say "feature".
+During a rolling upgrade, old and new servers run together. If a new leader wrote a new kind of command, the old servers could not
+apply it. They cannot simply skip unknown commands either, because their data would then silently differ.
+
+A *capability* is a named group of commands, snapshot sections and RPC methods that were added after release 0.2.0. Each server
+announces its capabilities in a gossip tag. The rule: servers refuse the commands and methods of a capability until all servers
+announce it (`server.replication.capability_gate`). A failed server counts while it is in the Raft configuration, because it will
+read the log when it returns.
+
+For example, a release adds the capability `leases`:
+
+1. Two of three servers are upgraded. A request for a lease fails with `CapabilityUnavailable`, which names the third server.
+2. The third server is upgraded and announces `leases`. The same request now succeeds.
+3. Its command is in the log, and later snapshots name the capability. The servers can no longer go back to the old release.
+
+A *disposable* capability has only data that the cluster can afford to lose. Old servers skip its commands and sections, so using
+it does not prevent a rollback.
+
+`tests/upgrade` fails if an addition has no capability, and `docs/changing-formats.md` has the rules. Gossip tags, snapshots and
+messages for operators call a capability a "feature".
 """
 
 from collections.abc import Iterable
@@ -15,14 +31,20 @@ from .errors import DiscoveryError, RequestFailed
 
 
 class Capability(NamedTuple):
-    """Addition since release 0.2.0. `name` is short, because all gossip tags share 512 bytes, and it never changes."""
+    """Named group of commands, RPC methods and snapshot sections that a cluster uses only when all its servers know them.
+
+    `name` must be short, because all gossip tags share 512 bytes. It must never change after a release.
+    """
 
     name: str
     commands: tuple[type, ...] = ()
     methods: tuple[str, ...] = ()
     sections: tuple[str, ...] = ()
     disposable: bool = False
-    """Whether a rollback may drop its data. Its commands and sections then have numbers from `commands.FIRST_DISPOSABLE` on."""
+    """Whether older releases may skip this capability's data, so that it does not prevent a rollback.
+
+    If so, its command tags and section numbers must be `commands.FIRST_DISPOSABLE` or higher.
+    """
 
 
 DELAYS: Final = Capability("delays", methods=(m.STATUS_DELAYS,), disposable=True)

@@ -1,4 +1,4 @@
-"""Merge of `proxy-defaults` and `service-defaults` into the registration of a proxy, which takes precedence over both.
+"""Merging of `proxy-defaults` and `service-defaults` into a proxy's registration. The registration overrides both entries.
 
 Source: Consul documentation, "service defaults" and "proxy defaults".
 """
@@ -30,7 +30,10 @@ _UPSTREAM_CONFIG_FIELDS: Final = (
 _PERCENTAGES: Final = ("EnforcingConsecutive5xx", "EnforcingConsecutiveGatewayFailure", "MaxEjectionPercent")
 """Fields in which 0 is a value, and does not stand for the default."""
 _LOG_ALTERNATIVES: Final = (("JSONFormat", "TextFormat"), ("Type", "Path"))
-"""Fields of `AccessLogs` that a registration replaces together."""
+"""Groups of related fields in `AccessLogs`.
+
+If a registration sets one field of a group, the defaults of the whole group are dropped.
+"""
 _WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z0-9])")
 
 
@@ -41,7 +44,7 @@ def list_entry_names(service: NodeService) -> set[EntryName]:
 
 
 def list_overrides(service: NodeService, entries: Mapping[EntryName, Entry]) -> Sequence[Entry]:
-    """Return the settings for single upstreams in which `merge_defaults` searches."""
+    """Return the `UpstreamConfig.Overrides` in a proxy's service-defaults, or nothing if the proxy has no upstreams."""
     settings = entries[_SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
     return settings.get("Overrides") or () if service.proxy.upstreams else ()
 
@@ -117,7 +120,10 @@ def overlay(*layers: Entry) -> dict[str, Any]:
 
 
 def _merge_configs(*layers: Entry) -> dict[str, Any]:
-    """Combine settings of a proxy. A later one replaces an earlier one, in any spelling of its name."""
+    """Merge several `Config` maps of a proxy.
+
+    A later key replaces an earlier one, even if it is spelled differently (`BindPort`).
+    """
     result: dict[str, Any] = {}
     for layer in layers:
         spellings = {fold_key(key): key for key in layer}

@@ -16,7 +16,10 @@ from .requests import RegisterRequest
 from .service_rules import validate_weights
 
 _NETWORK: Final = ("http", "tcp", "udp", "grpc", "h2ping")
-"""Types that agents also run for external nodes, in the order of their precedence. Each has a field with its name."""
+"""Check types that agents also run for external nodes, in the order of their precedence.
+
+A check definition has a field with the name of each type.
+"""
 _PERIODIC: Final = (*_NETWORK, "docker", "script", "os_service")
 _THRESHOLDS: Final = ("success_before_passing", "failures_before_warning", "failures_before_critical")
 _TYPES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -31,18 +34,24 @@ _TYPES: Final[Mapping[str, tuple[str, ...]]] = {
     **dict.fromkeys(("interval", "timeout", "initial_delay", "startup_grace", "hold_down", *_THRESHOLDS), _PERIODIC),
     "output_max_size": ("http", "docker", "script", "ttl", "alias"),
 }
-"""The types of checks that use a field."""
+"""For each field of a check definition, the check types that use the field."""
 _NEUTRAL: Final[Mapping[str, object]] = {"method": "GET", **dict.fromkeys(_THRESHOLDS, 1)}
 _NOMAD_PREFIX: Final = "_nomad-check-"
-"""Start of the IDs of Nomad's checks. It runs scripts itself, and registers them as TTL checks with their timeout."""
+"""Prefix of the IDs of Nomad's checks.
+
+Nomad runs scripts itself, and registers them as TTL checks that still have a timeout. That timeout causes no warning.
+"""
 _MAX_ID_LENGTH: Final = 80
 
 _Ignored = Iterator[tuple[str, str]]
-"""Attribute of each field without effect, and the reason."""
+"""Iterator over the fields that have no effect, as pairs of attribute name and reason."""
 
 
 def find_check_warnings(check: CheckSpec, output_limit: int, owner: str = "") -> Iterator[str]:
-    """Yield the warnings for a check of an agent. `owner` is the ID of the service in whose definition it is."""
+    """Yield the warnings for a check that is registered with an agent.
+
+    If the check is part of a service definition, `owner` is the ID of that service.
+    """
     check_id = check.id or check.check_id or check.name
     yield from find_target_warnings(check, check_id)
     for name, reason in _find_in_agent_check(check, output_limit, owner):
@@ -51,7 +60,7 @@ def find_check_warnings(check: CheckSpec, output_limit: int, owner: str = "") ->
 
 
 def find_target_warnings(check: CheckSpec | CheckDefinition, check_id: str) -> Iterator[str]:
-    """Yield a warning if a check cannot use its URL or address. It does not repeat them, because they may contain a password."""
+    """Yield a warning if a check's URL or address is unusable. The warning omits the URL, because it may contain a password."""
     check_type = get_check_type(check) if isinstance(check, CheckSpec) else _get_network_type(check)
     if check_type == "http":
         reason = explain_request(check.http, check.method, check.header)
@@ -85,7 +94,7 @@ def find_catalog_warnings(request: RegisterRequest) -> Iterator[str]:
 
 
 def find_catalog_service_warnings(service: NodeService | None) -> Iterator[str]:
-    """Yield the warnings for a service in the catalog, which replaces invalid weights by the default ones."""
+    """Yield the warnings for a service in a catalog registration: names that DNS cannot look up, and invalid weights."""
     if service is None:
         return
     yield from find_service_name_warnings(service.kind, service.service, service.tags)

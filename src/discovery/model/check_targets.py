@@ -1,6 +1,7 @@
-"""URLs and addresses of checks. The probes and the warnings about a definition read them by the same rules.
+"""Parsing of the URLs and addresses of checks. The code that runs checks and the code that warns about them both use it.
 
-The URL parsers of Python and aiohttp decode, normalize or refuse parts that the target must receive as they were configured.
+The URL parsers of Python and aiohttp are not used, because they decode, normalize or refuse parts that the target must receive
+exactly as configured.
 """
 
 import base64
@@ -21,7 +22,10 @@ _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _INVALID_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _UNSENDABLE: Final = re.compile(r"[ \udc80-\udcff]")
-"""Space, which would end the target in the request line, and the bytes of a `Location` that are not UTF-8."""
+"""Characters that must be escaped in a query: the space, and bytes of a `Location` header that are not UTF-8.
+
+A space would end the target in the request line.
+"""
 _PATH_CHARACTERS: Final = "/%!$&'()*+,;=:@[]"
 ADDRESS: Final = re.compile(r"(?:\[([^\[\]]*)\]|([^\[\]:]*)):([^\[\]:]*)")
 _HOST: Final = re.compile(rb"[\w.:-]+(?:%[\w.-]+)?")
@@ -29,7 +33,10 @@ _HOST: Final = re.compile(rb"[\w.:-]+(?:%[\w.-]+)?")
 
 
 class HttpError(Exception):
-    """Request that cannot be sent, or that got no valid response. The message is for the output, and has no password."""
+    """HTTP request of a check that cannot be sent, or got no valid response.
+
+    The message becomes check output, and has no password.
+    """
 
 
 class Url(msgspec.Struct, frozen=True):

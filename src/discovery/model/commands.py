@@ -26,7 +26,10 @@ from .requests import (
 )
 
 FIRST_DISPOSABLE: Final = 128
-"""Lowest tag of a command, and lowest number of a snapshot section, that a server skips if it does not know it."""
+"""Lowest command tag and lowest snapshot section number for disposable data, which the cluster can afford to lose.
+
+A server skips an unknown command or section from this number on. An unknown lower number is an error.
+"""
 
 
 class UnknownCommand(msgspec.ValidationError):
@@ -46,7 +49,11 @@ class KV(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
 
 
 class Register(msgspec.Struct, array_like=True, tag=2, frozen=True):
-    """Registration. `time` is the leader's time (RFC 3339), here and in other commands that change the statuses of checks."""
+    """Command that registers a node, and optionally a service and checks.
+
+    `time` is the leader's time (RFC 3339), which is recorded for checks whose status changes. Other commands use `time` in the
+    same way.
+    """
 
     request: RegisterRequest
     time: str = ""
@@ -74,7 +81,7 @@ class PreparedQueryChange(msgspec.Struct, array_like=True, tag=6, frozen=True):
 
 
 class CoordinateBatch(msgspec.Struct, array_like=True, tag=9, frozen=True):
-    """Coordinates of several nodes, as tuples of node name, segment and coordinate."""
+    """Command that stores the network coordinates of several nodes, as tuples of node name, segment and coordinate."""
 
     updates: list[tuple[str, str, Coordinate]]
 
@@ -85,7 +92,7 @@ class AutopilotChange(msgspec.Struct, array_like=True, tag=10, frozen=True):
 
 
 class ReapTombstones(msgspec.Struct, array_like=True, tag=11, frozen=True):
-    """Removal of all KV tombstones up to and including `index`."""
+    """Command that removes the tombstones of all deletions up to and including the state index `index`."""
 
     index: int
 
@@ -101,7 +108,7 @@ class RestoreChunk(msgspec.Struct, array_like=True, tag=12, frozen=True):
     data: bytes
     last: bool = False
     unix_seconds: float = 0.0
-    """The leader's time at the last chunk. 0 in entries of release 0.2.0, which a log may still have."""
+    """The leader's time when it wrote the last chunk. It is 0 in entries of release 0.2.0, which a log may still have."""
 
 
 class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
@@ -116,10 +123,10 @@ class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
 
 
 class AclSet(msgspec.Struct, array_like=True, tag=14, frozen=True):
-    """Objects of the access control lists that are created or replaced, all or none of them.
+    """Command that creates or replaces ACL objects, either all of them or none.
 
-    Servers of versions without these lists cannot read this command and the next two. The leader writes them only when all
-    servers announce the lists in their gossip tags (`server.leader.access`).
+    Servers of releases without ACLs cannot read `AclSet`, `AclDelete` and `AclBootstrap`. So the leader writes these commands
+    only when all servers announce ACLs in their gossip tags (`server.leader.access`).
     """
 
     tokens: list[TokenRow] = []
@@ -131,7 +138,10 @@ class AclSet(msgspec.Struct, array_like=True, tag=14, frozen=True):
 
 
 class AclDelete(msgspec.Struct, array_like=True, tag=15, frozen=True):
-    """Deletion by accessor, id, or name of the auth method. Unknown ones are ignored."""
+    """Command that deletes ACL objects: tokens by accessor ID, auth methods by name, and the others by id.
+
+    It ignores unknown objects.
+    """
 
     tokens: list[str] = []
     policies: list[str] = []
@@ -142,7 +152,10 @@ class AclDelete(msgspec.Struct, array_like=True, tag=15, frozen=True):
 
 
 class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
-    """Creation of the first management token. It succeeds once, and again for each correct `reset_index`."""
+    """Command that creates the first management token.
+
+    It succeeds a second time only if `reset_index` is the state index of the previous bootstrap.
+    """
 
     token: TokenRow
     reset_index: int = 0
@@ -150,13 +163,16 @@ class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
 
 
 class OriginChange(msgspec.Struct, array_like=True, tag=132, frozen=True):
-    """Replacement of the marks by which the cluster of the primary datacenter is recognized."""
+    """Command that stores a new `Origin`, by which a datacenter recognizes the primary datacenter's cluster."""
 
     origin: Origin
 
 
 class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):
-    """Replacement for a disposable command of a later release. It only takes its state index, as on the other servers."""
+    """Placeholder for an unknown command of a later release that may be skipped.
+
+    It changes nothing, but uses up one state index, so that this server's indexes match those of the other servers.
+    """
 
 
 Command = msgspec.Struct

@@ -12,10 +12,10 @@ UNKNOWN: Final = "unknown"
 
 
 class ComparedServer(Record, frozen=True, kw_only=True):
-    """Result for one server.
+    """Result of a state comparison for one server.
 
-    `status` is `agrees`, `differs` or `unknown`. If digests differ and none has a majority, all servers with a digest differ.
-    `tables` names those that differ. `reason` says why a server was not compared.
+    `status` is `agrees`, `differs` or `unknown`. If the digests differ and no digest has a majority, every server with a digest
+    has the status `differs`. `tables` names the tables that differ. `reason` says why a server was not compared.
     """
 
     id: str = always(str)
@@ -53,7 +53,10 @@ class DigestRequest(Request, frozen=True, kw_only=True):
 
 
 class CaptureReply(Record, frozen=True, kw_only=True):
-    """Whether a server has captured its state. If not, `applied_index` tells whether it is behind that entry or past it."""
+    """Reply that says whether a server has captured its state at the requested log entry.
+
+    If it has not, `applied_index` shows whether the server is still behind that entry or already past it.
+    """
 
     is_captured: bool = False
     applied_index: int = 0

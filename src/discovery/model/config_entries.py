@@ -1,4 +1,4 @@
-"""Parts of configuration entries that also occur in discovery chains. The package `config_entries` has the entries."""
+"""Parts of configuration entries that also occur in discovery chains. `features/mesh/entries/` defines the whole entries."""
 
 from typing import Final
 
@@ -9,7 +9,7 @@ from .records import Record
 SERVICE_INTENTIONS: Final = "service-intentions"
 WILDCARD: Final = "*"
 FIXED_NAMES: Final = {"proxy-defaults": "global", "mesh": "mesh"}
-"""Kinds that have a single entry, with its name."""
+"""Kinds of config entries of which only one entry can exist, each with the required name of that entry."""
 
 
 class HeaderModifiers(Record, frozen=True, kw_only=True):

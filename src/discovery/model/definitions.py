@@ -58,8 +58,10 @@ class CheckSpec(Record, frozen=True, kw_only=True):
     initial_delay: Duration = always(Duration)
     """Minimum time between the registration, or the start of the agent, and the first run. Not an option of Consul."""
     startup_grace: Duration = always(Duration)
-    """Time after the registration, or the start of the agent, in which failures before the first success are ignored. Not an
-    option of Consul."""
+    """Time after the registration, or the start of the agent, in which failures before the first success are ignored.
+
+    Not an option of Consul.
+    """
     hold_down: Duration = always(Duration)
     """Time without failures that a failed check needs before it is passing again. Not an option of Consul."""
 
@@ -89,11 +91,14 @@ class ServiceSpec(Record, frozen=True, kw_only=True):
     locality: Locality | None = None
     ai: AiRole | None = None
     panic_threshold: float = 0.0
-    """Share of healthy instances below which lookups return all instances. Not an option of Consul."""
+    """Fraction of instances, from 0 to 1, that must be healthy.
+
+    Below it, lookups return unhealthy instances too. Consul lacks this.
+    """
 
 
 def get_check_type(spec: CheckSpec) -> str:
-    """Return the `Type` of a check. If a definition has several types, only this one runs."""
+    """Return the `Type` of a check. If a definition has the fields of several types, only the returned type runs."""
     types = {
         "ttl": spec.ttl > 0,
         "http": spec.http,

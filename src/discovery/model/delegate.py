@@ -1,6 +1,28 @@
-"""Interface between the agent's listeners (HTTP, DNS, checks) and the cluster.
+"""The delegate: the one interface through which HTTP, DNS and the local services reach the cluster.
 
-A server implements it on its own store, a client agent by forwarding to a server. Callers do not know which one they use.
+An agent is either a server, which has a copy of the data, or a client, which has none. Both offer the same HTTP and DNS
+interfaces. If handlers read the store directly, each handler would need a second version for clients, and its own code for
+forwarding, consistency and ACLs.
+
+So a handler only builds a request, and passes it to `Delegate.call` with an RPC method from `model.methods`. A server's delegate
+executes the request or forwards it to the leader. A client's delegate sends it to a server. The handler does not know which
+delegate it has.
+
+For example, a client agent receives `PUT /v1/kv/a`:
+
+1. The HTTP handler builds a `KVSRequest`, and awaits `delegate.call(KVS_APPLY, request)`.
+2. The client's delegate sends the request to a server. If that server is a follower, it forwards the request to the leader.
+3. The leader checks the token, commits the write, and replies.
+4. `call` returns the reply or raises a `DiscoveryError`, and the handler turns that into the HTTP response.
+
+On a server, only step 2 differs. Most other parts of this module make reads cheaper:
+
+- `call_watched` and `read_now` also return a *watch*, which fires when the data of the reply changes. A response may be cached
+  until then.
+- `holds_lease`, `leader_contact` and `confirm_consistency` tell whether a cached response may serve a default, a stale or a
+  consistent read. The *lease* is the time in which the leader knows that no other leader can exist.
+- `SharedResult` lets identical blocking queries encode their common result only once.
+- `DirectKeys` and `KeyRouter` execute many KV requests at once, and route keys to the Raft groups that store them.
 """
 
 from collections.abc import AsyncIterable, Awaitable, Callable, Container, Hashable, Sequence
@@ -26,15 +48,15 @@ class ArchiveSink(Protocol):
         """Accept the metadata. Called once, before the first `write`."""
 
     async def write(self, chunk: bytes) -> None:
-        """Accept the next part, and wait until the destination can take more."""
+        """Accept the next chunk of the archive, and wait until the destination can take more."""
 
 
 class Watch(Protocol):
-    """Tells whether data that was read has changed since."""
+    """Flag that tells whether the data of an earlier read has changed since that read."""
 
     @property
     def fired(self) -> bool:
-        """Whether any of the data has changed. Never returns to False."""
+        """Whether any of the data has changed. Once it is true, it stays true."""
 
 
 class NotifyingWatch(Watch, Protocol):
@@ -48,21 +70,25 @@ class NotifyingWatch(Watch, Protocol):
 
 
 class SharedResult(Protocol):
-    """Identity of a list or map that identical blocking queries have received, in the field `field` of their replies.
+    """Cache for values that are derived from a result that several identical blocking queries have received.
 
-    What one of them computes from it, the others get for the same `key`, and must not change.
+    The result is the list or map in the field `field` of their replies. The first query computes a value, such as the encoded
+    JSON, and the others get that value for the same `key`. They must not modify it.
     """
 
     field: str
 
     def create_variant(self) -> "SharedResult":
-        """Return a new identity, for a filtered list."""
+        """Return a new, empty cache for a filtered version of the result."""
 
     def encode_once(self, key: Hashable, encode: Callable[[], bytes]) -> bytes:
-        """Return the result of `encode`."""
+        """Return the bytes that are cached under `key`. If there are none, call `encode` and cache its result."""
 
     async def compute_once(self, key: Hashable, compute: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
-        """Return the result of `compute`. `size_of` estimates its memory in bytes. Exceptions are not shared."""
+        """Return the value that is cached under `key`. If there is none, await `compute` and cache its result.
+
+        `size_of` estimates the memory of the value in bytes. Exceptions are not shared with other callers.
+        """
 
 
 class WatchedReply(msgspec.Struct, Generic[ReplyT], gc=False):
@@ -77,50 +103,64 @@ class WatchedReply(msgspec.Struct, Generic[ReplyT], gc=False):
 
 
 class LeaderContact(msgspec.Struct, frozen=True, gc=False):
-    """`known`: whether this server knows a leader. `age`: nanoseconds since the last message from it."""
+    """A server's contact with the leader. `known` is whether it knows a leader; `age` is nanoseconds since the last contact."""
 
     known: bool
     age: int
 
 
 class RequestLimit(Protocol):
-    """Limit that a delegate applies to its calls, for requests that are answered without a call."""
+    """Access to the delegate's rate limit, so that requests which bypass the delegate, such as cache hits, are counted too."""
 
     def try_acquire(self, address: str, *, write: bool) -> bool:
-        """Count a request of a client, and return True. Or count nothing, and return False: the delegate has to decide."""
+        """Count a request from `address` and return True, if the limit allows that at once.
+
+        Otherwise count nothing and return False. The caller must then pass the request to the delegate, which decides about it.
+        """
 
 
 class KeyRouter(Protocol):
-    """Executor of requests to the local datacenter for keys that other Raft groups store. A feature provides it."""
+    """Router for KV requests whose keys are stored by another Raft group of this datacenter than the main group.
+
+    A feature (`ranges`) provides it.
+    """
 
     @property
     def methods(self) -> Container[str]:
-        """Methods that it can execute."""
+        """RPC methods that this router can execute."""
 
     def find_group(self, key: str) -> int:
-        """Return the number of the Raft group that probably stores a key. That of the cluster itself is 0."""
+        """Return the number of the Raft group that probably stores `key`. The main group has the number 0."""
 
     def takes(self, method: Method[Any, Any], request: Any) -> bool:
-        """Return whether a request for one of `methods` concerns another group than 0."""
+        """Return whether this router must execute the request, because it concerns a Raft group other than the main group."""
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute a request in the groups that store its keys. Raises `DiscoveryError`."""
 
     async def call_many(self, method: Method[Any, Any], requests: Sequence[Any]) -> list[Any]:
-        """Execute `KVS.Apply`, or `KVS.Get` with one consistency and no wait. Return the reply or the exception of each."""
+        """Execute several requests of one method, and return the reply or the exception for each.
+
+        The method is `KVS.Apply` or `KVS.Get`. Reads must all have the same consistency mode, and must not be blocking queries.
+        """
 
 
 class DirectKeys(Protocol):
-    """Access to the keys of several requests at once, which costs much less than a call of `Delegate` for each."""
+    """Interface that reads or writes many keys in one call, which costs much less than one `Delegate.call` for each key."""
 
     @property
     def key_router(self) -> KeyRouter | None:
-        """Router for the keys of other Raft groups. Requests that are passed together wait for each other, so pass one group."""
+        """Router for the keys that other Raft groups store, or None if there is no router.
+
+        Requests that are passed in one call wait for each other, so pass only keys of the same group together.
+        """
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> Sequence[DirEntry | None]:
-        """Return the entry of each key, or None if there is none that the token may read. An empty result: use `Delegate`.
+        """Return the entry of each key. An item is None if the key does not exist or the token may not read it.
 
-        Without the lease, a stale read needs `Delegate.leader_contact`, and a consistent one `Delegate.confirm_consistency`.
+        An empty result means that the keys cannot be read this way, and the caller must use `Delegate`. If `needs_lease` is
+        false, the caller must check the consistency itself: with `Delegate.leader_contact` for a stale read, and with
+        `Delegate.confirm_consistency` for a consistent read.
         """
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
@@ -132,17 +172,18 @@ KeyOutcome = IndexedDirEntries | Exception
 
 @runtime_checkable
 class ForwardedKeys(Protocol):
-    """Addition to `DirectKeys` on an agent without data."""
+    """Extension of `DirectKeys` for client agents, which have no data and forward their reads to a server."""
 
     async def forward_reads(self, requests: Sequence[KeyRequest]) -> Sequence[KeyOutcome | Awaitable[KeyOutcome]]:
-        """Execute reads of the local datacenter that have the same consistency and do not block.
+        """Forward several reads of keys to a server of this datacenter.
 
-        Return the reply of `KVS.Get` or the error for each. For a read that may take longer, the caller must await it.
+        The reads must have the same consistency mode, and must not be blocking queries. For each read, return the reply of
+        `KVS.Get`, the error, or an awaitable if that read may take longer than the others.
         """
 
 
 class Delegate(Protocol):
-    """Executes RPC methods (`model.methods`) for this agent."""
+    """Executor of RPC methods (`model.methods`) for this agent. A server may execute them itself; a client forwards them."""
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         """Execute `method` and return its reply. Raises `model.errors.DiscoveryError`."""
@@ -160,12 +201,16 @@ class Delegate(Protocol):
         """Return whether this server leads and holds the lease, so that a cached response may serve a default read."""
 
     def leader_contact(self) -> LeaderContact | None:
-        """Return the contact to the leader that a cached response to a stale read has to state. None: it must not be served."""
+        """Return the leader contact for the headers of a cached response to a stale read.
+
+        Return None if this agent must not serve cached responses to stale reads now.
+        """
 
     async def confirm_consistency(self) -> bool:
-        """Wait for a quorum to confirm that this server has all writes that ended before this call. Return whether it has.
+        """Ask a quorum to confirm that this server has all writes that completed before this call.
 
-        A cached response may then serve a consistent read, if its watch has not fired when this returns.
+        Return whether it was confirmed. If so, a cached response may serve a consistent read, provided that its watch has not
+        fired when this method returns.
         """
 
     async def save_snapshot(
@@ -179,7 +224,8 @@ class Delegate(Protocol):
     async def restore_snapshot(
         self, archive: AsyncIterable[bytes], *, datacenter: str, token: str, via_socket_file: bool = False
     ) -> None:
-        """Replace the whole state by the state in `archive`, which is received in chunks.
+        """Replace the whole state by the snapshot in `archive`, which arrives in chunks.
 
-        Refuse a request that cannot succeed before the first chunk is received, and a damaged archive before anything changes.
+        If the request cannot succeed, refuse it before reading the first chunk. If the archive is damaged, refuse it before
+        anything changes.
         """

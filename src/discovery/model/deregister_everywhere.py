@@ -1,7 +1,8 @@
 """Markers in the KV store for services that were deregistered permanently.
 
-If a service is missing in the catalog, its agent registers it again. It removes the service instead if there is a marker that is
-newer than the registration. Consul also stores internal data in the KV store (`_rexec/`).
+Normally, an agent registers a service again if it is missing from the catalog. A *marker* is a KV entry that prevents this: if
+the marker is newer than the service's registration, the agent removes the service instead. Consul also stores internal data in
+the KV store (`_rexec/`).
 """
 
 import hashlib
@@ -33,7 +34,10 @@ def build_marker(node: str, service_id: str, deregistered_at: float) -> DirEntry
 
 
 def build_limited_value(service: str) -> bytes:
-    """Return the value of a marker that applies only to a service with this name. Its readers may not know the name."""
+    """Return the value of a marker that removes an instance only if its service has this name.
+
+    The value contains a hash instead of the name, because tokens that can read the marker may not be allowed to see the name.
+    """
     return _VALUE + b" " + hashlib.sha256(fold(service).encode()).hexdigest().encode()
 
 
@@ -47,7 +51,7 @@ def applies_to(marker: DirEntry, service: str) -> bool:
 
 
 def parse_marker_key(key: str) -> tuple[str, str] | None:
-    """Return the node, in lower case, and the service ID in the key of a marker. None: it is a different key."""
+    """Return the node name (in lower case) and the service ID from a marker's key, or None for any other key."""
     if not key.startswith(MARKER_PREFIX):
         return None
     node, slash, service_id = key[len(MARKER_PREFIX) :].partition("/")

@@ -51,7 +51,10 @@ class ChainRoute(Record, frozen=True, kw_only=True):
 
 
 class ChainSplit(Record, frozen=True, kw_only=True):
-    """Share of the requests. `definition` is the split of the entry, with the header changes of the splits that lead to it."""
+    """One branch of a splitter: `weight` percent of the requests go to `next_node`.
+
+    `definition` is the split from the config entry, plus the header changes of any outer splits that lead to it.
+    """
 
     weight: int | float
     next_node: str

@@ -8,7 +8,7 @@ MAX_LABEL_BYTES: Final = 63
 MAX_NAME_BYTES: Final = 255
 Name = tuple[bytes, ...]
 _SPECIAL_CHARACTER: Final = re.compile(r"[^A-Za-z0-9_.-]")
-"""The agent resolves names with these, but resolvers such as that of the C library refuse or convert them."""
+"""Pattern for characters that make a DNS name unusable. The agent accepts them, but most resolvers refuse or convert them."""
 _SHORTEST_SUFFIX: Final = ".node.a"
 _MAX_SHOWN_LENGTH: Final = 80
 
@@ -28,7 +28,7 @@ def explain_service_name(name: str) -> str:
 
 
 def explain_dotted_name(name: str) -> str:
-    """Return the same for a node, a tag or a prepared query, whose names may have dots."""
+    """Return why programs cannot look up a node, a tag or a prepared query in DNS, or an empty text. Dots are allowed."""
     if special := _SPECIAL_CHARACTER.search(name):
         return f"it has the character {special[0]!r}, which most resolvers refuse"
     labels = name.split(".")

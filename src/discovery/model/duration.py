@@ -15,7 +15,7 @@ Nanoseconds = NewType("Nanoseconds", int)
 """Duration that requests may give as text, but that responses always show as a number."""
 
 MAX_DURATION_LENGTH: Final = 64
-"""Characters of a duration. The longest that Go prints has 25."""
+"""Maximum number of characters in a duration. The longest duration that Go prints has 25."""
 
 _UNITS: Final = {"ns": 1, "us": 10**3, "µs": 10**3, "μs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
 _UNITS_WITH_DAYS: Final = {**_UNITS, "d": 24 * _UNITS["h"]}
@@ -23,10 +23,13 @@ _PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)([^\d.]*)", re.ASCII)
 _MIN: Final = -(2**63)
 _MAX: Final = 2**63 - 1
 _DURATION: Final = re.compile(r"(?>(?:(?:\d++\.?\d*+|\.\d++)[^\d.]*+)+)", re.ASCII)
-"""Sequence of numbers with units. The possessive quantifiers are necessary, because clients send such texts: with others, the
-time for an invalid text doubles with each digit."""
+"""Sequence of numbers with units.
+
+The possessive quantifiers are necessary, because clients send such texts: with others, the time for an invalid text doubles with
+each digit.
+"""
 _MAX_DIGITS: Final = 19
-"""Digits of the largest number of nanoseconds."""
+"""Number of decimal digits in the largest possible duration in nanoseconds."""
 
 
 class InvalidDuration(ValueError):
@@ -34,7 +37,7 @@ class InvalidDuration(ValueError):
 
 
 class DurationTooLong(InvalidDuration):
-    """Text with more than `MAX_DURATION_LENGTH` characters. Do not repeat it in an error or in the log."""
+    """Error for a duration with more than `MAX_DURATION_LENGTH` characters. Do not copy such a text into an error or the log."""
 
 
 class Duration(int):

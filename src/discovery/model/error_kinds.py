@@ -15,7 +15,7 @@ class ErrorKind(StrEnum):
 
     # --- Availability ---
     NO_LEADER = auto()
-    """The request was not executed, so an agent may repeat it."""
+    """The cluster has no leader. The request was not executed, so an agent may repeat it."""
     OUTCOME_UNKNOWN = auto()
     NO_SERVERS = auto()
     SERVER_UNREACHABLE = auto()

@@ -17,9 +17,10 @@ from .error_kinds import ErrorKind
 
 _FORWARDING: Final = re.compile(r"\A(?:rpc error(?: making call)?: (?:code = \w+ desc = )?)+")
 _CONTEXT: Final = r"(?:[\w -]{1,200}: ){0,16}"
-"""Steps that Consul names before the cause, such as `token has expired: `. They have no quotes, unlike most names.
+"""Pattern for the prefixes that Consul puts before the cause of an error, such as `token has expired: `.
 
-The limits bound the time for a long text that repeats a request.
+These prefixes contain no quotes, while most names in errors are quoted. The limits on length and number keep the match fast for a
+long error that repeats a request.
 """
 _ACL_OBJECT: Final = "(?:token|policy|role|binding rule|auth method)"
 
@@ -62,7 +63,7 @@ _FAILURES: Final = {
     ErrorKind.ACL_OBJECT_MISSING: f"(?:Requested )?{_ACL_OBJECT} does not exist: ACL not found$|ACL not found: auth method ",
     ErrorKind.TOKEN_UNKNOWN: f"{_CONTEXT}ACL not found$",
 }
-"""Patterns of the other kinds. The first one that matches counts."""
+"""Patterns of the kinds that an error with status 400 cannot have. The first pattern that matches decides."""
 
 NO_INCOMING_CONNECTIONS: Final = "none of them connects to this server"
 """Part of the reason for a missing leader, by which `doctor` recognizes a closed server port."""
@@ -83,7 +84,10 @@ def find_kind(text: str, status: int = 0) -> ErrorKind:
 
 
 def is_from_consul(text: str, own_method: str) -> bool:
-    """Return whether the error for a method that all our releases have is the reply of a Consul server."""
+    """Return whether an error text shows that the server runs Consul.
+
+    `own_method` is the called RPC method. All our releases have it, so a server that cannot find it must be Consul.
+    """
     return text.startswith(f"rpc: can't find method {own_method}")
 
 

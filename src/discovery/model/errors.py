@@ -30,7 +30,10 @@ class InvalidRequest(RequestFailed):
 
 
 class NameTaken(InvalidRequest):
-    """ACL policy or role whose name another one has. consul-k8s updates the existing one only after status 500."""
+    """Error for an ACL policy or role whose name is already in use.
+
+    Its status is 500, because consul-k8s updates the existing object only after that status.
+    """
 
     status = 500
 
@@ -57,7 +60,7 @@ class NewerFormat(RequestFailed):
 class RemoteError(RequestFailed):
     """Error that another server returned, with the prefix that Consul adds to errors of forwarded calls.
 
-    Without a `kind`, it is an error of Consul or of release 0.3.0, whose text decides.
+    Consul and release 0.3.0 send no `kind`. The kind is then derived from the text.
     """
 
     def __init__(self, text: str, *, status: int | None = None, kind: ErrorKind | None = None) -> None:
@@ -66,9 +69,9 @@ class RemoteError(RequestFailed):
 
 
 class Moved(RequestFailed):
-    """Request that was not executed, because its Raft group does not serve one of its keys at present. It may be repeated.
+    """Request that was not executed, because its Raft group does not currently serve one of its keys. It is safe to repeat.
 
-    After RPC, its status identifies it (`is_moved`), because release 0.3.0 sends that too.
+    After an RPC call, recognize this error by its status (`is_moved`), because release 0.3.0 sends the status but no kind.
     """
 
     status = 421
@@ -84,7 +87,10 @@ class NoLeader(DiscoveryError):
         self.reason = reason
 
     def __str__(self) -> str:
-        """Return the text with the reason, which thus reaches client agents. Consul's agents only search for the text."""
+        """Return the error text with the reason appended, so that client agents receive the reason too.
+
+        Consul's agents still recognize the error, because they search for the text as a substring.
+        """
         return f"{self.text} ({self.reason})" if self.reason else self.text
 
 
@@ -147,7 +153,10 @@ class CertificateRateExceeded(DiscoveryError):
 
 
 class ViewInvalid(DiscoveryError):
-    """End of a subscription after which the subscriber must not use its instances, for example because its token has changed."""
+    """Error that ends a subscription, and tells the subscriber to discard the instances that it has received.
+
+    For example, the subscriber's token has changed.
+    """
 
     status = 409
 
@@ -158,17 +167,17 @@ def is_client_status(status: int) -> bool:
 
 
 def get_client_status(error: object) -> int:
-    """Return the status of an error if `is_client_status`, else 0. RPC replies carry it beside the text."""
+    """Return an error's HTTP status if it is 4xx or 503, and otherwise 0. RPC replies carry this status beside the text."""
     return error.status if isinstance(error, DiscoveryError) and is_client_status(error.status) else 0
 
 
 def get_kind(error: object) -> ErrorKind:
-    """Return the kind of any exception or outcome."""
+    """Return the kind of a `DiscoveryError`, or `OTHER` for any other exception or value."""
     return error.kind if isinstance(error, DiscoveryError) else ErrorKind.OTHER
 
 
 def is_moved(error: object) -> bool:
-    """Return whether an outcome is the error `Moved`, also if another agent has returned it."""
+    """Return whether `error` is `Moved`, including when it was received from another agent."""
     return isinstance(error, DiscoveryError) and error.status == Moved.status
 
 
@@ -178,5 +187,5 @@ def is_unknown_method(error: DiscoveryError) -> bool:
 
 
 def lacks_path(error: DiscoveryError) -> bool:
-    """Return whether an error is `NoPathToDatacenter`, also if another agent has returned it."""
+    """Return whether `error` is `NoPathToDatacenter`, including when it was received from another agent."""
     return error.kind is ErrorKind.NO_PATH_TO_DATACENTER

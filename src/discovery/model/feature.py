@@ -33,17 +33,20 @@ from .requests import get_followed_prefix, merge_changes
 from .snapshot_rows import CORE_SECTIONS
 
 START_BYTES: Final = 64
-"""Bytes by which the format of a state or a file is recognized."""
+"""Number of bytes at the start of a snapshot that are read to recognize its format."""
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
 
 
 class SnapshotFormat(NamedTuple):
-    """Format of the snapshots of another program. They have `signature` at `offset` of the state, or of a file without archive.
+    """Snapshot format of another program, such as Consul or etcd.
 
-    `module` has a class `Conversion`, whose constructor verifies a seekable file or raises `RequestFailed`. It has `meta`, yields
-    the state in our format from `encode()`, and reports with `describe()`, `count_rows()` and `describe_losses()`.
+    The format is recognized by the bytes `signature` at `offset`. The offset counts from the start of the state inside an
+    archive, or from the start of a file that is not an archive.
+
+    `module` has a class `Conversion`, whose constructor verifies a seekable file or raises `RequestFailed`. A `Conversion` has
+    `meta`, yields the state in our format from `encode()`, and reports with `describe()`, `count_rows()` and `describe_losses()`.
     """
 
     program: str
@@ -53,14 +56,16 @@ class SnapshotFormat(NamedTuple):
 
 
 class KeyRead(NamedTuple):
-    """RPC method that reads keys, and that a server therefore passes on to the Raft groups that serve them.
+    """Declaration of an RPC method that reads keys, so that a server can pass it on to the Raft groups that serve these keys.
 
     `get_prefix` returns the prefix of the keys in a request, or None if the request is for the main group. Each group that has
-    such keys gets the request, and `merge(request, replies)` is the reply if there are several. Without `merge`, the group of the
-    key `get_prefix(request)` gets it. The feature's `rpc.py` adds the endpoint in `install_key_reads(group)`.
+    such keys gets the request. If there are several, `merge(request, replies)` combines their replies. Without `merge`, only the
+    group that serves the key `get_prefix(request)` gets the request. The feature's `rpc.py` adds the endpoint in
+    `install_key_reads(group)`.
 
-    `is_feed`: the method waits for the changes after an index. Unless its prefix lies within a ranged prefix, the main group gets
-    it. Several groups get it with `max_index`: none of them will have another change up to that index.
+    `is_feed` marks a method that waits for the changes after an index. The main group gets such a request, unless its prefix lies
+    within a prefix that is split into ranges. If several groups get it, the request has a `max_index` up to which none of these
+    groups will make further changes.
     """
 
     method: Method[Any, Any]
@@ -70,10 +75,11 @@ class KeyRead(NamedTuple):
 
 
 class Metric(NamedTuple):
-    """Series without labels. The feature passes it to `Metrics.gauge`, `counter` or `sample`, which return its instrument.
+    """Declaration of a metric without labels.
 
-    Every agent has the series from its start, also while the feature is off. Only the leader reports a `leader_gauge`, and only
-    while it has a value. A `duration` is observed in seconds. `initial` is the first value of a gauge.
+    The feature passes it to `Metrics.gauge`, `counter` or `sample` to get the object that records values. Every agent exports the
+    metric from its start, even while the feature is off. Only the leader reports a `leader_gauge`, and only while it has a value.
+    A `duration` is observed in seconds. `initial` is the first value of a gauge.
     """
 
     name: str
@@ -89,11 +95,15 @@ class Feature(NamedTuple):
     """Name of the feature's package: its `__name__`."""
 
     commands: tuple[type[Command], ...] = ()
-    """Log commands."""
+    """Types of the commands that the feature writes to the Raft log."""
     without_journal: tuple[type[Command], ...] = ()
-    """Those of `commands` that are applied without a journal, for speed. They cannot be undone and do not change core tables."""
+    """Commands that are applied without an undo journal, for speed. They cannot be undone, and must not change the core's tables.
+    """
     needs_space: Callable[[Command], bool] | None = None
-    """Tells whether one of its commands may add data. A server with little disk space refuses those."""
+    """Function that returns whether a command of this feature may add data.
+
+    A server with little disk space refuses such commands.
+    """
     sections: Mapping[int, tuple[str, Any]] = {}
     """Name and row type of each snapshot section, by its number."""
     capabilities: tuple[Capability, ...] = ()
@@ -101,44 +111,52 @@ class Feature(NamedTuple):
     methods: tuple[Method[Any, Any], ...] = ()
     """RPC methods. `rpc.py` adds their endpoints."""
     key_reads: tuple[KeyRead, ...] = ()
-    """Those of `methods` that read keys."""
+    """Routing declarations for the feature's RPC methods that read keys, which other Raft groups may serve."""
     starts_on_server: Callable[[Any], bool] | None = None
-    """Tells from the agent's `Options` whether a server installs `rpc.py` at its start, and not only when it is first needed."""
+    """Function that decides from the agent's `Options` whether a server installs `rpc.py` at its start, instead of on first use.
+    """
 
     paths: tuple[str, ...] = ()
     """Prefixes of the HTTP paths of its routes."""
     home: Callable[[Any], str] | None = None
-    """Tells from the `HttpOptions` at which path to serve the route `PAGES` of `http.py`, if at any. `/` redirects there."""
+    """Function that returns, from the `HttpOptions`, the path at which to serve the feature's web pages, if any.
+
+    The pages are the route `PAGES` in its `http.py`. Requests for `/` are redirected to this path.
+    """
 
     is_enabled: Callable[[Any], bool] | None = None
-    """Tells from the agent's `Options` whether to run `agent.py`. It never affects the replicated state."""
+    """Function that decides from the agent's `Options` whether to run the feature's `agent.py`.
+
+    It never affects the replicated state.
+    """
     client_tag: str = ""
-    """Gossip tag by which servers make client agents run its `client.py` (`ServerContext.set_gossip_tag`)."""
+    """Gossip tag that servers set (`ServerContext.set_gossip_tag`) to make client agents run the feature's `client.py`."""
     starts_on_reload: bool = False
-    """Whether a reload can enable it. Its keys must be reloadable then."""
+    """Whether a configuration reload can enable the feature. If so, its configuration keys must be reloadable."""
     keys: tuple[str, ...] = ()
     """Prefixes of the configuration keys whose rules are in its `validation.py`."""
     metrics: tuple[Metric, ...] = ()
 
     has_external_data: bool = False
-    """Whether other processes hold a part of its replicated data, which backups must include (`server/external_data.py`).
+    """Whether other processes hold a part of the feature's replicated data, which backups must include.
 
-    Its `local_files.py` finds their files (`server/external_files.py`).
+    See `server/external_data.py`. The feature's `local_files.py` finds the files of these processes (`server/external_files.py`).
     """
     snapshot_format: SnapshotFormat | None = None
-    """Snapshots of another program that it converts."""
+    """Format of another program's snapshots that this feature can convert to ours, if any."""
 
     cli: Mapping[str, str] = {}
-    """Synopsis of each command of the program, by its words. `acl auth-method` adds `auth-method` to the group `acl`.
+    """One-line description of each CLI command of the feature, by the words of the command.
 
-    That command is `AUTH_METHOD` in `commands.py`, or in `commands/auth_method.py`. If the feature also has a command with
-    only the last word, all words form the name: `kv history` is `KV_HISTORY`.
+    For example, the key `acl auth-method` adds `auth-method` to the group `acl`. That command is defined as `AUTH_METHOD` in
+    `commands.py` or in `commands/auth_method.py`. If the feature also has a command that consists of only the last word, all
+    words form the name: `kv history` is `KV_HISTORY`.
     """
 
     requires: tuple[str, ...] = ()
     """Names of the features that this one imports."""
     extra: str = ""
-    """The key of its libraries in `extras.LIBRARIES`."""
+    """Name of the pip extra with the libraries that the feature needs. It is a key of `extras.LIBRARIES`."""
 
     @property
     def name(self) -> str:
@@ -153,8 +171,8 @@ class Feature(NamedTuple):
 class Schema:
     """Commands, RPC methods, snapshot sections and capabilities of the core and of `features`.
 
-    There is no default: a store without some feature would skip its disposable data silently. Raises `ValueError` if a tag, a
-    method, a section, a capability, a path or a metric is declared twice.
+    Callers must always pass the features, because a store that lacked one would silently skip that feature's disposable data.
+    Raises `ValueError` if a tag, a method, a section, a capability, a path or a metric is declared twice.
     """
 
     def __init__(self, features: Iterable[Feature]) -> None:
@@ -170,7 +188,7 @@ class Schema:
         self.capability_of: dict[object, Capability] = {
             part: each for each in self.capabilities.values() for part in (*each.commands, *each.methods)
         }
-        """The capability that a type of command or an RPC method needs. Those of release 0.2.0 need none."""
+        """Capability that each type of command and each RPC method needs. Commands and methods of release 0.2.0 need none."""
         self.sections = dict(sorted(_unique("section number", (pair for f in whole for pair in f.sections.items())).items()))
         """Name and row type of each snapshot section by its number, in the order of the snapshot."""
         _unique("section", self.sections.values())
@@ -186,7 +204,7 @@ class Schema:
         """Decoder for a list of rows, by the number of their section."""
         _unique("path", ((path, f) for f in whole for path in f.paths))
         self.metrics = tuple(_unique("metric", ((m.name, m) for f in whole for m in f.metrics)).values())
-        """Series of all features."""
+        """Metrics that the features declare."""
         union: Any = reduce(or_, self.commands.values())
         self._block_decoder = msgspec.msgpack.Decoder(list[union], dec_hook=convert_field)
 
@@ -199,7 +217,7 @@ class Schema:
         return sorted(name for name in names if name not in self.capabilities)
 
     def find_format(self, start: bytes) -> SnapshotFormat | None:
-        """Return the format of another program that begins with `start`, if a feature converts it."""
+        """Return the format of another program's snapshot from its first bytes, or None if no feature converts it."""
         formats = (feature.snapshot_format for feature in self.features)
         return next((each for each in formats if each and start.startswith(each.signature, each.offset)), None)
 

@@ -60,12 +60,18 @@ def select_without_sidecar(instances: Sequence[CheckServiceNode], proxies: Seque
 
 
 def index_sidecars(services: Iterable[tuple[str, NodeService]]) -> set[tuple[str, str]]:
-    """Return node and destination ID of the proxies of one service, which are given with their nodes. All texts are folded."""
+    """Return the node name and `DestinationServiceID` of each proxy in `services`, in lower case.
+
+    `services` has pairs of node name and instance, all for the same destination service.
+    """
     return {(fold(node), fold(each.proxy.destination_service_id)) for node, each in services if each.kind == CONNECT_PROXY}
 
 
 def is_outside_mesh(node: str, instance: NodeService, sidecars: set[tuple[str, str]]) -> bool:
-    """Return whether an instance is plain, is not native, and has no sidecar. A proxy without an ID serves its whole node."""
+    """Return whether an instance is outside the mesh: it is not a proxy or gateway, is not native, and has no sidecar.
+
+    `sidecars` comes from `index_sidecars`. A proxy without a destination ID counts as the sidecar of all instances on its node.
+    """
     node = fold(node)
     return not (instance.kind or instance.connect.native or (node, "") in sidecars or (node, fold(instance.id)) in sidecars)
 
@@ -75,7 +81,10 @@ def has_wildcard(entry: dict[str, Any]) -> bool:
 
 
 def list_gateway_services(entry: dict[str, Any], names: Iterable[str]) -> list[GatewayService]:
-    """Return the services of an entry, sorted by name and port. A wildcard matches `names`."""
+    """Return the services of a gateway's config entry, sorted by name and port.
+
+    A wildcard is replaced by the services in `names`.
+    """
     services = _expand_wildcards(list(_parse_services(entry)), set(names))
     return sorted(services, key=lambda service: (service.service.name, service.port))
 

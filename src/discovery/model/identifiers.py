@@ -89,7 +89,10 @@ def join_child_address(server: Address, process: int, receiver: str = "") -> Add
 
 
 def split_child_address(address: str) -> tuple[str, int | None, str]:
-    """Return the arguments of `join_child_address`. For the address of a server, the process is None."""
+    """Split `host:port/2/receiver` into server address, process number and receiver.
+
+    For a plain `host:port`, the process is None.
+    """
     server, _, rest = address.partition("/")
     process, _, receiver = rest.partition("/")
     return server, int(process) if process.isdecimal() else None, receiver
@@ -103,14 +106,15 @@ def is_ipv6_wildcard(host: str) -> bool:
 def expand_wildcard(hosts: Sequence[str]) -> Sequence[str]:
     """Return the hosts to bind for one port, with one socket each.
 
-    `::` gets a socket for each family, so that IPv4 clients keep their address in limits, allow lists and logs. The two sockets
-    include all other hosts, which could not be bound beside them.
+    If `hosts` contains `::`, the result is `0.0.0.0` and `::`. With a separate IPv4 socket, IPv4 clients keep their usual address
+    in limits, allow lists and logs. All other hosts are dropped, because these two sockets cover them and would prevent binding
+    them.
     """
     return ("0.0.0.0", "::") if any(map(is_ipv6_wildcard, hosts)) else hosts
 
 
 def remove_mapped_prefix(host: str) -> str:
-    """Return `a.b.c.d` for `::ffff:a.b.c.d`, as which a socket for both families reports an IPv4 peer."""
+    """Convert `::ffff:a.b.c.d` to `a.b.c.d`. A socket for both IPv4 and IPv6 reports an IPv4 peer in the first form."""
     return host.removeprefix("::ffff:") if "." in host else host
 
 
@@ -139,6 +143,6 @@ _LAST_CODE_POINT: Final = chr(0x10FFFF)
 
 
 def prefix_end(prefix: str) -> str | None:
-    """Return the smallest text that is greater than all texts with this prefix. None: there is no such text."""
+    """Return the smallest text that is greater than all texts with this prefix, or None if there is none. For `ab` it is `ac`."""
     stem = prefix.rstrip(_LAST_CODE_POINT)
     return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None

@@ -3,17 +3,20 @@
 from typing import Final, Protocol
 
 MAX_NESTING: Final = 64
-"""Levels of lists and maps in a request. The deepest structures of Consul's API have about ten."""
+"""Maximum depth of nested lists and maps in a request. The deepest structures of Consul's API have about ten levels."""
 MAX_ELEMENTS: Final = 16_384
-"""Elements of a list in a request. Two bytes of a request can become a record that needs a kilobyte until it is stored."""
+"""Maximum number of elements in a list of a request.
+
+The size of the request is not a sufficient limit: an element of two bytes can become a record that needs a kilobyte of memory.
+"""
 MAX_PORT: Final = 65535
 
 
 class ClientQuota:
-    """Limit for a number of connections or tasks: `total` for all clients, and `per_client` for one address. 0: no limit.
+    """Limit for the number of connections or tasks: `total` for all clients, and `per_client` for one address.
 
-    One address gets at most half of `total`, so that it cannot keep out the others. Clients of a socket file have the empty
-    address, to which only `total` applies.
+    The value 0 means no limit. One address gets at most half of `total`, so that it cannot keep out the others. Clients of a
+    socket file have the empty address, to which only `total` applies.
     """
 
     def __init__(self, total: int = 0, per_client: int = 0) -> None:
@@ -24,12 +27,12 @@ class ClientQuota:
 
     @property
     def client_limit(self) -> int:
-        """Number that one address may use. 0: no limit."""
+        """Maximum number of connections or tasks for one client address, or 0 if there is no limit."""
         half = (self._total + 1) // 2
         return min(half, self.per_client) if half and self.per_client > 0 else half or self.per_client
 
     def acquire(self, client: str) -> bool:
-        """Count one more for `client`. Return False if that would exceed a limit."""
+        """Count one more connection or task for `client`. If that would exceed a limit, count nothing and return False."""
         used = self._used_by_client.get(client, 0)
         if 0 < self._total <= self._used or (client and 0 < self.client_limit <= used):
             return False
@@ -56,9 +59,10 @@ class Abortable(Protocol):
 
 
 class MemoryBudget:
-    """Limit for the buffers and calls of all connections of a port.
+    """Limit for the memory that all connections of a port together use for buffers and unfinished calls.
 
-    When it is exceeded, the connection that uses most is closed. So slow senders of long requests cannot keep out short ones.
+    When the limit is exceeded, the connection that uses the most memory is closed. So clients that send long requests slowly
+    cannot block clients with short requests.
     """
 
     def __init__(self, max_bytes: int = 2**30) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 _MAX_BYTES: Final = 8000
-"""Each filter chain of a proxy has a copy of the format."""
+"""Maximum size of a log format in bytes. It is small, because each filter chain of a proxy has a copy of the format."""
 _MAX_DEPTH: Final = 8
 _ADDRESS: Final = "(ADDRESS|ADDRESS_WITHOUT_PORT|PORT)"
 _WITHOUT_ARGUMENT: Final = f"""
@@ -29,7 +29,10 @@ _HEADER: Final = r":?[\w.-]+"
 _KEYS: Final = r"\([\w./-]+(:[\w./-]+)*\)"
 _LENGTH: Final = r"(:\d{1,9})?"
 _TIME_FORMAT: Final = r"(\(([^%)\n]|%[-_^#]?(\d{1,2}|E[*\d]?|O)?[A-DF-NP-Za-mo-z])*\))?"
-"""Envoy refuses a line break, which includes `%n`. Each text must match in only one way, or the search takes very long."""
+"""Pattern for the time format of an operator such as `START_TIME`. It excludes line breaks and `%n`, which Envoy refuses.
+
+Each text must match in only one way, or the search takes very long.
+"""
 _WITH_ARGUMENT: Final = (
     rf"(REQ|RESP|TRAILER|REQUEST_HEADER|RESPONSE_HEADER|RESPONSE_TRAILER|STREAM_INFO_REQ)\({_HEADER}(\?{_HEADER})?\){_LENGTH}",
     rf"(QUERY_PARAM|ENVIRONMENT)\([\w.-]+\){_LENGTH}",

@@ -18,12 +18,16 @@ Reply = TypeVar("Reply")
 
 
 class Method(str, Generic[Request, Reply]):
-    """Name of an RPC method, as it is sent, together with its types.
+    """Name of an RPC method, as it is sent, together with its types and properties.
 
-    `reply_type` is a Struct, or a built-in type for methods that return one value. `write`: the method goes through the log.
-    `bulk`: one request may contain thousands of objects. `batched`: a write with a short reply or the read of a key, which agents
-    forward together with others. `servers_only`: only the servers of one datacenter call it on each other.
-    `crosses_datacenters`: a read for which the server may pass the token to a datacenter that the request does not name.
+    - `reply_type` is a Struct, or a built-in type for methods that return one value.
+    - `write`: the method goes through the log.
+    - `bulk`: one request may contain thousands of objects.
+    - `batched`: agents may forward several such requests in one call. It is set for writes with a short reply and for the read of
+      a key.
+    - `servers_only`: only the servers of one datacenter call the method on each other.
+    - `crosses_datacenters`: the method is a read for which the server may pass the token to a datacenter that the request does
+      not name.
     """
 
     request_type: type[Request]
@@ -64,13 +68,13 @@ STATUS_RAFT_STATS: Final = Method("Status.RaftStats", r.Empty, r.RaftStatsReply)
 STATUS_DELAYS: Final = Method("Status.Delays", r.Empty, r.DelaysReply)
 STATUS_BOOTSTRAP: Final = Method("Status.Bootstrap", r.BootstrapRequest, r.BootstrapReply, servers_only=True)
 STATUS_LEAVE: Final = Method("Status.Leave", r.RaftRemovePeerRequest, r.Empty, write=True, servers_only=True)
-"""Removal of the calling server from the Raft configuration. Only the leader executes it."""
+"""Method with which a server asks to be removed from the Raft configuration. Only the leader executes it."""
 STATUS_READ_INDEX: Final = Method("Status.ReadIndex", r.ReadIndexRequest, int, servers_only=True)
-"""Raft index that a follower must apply before it executes consistent reads. Only the leader returns it."""
+"""Method with which a follower asks the leader for the Raft index that it must apply before it executes consistent reads."""
 STATUS_CAPTURE: Final = Method("Status.Capture", DigestRequest, CaptureReply, servers_only=True)
 STATUS_DIGEST: Final = Method("Status.Digest", DigestRequest, DigestReply, servers_only=True)
 STATUS_REBUILD: Final = Method("Status.Rebuild", DigestRequest, r.Empty, write=True, servers_only=True)
-"""Restart of the receiver without its log, after a comparison in which it differed from the majority."""
+"""Method that makes a server restart without its log, after a comparison has shown that its state differs from the majority."""
 CATALOG_REGISTER: Final = Method("Catalog.Register", r.RegisterRequest, r.Empty, write=True, batched=True)
 CATALOG_REGISTER_MANY: Final = Method(
     "Catalog.RegisterMany", r.RegisterManyRequest, r.RegisterManyResponse, write=True, bulk=True

@@ -31,13 +31,16 @@ def fold_key(key: str) -> str:
 
 
 def get_key(config: Mapping[str, Any], name: str) -> Any:
-    """Return the value of a key in any of these spellings, or None."""
+    """Return the value of the key `name` in `config`, or None. Letter case and underscores are ignored when keys are compared."""
     folded = fold_key(name)
     return next((value for key, value in config.items() if fold_key(key) == folded), None)
 
 
 def match_fields(value: Any, record: type[msgspec.Struct]) -> Any:
-    """Apply `match_names` with the fields of `record`, for `msgspec.convert`. Return a value that is no object unchanged."""
+    """Return a JSON object with its keys spelled like the fields of `record`, for `msgspec.convert`.
+
+    Return other values unchanged.
+    """
     return match_names(value, record.__struct_encode_fields__) if isinstance(value, Mapping) else value
 
 

@@ -1,4 +1,4 @@
-"""Panic threshold: if a smaller share of the instances of a service is healthy, lookups return the unhealthy ones too.
+"""Panic threshold: if the healthy fraction of a service's instances falls below it, lookups return unhealthy instances too.
 
 The threshold is part of the metadata of the instances, which servers of every release and of Consul store unchanged.
 """
@@ -23,9 +23,10 @@ def is_valid_threshold(threshold: float) -> bool:
 
 
 def apply_panic_threshold(matching: Sequence[CheckServiceNode], healthy: list[CheckServiceNode]) -> Selection:
-    """Choose between all instances that match a lookup and the healthy ones among them. The highest threshold applies.
+    """Return the `healthy` instances, or all `matching` instances if the healthy fraction is below the panic threshold.
 
-    An operator has removed the instances in maintenance on purpose, so they neither count nor return.
+    If the instances have different thresholds, the highest applies. Instances in maintenance are neither counted nor returned,
+    because an operator has removed them on purpose.
     """
     if len(healthy) == len(matching):
         return Selection(healthy)
@@ -42,7 +43,7 @@ def apply_panic_threshold(matching: Sequence[CheckServiceNode], healthy: list[Ch
 
 
 def _parse_threshold(text: str) -> float:
-    """Return the threshold in a value of the metadata, which is free text. 0: there is none."""
+    """Parse the panic threshold from a metadata value. Return 0 (no threshold) unless the value is a number from 0 to 1."""
     try:
         threshold = float(text)
     except ValueError:

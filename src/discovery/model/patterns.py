@@ -8,11 +8,14 @@ from typing import Any, Final
 
 MAX_LENGTH: Final = 512
 _MAX_MEMORY_BYTES: Final = 128 * 1024
-"""Memory of one pattern. It allows about 10,000 instructions."""
+"""Maximum memory for one compiled regular expression. It allows about 10,000 instructions."""
 _MAX_TOTAL_SIZE: Final = 25_000
-"""Instructions of all patterns of a request."""
+"""Maximum total number of RE2 instructions in all regular expressions of one request."""
 _UNICODE_CLASS_SIZE: Final = 100
-"""Number of instructions that take as long as parsing `\\pL`, which may add nothing to the program."""
+r"""Number of instructions that each Unicode class such as `\pL` is counted as.
+
+Such a class is slow to parse, even if it adds nothing to the compiled program.
+"""
 
 _GO_MESSAGES: Final = {
     "missing ]": "missing closing ]",
@@ -23,7 +26,7 @@ _GO_MESSAGES: Final = {
     "invalid named capture group": "invalid named capture",
     "invalid perl operator": "invalid or unsupported Perl syntax",
 }
-"""Go's error messages by those of the library, where they differ."""
+"""Go's error message for each message of the RE2 library that is worded differently."""
 
 
 class InvalidPattern(ValueError):
@@ -37,7 +40,10 @@ class PatternBudget:
         self._size = 0
 
     def compile(self, pattern: str) -> Any:
-        """Return the result of `compile_pattern`. Raises `InvalidPattern`."""
+        """Compile a regular expression, and add its size to the request's total.
+
+        Raises `InvalidPattern` if it is invalid or too large.
+        """
         compiled = compile_pattern(pattern)
         self._size += compiled.programsize + _UNICODE_CLASS_SIZE * pattern.lower().count("\\p")
         if self._size > _MAX_TOTAL_SIZE:

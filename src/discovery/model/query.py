@@ -13,7 +13,11 @@ _JITTER_FRACTION: Final = 16
 DEFAULT_WAIT_SECONDS: Final = 300.0
 _MIN_WAIT_SECONDS: Final = 0.001
 RECOVERY_WAIT_NS: Final = 5 * 10**9
-"""Wait of a blocking query after an outage. The servers may have been rebuilt, and have other data at a lower index."""
+"""Wait time for a blocking query after an outage.
+
+It is short because the servers may have been rebuilt. They may then have different data at a lower index, which does not end the
+wait.
+"""
 
 Topic = tuple[str, ...]
 """Part of the state that a watch can observe: a table, or an object in it, such as `("kv", key)`, `("kv-prefix", prefix)` or
@@ -48,7 +52,7 @@ def get_wait_seconds(request: Any) -> float:
 
 
 def reduce_wait(request: Any, elapsed_seconds: float) -> Any:
-    """Return the request with which a blocking query continues after `elapsed_seconds`. Other requests stay as they are."""
+    """Return a blocking query with `elapsed_seconds` subtracted from its wait time. Return other requests unchanged."""
     if not is_blocking(request):
         return request
     remaining_seconds = max(get_wait_seconds(request) - elapsed_seconds, _MIN_WAIT_SECONDS)
@@ -56,17 +60,21 @@ def reduce_wait(request: Any, elapsed_seconds: float) -> Any:
 
 
 def ask_leader_at_once(request: Any) -> Any:
-    """Return the request for a blocking query whose result has changed in a cache, but still has a lower index than the query.
+    """Return a copy of a blocking query that the leader answers without waiting.
 
-    Either the cache lags, or the index is from another cluster. A server would then wait for a further change.
+    Use it when a cached result has changed, but its index is still lower than the index that the query waits for. Either the
+    cache lags, or the query's index comes from another cluster. With the original request, a server would wait for a further
+    change.
     """
     return replace(request, allow_stale=False, max_stale_duration=0, max_query_time=1)
 
 
 async def resume_query(execute: Callable[[Any], Awaitable[Any]], request: Any) -> Any:
-    """Execute a request that another Raft group has not finished. A blocking query waits only if its index is still the same.
+    """Continue a request in a new Raft group, after the group that had it could not finish it.
 
-    A restore replaces the groups of ranged keys and may lower their indexes. It must end the wait, as it does within one group.
+    A blocking query first reads without waiting, and returns at once if the index differs from the one that it waits on. This is
+    needed because a restore replaces the groups of ranged keys and may lower their indexes. A restore must end the wait, as it
+    does within one group.
     """
     if is_blocking(request) and get_wait_seconds(request) > _MIN_WAIT_SECONDS:
         reply = await execute(replace(request, max_query_time=1))

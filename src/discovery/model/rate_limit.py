@@ -23,7 +23,7 @@ class TokenBucket:
         self.rate, self._burst = rate, burst
 
     def try_acquire(self, now: float, reserve: float = 0.0) -> bool:
-        """Take a token for one request, if at least `reserve` tokens remain. Return whether there was one."""
+        """Take a token for one request, unless fewer than `reserve` tokens would remain. Return whether a token was taken."""
         if self.rate < 0:
             return True
         self._tokens = min(self._burst, self._tokens + (now - self._filled_at) * self.rate)
@@ -47,7 +47,10 @@ class ClientRateLimit:
         """Time at which the next request of an address is due, if its requests were spread evenly."""
 
     def reserve(self, address: str, now: float) -> float | None:
-        """Return the time that a request has to wait, or None if too many requests wait: it must be refused."""
+        """Return the seconds that a request from `address` must wait.
+
+        Return None if the wait is too long, and it must be refused.
+        """
         due_times = self._due_times
         due = max(due_times.get(address, 0.0), now - _BURST_SECONDS)
         if due - now > _MAX_WAIT_SECONDS:
@@ -58,7 +61,10 @@ class ClientRateLimit:
         return max(due - now, 0.0)
 
     def _remove_idle(self, now: float) -> None:
-        """Forget the addresses that may send a full burst again, or all of them if each is active."""
+        """Forget the addresses that have been idle long enough for a full burst.
+
+        If the table is still full, forget all addresses.
+        """
         self._due_times = {address: due for address, due in self._due_times.items() if due > now - _BURST_SECONDS}
         if len(self._due_times) >= _MAX_ADDRESSES:
             self._due_times.clear()

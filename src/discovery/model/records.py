@@ -46,7 +46,10 @@ def is_reserved(check_id: str) -> bool:
 
 
 def misuses_reserved_id(check_id: str, service_id: str) -> bool:
-    """Return whether a check has a reserved ID in another spelling, or for another owner, than agents use it."""
+    """Return whether a check uses a reserved ID, such as `serfHealth`, differently than agents do.
+
+    That is the case if the ID has a different letter case, or if the check belongs to the wrong service.
+    """
     folded = fold(check_id)
     if folded.startswith(SERVICE_MAINTENANCE_PREFIX):
         return not check_id.startswith(SERVICE_MAINTENANCE_PREFIX) or folded != SERVICE_MAINTENANCE_PREFIX + fold(service_id)
@@ -71,7 +74,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, rename=go_name, gc
 
 
 def is_default_scope(kind: type, field: str, value: object) -> bool:
-    """Return whether a field of a request selects the only scope that exists here, so that it can be left out."""
+    """Return whether a field of a request only selects the default namespace, partition or peer, so that it can be ignored."""
     if not issubclass(kind, Record) or field not in kind.scope_fields:
         return False
     return value in (None, "") or (value == "default" and field in ("namespace", "partition"))
@@ -333,7 +336,10 @@ class CheckDefinition(Record, frozen=True):
     h2ping_use_tls: bool = msgspec.field(default=False, name="H2PingUseTLS")
     os_service: str = ""
     session_name: str = ""
-    """For the type `session`: name of the session on the same node whose creation and end set the status."""
+    """For checks of the type `session`: the name of a session on the same node.
+
+    The check becomes passing when such a session is created, and critical when it ends.
+    """
 
 
 NO_DEFINITION = CheckDefinition()
@@ -372,8 +378,8 @@ class HealthCheck(Record, frozen=True):
 def is_same_check(check: HealthCheck, other: HealthCheck) -> bool:
     """Return whether two checks are equal apart from `interval` and `timeout`, as Consul compares them.
 
-    Servers of Consul 1.8 drop these fields, and agents must not send them the check again and again. One of our servers may
-    lack them too (`state.digest`), and must arrive at the same indexes as the others.
+    Servers of Consul 1.8 drop these fields, so an agent that compared them would send the check again and again. One of our
+    servers may lack them too (`state.digest`), and must still arrive at the same indexes as the other servers.
     """
     if (check.interval, check.timeout) != (other.interval, other.timeout):
         other = msgspec.structs.replace(other, interval=check.interval, timeout=check.timeout)
@@ -605,7 +611,7 @@ class AutopilotConfig(Record, frozen=True):
 
 
 COMMITS_STALLED = "no write committed"
-"""First words of `RaftServer.progress` for a leader whose commit index stands still."""
+"""First words of `RaftServer.progress` for a leader whose commit index does not advance."""
 
 
 class RaftServer(Record, frozen=True):

@@ -49,7 +49,7 @@ def hide_credentials(text: str) -> str:
 
 
 class Redactor:
-    """Hides the given secrets, and everything that looks like a credential."""
+    """Callable that replaces the given secrets in a text, and everything else that looks like a credential."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         long = [secret for secret in secrets if len(secret) >= _MIN_SECRET_LENGTH]

@@ -6,13 +6,15 @@ from .naming import always, new_list
 from .records import Record
 
 MAX_LAG_SECONDS: Final = 300
-"""Lag at which operators are warned. Without changes, copies are compared at least once a minute."""
+"""Replication lag at which operators are warned. Even if nothing changes, a secondary compares its copies at least once a minute.
+"""
 
 
 class Origin(Record, frozen=True, kw_only=True):
-    """Marks of the cluster from which a state descends. Two states with a common mark have the same origin.
+    """Identity of the primary datacenter's cluster, by which a secondary datacenter notices that the primary was replaced.
 
-    `is_partial`: whether a secondary datacenter has not copied every kind of data from that cluster yet.
+    `marks` has identifiers of the cluster from which a state descends. Two states have the same origin if they have a mark in
+    common. `is_partial` is true while a secondary datacenter has not yet copied every kind of data from that cluster.
     """
 
     marks: list[str] = always(new_list)
@@ -20,9 +22,10 @@ class Origin(Record, frozen=True, kw_only=True):
 
 
 class ReplicationState(Record, frozen=True, kw_only=True):
-    """State of one replication. `error` is that of the last attempt, and empty if it has succeeded.
+    """State of the replication of one kind of data from the primary datacenter.
 
-    `lag_seconds` is the time since the copies were last equal to the originals, or else since this leader started to copy.
+    `error` is the error of the last attempt, and is empty after a success. `lag_seconds` is the time since the copies were last
+    equal to the originals. If this leader has never seen them equal, it is the time since the leader started to copy.
     """
 
     kind: str = always(str)
@@ -31,9 +34,10 @@ class ReplicationState(Record, frozen=True, kw_only=True):
 
 
 class ReplicationReport(Record, frozen=True, kw_only=True):
-    """State of all replications. There are none in the primary datacenter.
+    """Replication state for all kinds of data. The list is empty in the primary datacenter.
 
-    `is_primary_replaced`: the primary datacenter is not the cluster from which the copies are, so nothing is copied.
+    `is_primary_replaced` is true if the primary datacenter is no longer the cluster from which the data was copied. Nothing is
+    copied then.
     """
 
     primary_datacenter: str = always(str)

@@ -52,7 +52,7 @@ class Request(Record, frozen=True, kw_only=True):
 class QueryOptions(Request, frozen=True, kw_only=True):
     """Base of read requests, with the options for consistency, blocking queries and filtering.
 
-    `min_query_index`: wait for a higher index than this, for at most `max_query_time`. 0: return immediately.
+    If `min_query_index` is not 0, the server waits until the result has a higher index, but for at most `max_query_time`.
     """
 
     min_query_index: int = always(int)
@@ -119,7 +119,7 @@ class RegisterRequest(Request, frozen=True, kw_only=True):
     skip_node_update: bool = always(bool)
     locality: Locality | None = None
     switched_by: str = ""
-    """For a change of maintenance mode that an agent syncs: the token that has switched it. Not part of Consul's RPC."""
+    """Token with which maintenance mode was switched, if an agent syncs such a change. Not part of Consul's RPC."""
 
 
 class DeregisterRequest(Request, frozen=True, kw_only=True):
@@ -131,7 +131,7 @@ class DeregisterRequest(Request, frozen=True, kw_only=True):
     service_id: str = always(str)
     check_id: str = always(str)
     switched_by: str = ""
-    """As in `RegisterRequest`."""
+    """Token with which maintenance mode was switched off, if an agent syncs such a change. Not part of Consul's RPC."""
 
 
 class SourcedQuery(QueryOptions, frozen=True, kw_only=True):
@@ -143,7 +143,8 @@ class DCSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     """Query about a whole datacenter."""
 
     node_suffix: str = ""
-    """Lowercase end of the names that `Catalog.ListNodes` returns. Older servers ignore it."""
+    """Suffix in lower case. `Catalog.ListNodes` returns only the nodes whose names end with it. Older servers ignore this field.
+    """
 
 
 class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
@@ -155,11 +156,14 @@ class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     connect: bool = always(bool)
     ingress: bool = always(bool)
     with_times: bool = False
-    """As in `ServiceDumpRequest`, for `Health.ServiceNodes`."""
+    """Whether `Health.ServiceNodes` sets `status_changed_at` in each check. Not part of Consul's RPC."""
     health_filter_type: int = 0
-    """For `Health.ServiceNodes`, from Consul's agents after 1.16. 1: no instances with a critical check. 2: only passing ones."""
+    """Health filter that Consul's agents after 1.16 send with `Health.ServiceNodes`.
+
+    0 returns all instances, 1 omits instances with a critical check, and 2 returns only passing instances.
+    """
     merge_central_config: bool = False
-    """Return proxies and gateways with `proxy-defaults` and `service-defaults` merged in."""
+    """Whether to merge `proxy-defaults` and `service-defaults` into the returned proxies and gateways."""
 
     def list_required_tags(self) -> list[str]:
         """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`."""
@@ -171,13 +175,13 @@ class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
 class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     node: str = always(str)
     with_times: bool = False
-    """As in `ServiceDumpRequest`, for `Health.NodeChecks`."""
+    """Whether `Health.NodeChecks` sets `status_changed_at` in each check. Not part of Consul's RPC."""
     merge_central_config: bool = False
-    """As in `ServiceSpecificRequest`, for `Catalog.NodeServiceList`."""
+    """Whether `Catalog.NodeServiceList` merges `proxy-defaults` and `service-defaults` into proxies and gateways."""
 
 
 class ChecksInStateRequest(SourcedQuery, frozen=True, kw_only=True):
-    """Query for checks by status. `with_times` is as in `ServiceDumpRequest`."""
+    """Query for checks by status. With `with_times`, each check also has the time of its last status change."""
 
     state: str = always(str)
     with_times: bool = False
@@ -246,7 +250,10 @@ def selects_keys(request: ChangesRequest) -> bool:
 
 
 def get_followed_prefix(request: ChangesRequest) -> str | None:
-    """Return the key prefix of a request that names nothing in the catalog. It follows its keys to any Raft group."""
+    """Return the key prefix of a request that asks only for changes of keys, or None for any other request.
+
+    A request with such a prefix is passed to the Raft groups that serve its keys.
+    """
     has_only_keys = set(request.kinds) <= {"key"} and not request.node and not request.service
     return request.key_prefix if request.key_prefix and has_only_keys else None
 
@@ -271,11 +278,12 @@ class Change(Record, frozen=True, kw_only=True):
 
 
 class ChangesReply(QueryMeta, frozen=True, kw_only=True):
-    """Changes in the order of their indexes. `index` is the start of the next query.
+    """Changes in the order of their indexes. `index` is the `min_query_index` for the next query.
 
-    `complete` is false if the server no longer has all changes after the requested index. `former` has a deletion for each
-    name of an object that had several since then. It is for the filter: a token that saw the object must learn that it is gone.
-    `excluded` has the prefixes of selected keys whose changes are left out, because other Raft groups serve them.
+    - `complete` is false if the server no longer has all changes after the requested index.
+    - `former` is for the ACL filter. If an object has had several names since the requested index, it has a deletion for each
+      name. A token that could see the object only under an old name then learns that the object is gone.
+    - `excluded` has the prefixes of selected keys whose changes are left out, because other Raft groups serve them.
     """
 
     changes: list[Change] = always(new_list)
@@ -285,7 +293,10 @@ class ChangesReply(QueryMeta, frozen=True, kw_only=True):
 
 
 def merge_changes(request: ChangesRequest, replies: list[ChangesReply]) -> ChangesReply:
-    """Return the changes of keys in several Raft groups, as far as all of them have replied."""
+    """Merge the replies of several Raft groups into one list of key changes.
+
+    It ends at the lowest index that any group has reached.
+    """
     index = min(request.max_index, *(reply.index for reply in replies))
     changes = [change for reply in replies for change in reply.changes if change.kind == "key" and change.index <= index]
     changes.sort(key=lambda change: change.index)
@@ -331,13 +342,19 @@ class SubscribeRequest(Request, frozen=True, kw_only=True):
 
 
 class ServiceUpdate(QueryMeta, frozen=True, kw_only=True):
-    """Update after which a subscriber has what `Health.ServiceNodes` returns at `index`. Not part of Consul's RPC.
+    """Message of a subscription to a service. Not part of Consul's RPC.
 
-    A snapshot replaces all instances. Otherwise drop those in `removed` (folded node name and folded service ID; the subscriber
-    may not have them), and then add or replace `nodes`. An update with the index of the previous one changes no instance.
-    `cursor` identifies the resulting instances, so that any server can resume. Empty: the next subscription needs a snapshot.
-    `permissions` is the `Authorizer.key` by which the instances were filtered. Empty: no ACLs, or those of another datacenter.
-    `changed_index` is that of the token's `Identity`: a direct read has no lower index. It is 0 while more updates are pending.
+    After applying it, the subscriber has the instances that `Health.ServiceNodes` returns at `index`. With `is_snapshot`, `nodes`
+    replaces all instances. Otherwise the subscriber drops the instances in `removed`, and then adds or replaces those in `nodes`.
+    `removed` has node names and service IDs in lower case, and may name instances that the subscriber does not have. An update
+    with the same index as the previous update changes no instance.
+
+    - `cursor` identifies the resulting instances, so that any server can resume the subscription. If it is empty, the next
+      subscription needs a snapshot.
+    - `permissions` is the `Authorizer.key` by which the instances were filtered. It is empty without ACLs, or if another
+      datacenter filtered them.
+    - `changed_index` is the state index at which the token's permissions last changed. A direct read returns at least this index.
+      It is 0 while more updates are pending.
     """
 
     is_snapshot: bool = False
@@ -378,7 +395,7 @@ class KeyRequest(QueryOptions, frozen=True, kw_only=True):
 class KeyListRequest(QueryOptions, frozen=True, kw_only=True):
     prefix: str = always(str)
     seperator: str = always(str)
-    """Misspelled in Consul's RPC."""
+    """Separator after which the listed keys are cut. The field's name is misspelled, as in Consul's RPC."""
 
 
 class IndexedDirEntries(QueryMeta, frozen=True, kw_only=True):
@@ -607,9 +624,10 @@ class RaftConfigurationResponse(Record, frozen=True, kw_only=True):
 
 
 class BootstrapRequest(Request, frozen=True, kw_only=True):
-    """Proposal of a new server to bootstrap the cluster with these servers. `servers` are their IDs, sorted.
+    """Proposal of a new server to bootstrap the cluster with the servers whose sorted IDs are in `servers`.
 
-    With the `token` of its reply, the receiver writes the first configuration. `addresses` then has the address of each server.
+    If the request has the `token` from the receiver's earlier reply, it tells the receiver to write the first Raft configuration.
+    `addresses` then has the address of each server.
     """
 
     servers: list[str] = always(new_list)
@@ -618,7 +636,7 @@ class BootstrapRequest(Request, frozen=True, kw_only=True):
 
 
 class OwnMember(Record, frozen=True, kw_only=True):
-    """What a server announces in the LAN pool (`server_members.Member`). It has only a name until gossip has started."""
+    """A server's own gossip member in the LAN pool (`server_members.Member`). Until gossip has started, only `name` is set."""
 
     name: str = ""
     address: str = ""
@@ -630,8 +648,8 @@ class OwnMember(Record, frozen=True, kw_only=True):
 class BootstrapReply(Record, frozen=True, kw_only=True):
     """Reply to a bootstrap proposal. `reason` explains a rejection.
 
-    `peers` is the number of servers in the cluster that the replying server already belongs to. `founders` are their IDs, as long
-    as it knows of no election. A server without a cluster sends a `token`, which is new after each start.
+    If the replying server already belongs to a cluster, `peers` is the number of servers in it. `founders` has their IDs, but
+    only while the server knows of no election. A server without a cluster sends a `token`, which is new after each start.
     """
 
     agreed: bool = always(bool)
@@ -640,7 +658,7 @@ class BootstrapReply(Record, frozen=True, kw_only=True):
     founders: list[str] = always(new_list)
     token: str = ""
     member: OwnMember | None = None
-    """The replying server. Release 0.3.0 does not send it."""
+    """Gossip member of the replying server. Release 0.3.0 does not send it."""
 
 
 class RaftRemovePeerRequest(Request, frozen=True, kw_only=True):
@@ -733,9 +751,10 @@ class TransferLeaderResponse(Record, frozen=True, kw_only=True):
 
 
 class DelaysReply(Record, frozen=True, kw_only=True):
-    """Periods in which the leader waited: for its event loop, its disk, and a quorum for writes and for reads.
+    """Recent periods in which the leader was delayed, each as start and end in seconds relative to the time of the reply.
 
-    Each has its start and end in seconds, relative to the time of the reply.
+    The leader waited for its event loop (`loop`), its disk (`disk`), a quorum for writes (`replication`), or a quorum for reads
+    (`confirmation`).
     """
 
     loop: list[tuple[float, float]] = always(new_list)
@@ -745,7 +764,10 @@ class DelaysReply(Record, frozen=True, kw_only=True):
 
 
 class ReadIndexRequest(Record, frozen=True, kw_only=True):
-    """Id and current term of a follower that has consistent reads."""
+    """Request of a follower for the index that it must reach before it serves consistent reads.
+
+    It has the follower's id and term.
+    """
 
     follower: str = ""
     term: int = 0

@@ -34,12 +34,12 @@ class DnsConfig(Section, frozen=True, kw_only=True):
     disable_compression: bool = False
     udp_answer_limit: int = 3
     udp_size_limit: int = 1232
-    """Size in bytes of the largest response over UDP to a client with a public address.
+    """Maximum size in bytes of a UDP response to a client with a public address.
 
-    Consul does not have this option and the next one: its responses are as large as the client allows.
+    Consul has neither this option nor `udp_size_limit_private`: its responses are as large as the client allows.
     """
     udp_size_limit_private: int = 4096
-    """The same for clients with a loopback or private address."""
+    """Maximum size in bytes of a UDP response to a client with a loopback or private address."""
     a_record_limit: int = 0
     recursor_timeout: Seconds = 2.0
     recursor_strategy: str = "sequential"
@@ -62,10 +62,10 @@ class HttpConfig(Section, frozen=True, kw_only=True):
     """Path prefixes that get status 403."""
     response_headers: dict[str, str] = {}
     allow_write_http_from: tuple[str, ...] = ()
-    """Networks in CIDR notation."""
+    """Networks, in CIDR notation, from which HTTP clients may send writes."""
     use_cache: bool = True
     allowed_origins: tuple[str, ...] = ()
-    """Origins whose web pages may write. Consul has no such option."""
+    """Origins of the web pages that may send writes through a browser. Consul has no such option."""
 
 
 class RequestLimits(Section, frozen=True, kw_only=True):
@@ -87,10 +87,13 @@ class Limits(Section, frozen=True, kw_only=True):
     rpc_max_conns_per_client: int = 100
     rpc_client_timeout: Seconds = 60.0
     rpc_rate: float = -1.0
-    """Requests to servers per second. A negative value means no limit."""
+    """Maximum number of requests per second that this agent sends to servers. A negative value means no limit."""
     rpc_max_burst: int = 1000
     request_limits: RequestLimits = RequestLimits()
     client_request_rate: float = -1.0
-    """Requests per second from one address. Others wait. A negative value means no limit. Consul has no such option."""
+    """Maximum number of requests per second from one client address. Further requests wait.
+
+    A negative value means no limit. Consul has no such option.
+    """
     kv_max_value_size: int = 512 * 1024
     txn_max_req_len: int = 512 * 1024

@@ -43,13 +43,22 @@ RESTORED_FOLDER_TAG: Final = "etcd_folder"
 """Gossip tag of a server that has started on a folder of `etcdutl snapshot restore`."""
 
 SYNCED_TAG: Final = "synced"
-"""Gossip tag of an agent that was marked as failed and has synced its checks since: the index of its critical `serfHealth`."""
+"""Gossip tag with which an agent that was marked as failed announces that it has synced its checks since.
+
+The value is the state index at which its `serfHealth` check was critical.
+"""
 
 PLACEHOLDER_PREFIX: Final = "unstarted:"
-"""Followed by a name, the id of a voter that stands for an initial member that was absent when the cluster was created."""
+"""Prefix of a placeholder's id in the Raft configuration. The rest of the id is a server's name.
+
+A placeholder is a voter that stands for an initial member that was absent when the cluster was created.
+"""
 
 CONFIRMATION_TIME: Final = 0.5
-"""Seconds for which gossip must report a member as failed or left before agents act on it. A live member refutes it by then."""
+"""Seconds for which gossip must report a member as failed or left before agents act.
+
+A live member can refute a false report first.
+"""
 
 
 class Member(Protocol):
@@ -102,14 +111,14 @@ def parse_capabilities(member: Member) -> frozenset[str]:
 
 
 def parse_consul_release(tags: Mapping[str, str]) -> tuple[int, ...]:
-    """Return the numbers of the release of Consul that a member reports. They are missing if it reports none."""
+    """Return the Consul release that a member's tags report, such as `(1, 16, 4)`. The tuple is empty if they report none."""
     return tuple(map(int, re.findall(r"\d{1,9}", tags.get("build", "").partition(":")[0])[:3]))
 
 
 def find_consul_release(members: Iterable[Member], host: str) -> tuple[int, ...] | None:
-    """Return the oldest release of Consul that a call from `host` may come from, or None if no member runs Consul.
+    """Return the oldest Consul release that the caller at `host` may be running, or None if no member runs Consul.
 
-    Any running agent may be the caller if none has this address, because addresses can be translated.
+    If no running Consul agent has this address, all of them are considered, because the network may translate addresses.
     """
     agents = [each for each in members if CAPABILITIES_TAG not in each.tags]
     running = [each for each in agents if each.status == ALIVE]
@@ -150,12 +159,18 @@ def parse_server(member: Member) -> ServerMember | None:
 
 
 def is_placeholder(server_id: ServerId) -> bool:
-    """Return whether an id in the Raft configuration is that of no server, see `server/replication/bootstrap.py`."""
+    """Return whether an id in the Raft configuration is a placeholder for an absent initial member, and not a real server.
+
+    See `server/replication/bootstrap.py`.
+    """
     return server_id.startswith(PLACEHOLDER_PREFIX)
 
 
 def is_current(server: ServerMember, peers: Collection[ServerId]) -> bool:
-    """Return whether a server runs, or is among the `peers` of the Raft configuration. Gossip lists removed ones for days."""
+    """Return whether a server is alive, or is among the `peers` of the Raft configuration.
+
+    Other servers should be ignored, because gossip continues to list removed servers for days.
+    """
     return server.status == ALIVE or server.id in peers
 
 

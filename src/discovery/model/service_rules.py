@@ -101,7 +101,7 @@ def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, 
 
 
 def find_mesh_mistakes(service: NodeService) -> Iterator[str]:
-    """Yield the settings with which connections of the mesh would fail, reach another service, or not be logged.
+    """Yield an error for each mesh setting with which connections would fail, reach the wrong service, or not be logged.
 
     Release 0.3.0 has stored such services. So these rules apply only to new registrations, and never to an entry of the log.
     """

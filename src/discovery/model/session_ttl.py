@@ -8,9 +8,10 @@ SESSION_TTL_MAX: Final = Duration.from_seconds(86400)
 
 
 def read_session_ttl(text: str) -> Duration:
-    """Return the TTL of a stored session. 0: it never expires.
+    """Return the TTL of a stored session, or 0 if the session never expires.
 
-    A text that is too long to parse counts as the largest TTL that it can stand for, so that the session does not expire early.
+    A text that is too long to parse counts as the maximum TTL, so that the session does not expire early. If all its digits are
+    zero, it counts as 0.
     """
     try:
         return Duration.parse(text or "0")

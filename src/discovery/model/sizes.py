@@ -1,8 +1,22 @@
-"""Limits for each text, list and map of a request. docs/limits.md lists them.
+"""Size limits for each text, list and map in a request. docs/limits.md lists them.
 
-The size of a request alone does not limit its cost, because its fields are multiplied: the name of a node is processed with each
-of its checks, and the tags of a query with each instance. So every field has a limit, and a new field has the default one.
-The limits apply to requests only, and never to the log or a snapshot, which may contain larger objects from earlier releases.
+A limit for the whole request is not enough, because the server multiplies some fields with others. It processes the name of a
+node with each of the node's checks, and the tags of a query with each instance. A request of 500 KB could have a node name of 250
+KB and 5,000 checks, and so cause more than a gigabyte of work.
+
+The rule: every field has its own limit. By default a text may have `MAX_TEXT` characters, a list or map `MAX_ITEMS` elements, and
+all texts in one list or map together `MAX_JOINED_TEXT` characters. The tables below name the exceptions. So a new field is
+limited without any further code.
+
+For example, a registration has a service tag of 5,000 characters:
+
+1. `is_small` encodes the whole request. Most requests have at most 4,096 bytes, cannot exceed any limit, and need no further
+   check. This request is larger.
+2. `find_excess` visits its fields, skips the small ones, and descends into `Service`.
+3. `Tags` has a text above `MAX_TEXT`. The request is refused with status 413, and the error names `Service.Tags`.
+
+The limits apply only to requests, before they enter the log. The log and snapshots may contain larger objects from earlier
+releases, and all servers must still apply them. `server/execution/sizes.py` has the limits that depend on the stored data.
 """
 
 from collections.abc import Iterator
@@ -14,15 +28,15 @@ from .errors import TooLarge
 from .limits import MAX_ELEMENTS
 
 MAX_TEXT: Final = 4096
-"""Characters of a name, an ID, an address, a tag, or another short text."""
+"""Maximum number of characters in a name, an ID, an address, a tag, or another short text."""
 MAX_LOOKUP_TEXT: Final = 65_536
-"""Replaces `MAX_TEXT` in a request that only reads or deletes. It allows each name that fits into a URL."""
+"""Maximum number of characters in a text of a request that only reads or deletes. Every name that fits into a URL is allowed."""
 MAX_ITEMS: Final = 4096
-"""Elements of a list or map."""
+"""Maximum number of elements in a list or map."""
 MAX_JOINED_TEXT: Final = 131_072
-"""Characters of all texts in one list or map, such as the tags of a service."""
+"""Maximum total number of characters of all texts in one list or map, such as the tags of a service."""
 MAX_REPEATED_BYTES: Final = 32 << 20
-"""Bytes of the copies that one request causes, such as those of a node in each of its instances."""
+"""Maximum number of bytes that one request may cause by repeating data, such as a node's data in each of its instances."""
 
 _TEXT_LIMITS: Final = {
     # An agent derives these from the ID or the name of a service.
@@ -47,7 +61,10 @@ _UNLIMITED: Final = frozenset({
     # Lists that servers send, and that are only looked up.
     "accessor_ids", "policy_ids", "role_ids", "kept",
 })  # fmt: skip
-"""Fields that only the size of the request limits. Each table has names of fields, optionally with the name of their type."""
+"""Fields without a limit of their own. Only the size of the whole request limits them.
+
+In this set and the two tables above, a key is a field name, or `Type.field` for the field of a single type.
+"""
 
 _SMALL_BYTES: Final = min(MAX_TEXT, MAX_ITEMS)
 _ITEMS_PER_STEP: Final = 64
@@ -62,7 +79,7 @@ class Excess(NamedTuple):
 
 
 def measure_bytes(value: object) -> int:
-    """Return the approximate size of an encoded value. It takes much less time than a visit to each field."""
+    """Return the approximate size of a value in bytes, by encoding it. This is much faster than visiting each field in Python."""
     try:
         return len(_encoder.encode(value))
     except (ValueError, OverflowError):
@@ -75,7 +92,7 @@ def is_small(value: object) -> bool:
 
 
 def _are_small(values: list[object]) -> bool:
-    """Return whether each value `is_small`. It makes no Python call for each, because every transaction needs it."""
+    """Return whether `is_small` holds for all values. Every transaction needs this, so it avoids a Python call per value."""
     try:
         return max(map(len, map(_encoder.encode, values))) <= _SMALL_BYTES
     except (ValueError, OverflowError):
@@ -94,7 +111,7 @@ def describe_excess(record: msgspec.Struct) -> str:
 
 
 def find_excess(record: msgspec.Struct, max_text: int = MAX_TEXT, path: str = "") -> Iterator[Excess | None]:
-    """Yield each field above its limit, also in nested records. None marks a point at which the caller may pause."""
+    """Yield each field that exceeds its limit, including those in nested records. Yield None wherever the caller may pause."""
     kind = type(record).__name__
     for field, encoded_name in zip(record.__struct_fields__, record.__struct_encode_fields__, strict=True):
         value = getattr(record, field)

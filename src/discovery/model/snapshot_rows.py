@@ -37,12 +37,18 @@ class RestoreRow(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScopeRow(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Mark of a partial snapshot. It replaces only these keys and nodes (folded), and all sessions, queries and coordinates."""
+    """Row that marks a snapshot as partial, and says what it replaces.
+
+    A restore replaces only these `keys` and `nodes` (in lower case), and all sessions, prepared queries and coordinates.
+    """
 
     keys: list[str]
     nodes: list[str]
     section: str = ""
-    """If set, it instead replaces only the state of the feature with this section, whose capability the snapshot must name."""
+    """Name of a snapshot section of a feature. If it is set, the snapshot replaces only that feature's state.
+
+    The snapshot's header must then name the feature's capability.
+    """
 
 
 CORE_SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {

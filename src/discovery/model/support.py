@@ -1,13 +1,22 @@
-"""Fields of registrations and configuration entries that can be stored, but are not implemented.
+"""Fields of registrations and configuration entries that Consul implements, and that this program stores but does not implement.
 
-`GAPS` is the only list of them. It has two sorts of rows:
+Such a field is called a *gap*, and `GAPS` is the only list of them. To ignore all gaps would be unsafe: an operator could rely on
+a check of tokens that never happens. To refuse all gaps would break migrations from Consul. So there are two sorts:
 
-- A *protection* would refuse or secure traffic in Consul. A write that adds one is refused. One that is already stored, or that
-  arrives by replication, a restore or a migration, stays stored, and proxies refuse the traffic that it applies to.
-- Any other field has no effect, and its writer gets a warning.
+- A *protection* is a field that would refuse or secure traffic in Consul. A write that adds a protection is refused. A protection
+  that is already stored, or arrives by replication, a restore or a migration, stays stored. Proxies then refuse the traffic that
+  it applies to.
+- Any other gap has no effect, and the client that writes it gets a warning.
 
-The refusals, the warnings, the logs of proxies and the reference of the entries all come from this table. Documents have the
-field names of the HTTP API. They may come from another program, so no type is assumed.
+For example, intentions can require a JSON Web Token (`JWT`):
+
+1. A client adds `JWT` to the intentions of `web`. The write is refused.
+2. A migration from Consul brings intentions of `db` that have `JWT`. They are stored, and the proxies of `db` refuse the requests
+   that would need a token.
+3. A client changes another field in the intentions of `db`. The write is accepted, because it adds no protection.
+
+The refusals, the warnings, the logs of proxies and the reference of the entries all come from this table. The searched documents
+have the field names of the HTTP API. They may come from another program, so no value is assumed to have the right type.
 """
 
 from collections import Counter
@@ -27,12 +36,15 @@ SIDECAR: Final = "sidecar"
 _EDGE: Final = "gateway (API or ingress)"
 _INNER: Final = "gateway (mesh or terminating)"
 REGISTRATIONS: Final = (SERVICE, SIDECAR, _EDGE, _INNER)
-"""Owners of the fields of registrations. The other owners are kinds of entries."""
+"""Values of `Gap.owners` that stand for kinds of registered services. All other values are kinds of config entries."""
 _OWNER_OF_KIND: Final = {**dict.fromkeys(GATEWAYS, _INNER), API_GATEWAY: _EDGE, INGRESS_GATEWAY: _EDGE, CONNECT_PROXY: SIDECAR}
 
 
 class Effect(Enum):
-    """Result of a stored field. All but `NONE` belong to protections."""
+    """What happens if an unimplemented field is stored.
+
+    Every value except `NONE` marks a field that would protect traffic in Consul.
+    """
 
     NONE = "has no effect"
     CLOSES_PROXY = "the proxy refuses all traffic"
@@ -43,10 +55,11 @@ class Effect(Enum):
 
 
 class Gap(NamedTuple):
-    """Field that is not implemented, if `applies` accepts its value.
+    """Declaration of a field that is stored but not implemented. It covers only the values for which `applies` is true.
 
-    `path` has names with dots between them. It passes through all items of a list, and `*` stands for each key of an object that
-    is not among `known_keys`. `reason` explains a field without effect, or gives advice for a protection.
+    `owners` has the kinds of services or config entries that have the field. `path` leads to the field, with dots between the
+    names. It passes through all items of a list, and `*` stands for each key of an object that is not among `known_keys`.
+    `reason` explains why the field has no effect, or gives advice if the field is refused.
     """
 
     owners: tuple[str, ...]
@@ -55,12 +68,15 @@ class Gap(NamedTuple):
     effect: Effect = Effect.NONE
     applies: Callable[[Any], object] = bool
     condition: str = ""
-    """The meaning of `applies` or `known_keys`, for the reference."""
+    """Description of the values or keys that this row covers, for the reference documentation."""
     known_keys: tuple[str, ...] = ()
 
 
 class Finding(NamedTuple):
-    """Use of a gap. `field` names the items of lists, as in `Sources[web].Permissions.JWT`."""
+    """Unimplemented field that was found in a document.
+
+    `field` is its path with list items, as in `Sources[web].Permissions.JWT`.
+    """
 
     field: str
     gap: Gap
@@ -107,7 +123,10 @@ _PASSIVE_CHECK_KEYS: Final = (
 # --- The table ---
 
 _OPTIONAL_EXTENSIONS: Final = ("builtin/aws/lambda", "builtin/otel-access-logging", "builtin/property-override")
-"""Extensions that decide about no request. Any other one may refuse some, whether it is `Required` or not."""
+"""Envoy extensions that never refuse a request, and so are safe to ignore.
+
+Any other extension may refuse requests, whether or not it is `Required`.
+"""
 _DEFAULTS: Final = ("proxy-defaults", "service-defaults")
 _REMOVE: Final = "Remove it."
 _CHECK_TOKENS: Final = "Remove it, and check the tokens in the service."
@@ -137,7 +156,7 @@ def _build_scope_gap(owners: tuple[str, ...], path: str) -> Gap:
 
 
 def _list_proxy_gaps(owners: tuple[str, ...], prefix: str) -> Iterator[Gap]:
-    """Yield the rows that the `Proxy` of a registration shares with the entries for defaults."""
+    """Yield the rows of `GAPS` for fields that a registration's `Proxy` shares with proxy-defaults and service-defaults."""
     path, optional = f"{prefix}EnvoyExtensions", ", ".join(f"`{name}`" for name in _OPTIONAL_EXTENSIONS)
     yield Gap(owners, path, _REMOVE, Effect.CLOSES_PROXY, _is_protective, f"with `Required`, or other than {optional}")
     yield Gap(owners, path, "extensions are not applied", applies=lambda each: not _is_protective(each), condition=optional)
@@ -278,21 +297,25 @@ def find_gaps(owner: str, document: Mapping[str, Any]) -> Iterator[Finding]:
 
 
 def find_definition_gaps(definition: Mapping[str, Any]) -> Iterator[Finding]:
-    """Yield those of a service, and of the sidecar in its definition."""
+    """Yield the unimplemented fields in a service definition, including those in the definition of its sidecar."""
     yield from find_gaps(_OWNER_OF_KIND.get(str(definition.get("Kind")), SERVICE), definition)
     if isinstance(sidecar := (definition.get("Connect") or {}).get("SidecarService"), Mapping):
         yield from (Finding(f"Connect.SidecarService.{field}", gap) for field, gap in find_gaps(SIDECAR, sidecar))
 
 
 def find_service_gaps(service: NodeService | None) -> Iterator[Finding]:
-    """Yield those of a registered service. Its sidecar is a service of its own."""
+    """Yield the unimplemented fields of a registered service. Skip its sidecar, which is registered separately."""
     # All rows for registrations are below `Proxy`, and most services have none.
     if service is not None and service.proxy != NO_PROXY:
         yield from find_definition_gaps(msgspec.to_builtins(service, enc_hook=str) | {"Connect": None})
 
 
 def refuse_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) -> None:
-    """Raise `InvalidRequest` if a write adds a protection. Those in `stored` may stay, change their values, or move in a list."""
+    """Raise `InvalidRequest` if a write adds an unimplemented field that would protect traffic in Consul.
+
+    `new` and `stored` are the findings in the new and the stored document. A field that is already stored may stay, change its
+    value, or move within a list.
+    """
     for field, gap in _find_added_protections(new, stored):
         raise InvalidRequest(f"{field} is not supported, and cannot be added: with it, {gap.effect.value}. {gap.reason}")
 

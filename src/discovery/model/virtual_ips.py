@@ -1,4 +1,4 @@
-"""Virtual IPs of services, as far as the core shows them. The mesh assigns them."""
+"""Types for the virtual IPs of services, which catalog reads and DNS return. The mesh feature assigns the addresses."""
 
 from typing import Final
 
@@ -11,7 +11,10 @@ from .records import NodeService, Record
 from .requests import QueryMeta, ServiceSpecificRequest
 
 VIRTUAL_TAG: Final = "consul-virtual"
-"""Tagged address of a sidecar or a native instance. A terminating gateway has `consul-virtual:SERVICE` for each service."""
+"""Name of the tagged address that has the virtual IP of a sidecar or a native instance.
+
+A terminating gateway has one tagged address `consul-virtual:SERVICE` for each of its services.
+"""
 
 
 class VirtualIp(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -36,7 +39,7 @@ class IndexedVirtualIps(QueryMeta, frozen=True, kw_only=True):
 
 
 INTERNAL_VIRTUAL_IP: Final = Method("Internal.VirtualIP", ServiceSpecificRequest, IndexedVirtualIps)
-"""Addresses of one service, for DNS. The mesh declares it, and adds its endpoint."""
+"""RPC method that returns the virtual IPs of one service, for DNS. The mesh feature declares it and adds its endpoint."""
 
 
 def without_virtual_ips(service: NodeService) -> NodeService:

@@ -11,7 +11,10 @@ from .records import CheckServiceNode, Node, NodeService, ServiceAddress, Servic
 
 
 def rank_addresses(plain: str, tagged: Mapping[str, str], *, use_wan: bool) -> Iterator[tuple[str, int]]:
-    """Yield the addresses in the order of preference, each with the IP version that its tag names, or 0."""
+    """Yield the addresses of a node or service, best first.
+
+    Each comes with the IP version in its tag (4 or 6), or 0 if it has none.
+    """
     wan = tagged.get("wan") if use_wan else None
     if use_wan:
         for tag, version in (("wan_ipv6", 6), ("wan_ipv4", 4)):
@@ -37,7 +40,7 @@ def find_wan_port(port: int, tagged: Mapping[str, ServiceAddress] | None) -> int
 
 
 def remove_ports(tagged: Mapping[str, ServiceAddress] | None) -> dict[str, str]:
-    """Return the tagged addresses of a service in the form that those of a node have."""
+    """Return the tagged addresses of a service without their ports, which is the form that a node's tagged addresses have."""
     return {tag: each.address for tag, each in (tagged or {}).items()}
 
 

@@ -88,7 +88,7 @@ def _select_checks(values: Mapping[str, Any]) -> str:
 
 
 class WatchProgress:
-    """What a watch has received so far."""
+    """State of a running watch: its last index and result, and the number of failures in a row."""
 
     def __init__(self, query: WatchQuery) -> None:
         self._query = query
@@ -103,7 +103,7 @@ class WatchProgress:
         return {**self._query.params, **self._blocking}
 
     def record_failure(self) -> float:
-        """Return the seconds to wait before the next request. They grow with each failure in a row."""
+        """Record a failed request, and return the seconds to wait before the next. The wait grows with each failure in a row."""
         self._failures += 1
         self._blocking = {}
         return min(FIRST_RETRY_SECONDS * self._failures**2, MAX_RETRY_SECONDS)

@@ -1,12 +1,19 @@
-"""The replicated state: a deterministic function of the log. No clocks, no randomness, no I/O. Begin with `store.py`.
+"""The replicated state: the data that each server derives from the Raft log. Begin with `store.py`.
 
-A state index (`X-Consul-Index`, `ModifyIndex`) counts commands, while a Raft index counts blocks of commands.
+The same log must give the same data on every server, so this package uses no clocks, no randomness and no I/O.
+
+Terms that all modules use:
+- A *block* is a list of commands that is stored as one Raft entry.
+- The *state index* counts commands, and clients see it as `X-Consul-Index` and `ModifyIndex`. The Raft index counts entries.
+- A *topic* names a part of the state that a reader can watch, such as one service. A write *touches* the topics that it changes.
+- A *folded* name is a name in lower case (`model.identifiers.fold`). Nodes, services and checks are stored under folded names.
+- Work *in steps* is a generator that yields regularly, so that the caller can let other tasks run.
 
 Raft shares the event loop, so long work is divided:
 
-- Reads of long lists take an immutable view at once (`node_rows.py`, `ordered_map.py`) and read it in chunks.
-  `service_summaries.py` has the summaries of services, so that they need not be computed from all instances.
-- Dicts with a million keys consist of several parts (`large_dict.py`), because a dict moves all its entries when it grows.
-- A restore or a received snapshot is verified first. Then the old rows are released and the new ones loaded, in steps, while
+- A read of a long list takes an immutable view at once (`node_rows.py`, `ordered_map.py`), and then reads the view in chunks.
+  `service_summaries.py` maintains the summaries of services, so that a read need not compute them from all instances.
+- A dict with a million keys consists of several parts (`large_dict.py`), because a dict moves all its entries when it grows.
+- A restore or a received snapshot is verified first. Then the old rows are freed and the new rows are loaded, in steps, while
   reads wait.
 """

@@ -1,7 +1,7 @@
-"""Tokens, policies, roles, auth methods and binding rules of the access control lists.
+"""Tables of the access control lists: tokens, policies, roles, auth methods and binding rules.
 
-Tokens and roles contain the ids of their policies. A link to a deleted policy or role has no effect, and is not shown. So a
-deletion need not rewrite a hundred thousand tokens, and a token can be replicated before its policies.
+Tokens and roles link to their policies by id. A link to a deleted policy or role has no effect, and is not shown. So a deletion
+need not rewrite a hundred thousand tokens, and a token can be replicated before its policies.
 
 Source of the order of the checks and of their errors: Consul 1.8.7.
 """
@@ -58,7 +58,7 @@ AclRow = TokenRow | AclPolicy | AclRole | AuthMethod | BindingRule
 
 
 def token_topic(accessor: str) -> Topic:
-    """Return the topic of one token. It has no index of its own, because there may be many tokens."""
+    """Return the topic for watching one token. No state index is stored for this topic, because there may be many tokens."""
     return ("acl-token", accessor)
 
 
@@ -77,12 +77,12 @@ class AccessControl:
         self.bootstrap: Table[str, IndexRow] = Table(changes)
         self.version = object()
         self.expiring: dict[str, int] = {}
-        """Accessors of the tokens that expire, with the time in nanoseconds since 1970."""
+        """Expiry time in nanoseconds since 1970 for each token that expires, by accessor ID."""
         self._accessors: dict[str, str] = {}
-        """Accessors by secret."""
+        """Accessor ID of each token, by its secret."""
         self._policy_ids: dict[str, str] = {}
         self._role_ids: dict[str, str] = {}
-        """Ids by folded name."""
+        """Ids of policies and of roles, by their names in lower case."""
         self._changes = changes
         self._topics = topics
         self.tokens.list_objects = lambda key, row: [(NamedObject(TOKEN, key, row.accessor), row)]
@@ -138,7 +138,7 @@ class AccessControl:
         return tuple(stored)
 
     def _put(self, table: Table[str, Row], key: str, row: Row, topic: Topic) -> Row:
-        """Store a row with its indexes. Those of its creation remain."""
+        """Store a row with the current state index as its modify index. An existing row keeps its create index."""
         existing, index = table.rows.get(key), self._changes.index
         created = index if existing is None else existing.create_index
         stored = with_indexes(row, created, index)
@@ -165,7 +165,7 @@ class AccessControl:
         return self._put(self.tokens, token.accessor, self._share_ids(token), TOKENS)
 
     def _share_ids(self, token: TokenRow) -> TokenRow:
-        """Use the text of the linked rows for the links, which saves memory."""
+        """Return `token` with its policy and role ids replaced by the equal string objects of the stored rows, to save memory."""
         if not token.policies and not token.roles:
             return token
         return replace(
@@ -197,7 +197,7 @@ class AccessControl:
         self._changes.topics.append(token_topic(accessor))
 
     def _delete_auth_method(self, key: str) -> Steps[None]:
-        """Delete a method with its rules and the tokens that it has created."""
+        """Delete an auth method, its binding rules, and the tokens that logins with it have created."""
         method = self.auth_methods.rows.get(key)
         if method is None:
             return
@@ -211,7 +211,10 @@ class AccessControl:
         self._remove(self.auth_methods, (key,), AUTH_METHODS)
 
     def create_first_token(self, command: AclBootstrap) -> Steps[tuple[AclRow, ...]]:
-        """Create a management token if there was no bootstrap yet, or if the request names its index. Raises `InvalidRequest`."""
+        """Store the first management token. Raises `InvalidRequest`.
+
+        After an earlier bootstrap, the command succeeds only if its `reset_index` is the state index of that bootstrap.
+        """
         self.check_bootstrap(command.reset_index)
         self.bootstrap.put(BOOTSTRAP, IndexRow(BOOTSTRAP, self._changes.index))
         return (yield from self.set(AclSet(tokens=[command.token])))
@@ -228,14 +231,14 @@ class AccessControl:
 
     @property
     def bootstrap_index(self) -> int:
-        """State index of the last bootstrap, or 0. A reset must name it."""
+        """State index of the last ACL bootstrap, or 0 if there was none. Another bootstrap must pass it as its reset index."""
         row = self.bootstrap.rows.get(BOOTSTRAP)
         return row.index if row is not None else 0
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 
     def find_token(self, secret: str) -> TokenRow | None:
-        """Return the token with this secret, also if it has expired."""
+        """Return the token with this secret, even if the token has expired."""
         accessor = self._accessors.get(secret)
         return None if accessor is None else self.tokens.rows.get(accessor)
 
@@ -256,18 +259,22 @@ class AccessControl:
         return [row for row_id in ids if (row := table.rows.get(row_id)) is not None]
 
     def permissions_topics(self, token: TokenRow | None) -> tuple[Topic, ...]:
-        """Return the topics whose changes can change the permissions of a token. None: there is no token yet."""
+        """Return the topics to watch for changes to the permissions of a token. Pass None if the token does not exist."""
         return (TOKENS if token is None else token_topic(token.accessor), POLICIES, ROLES)
 
     def permissions_index(self, token: TokenRow | None) -> int:
-        """Return the state index for `permissions_topics`. After a deletion it is that of the last change to any token."""
+        """Return the state index of the last change to `token`, or to any policy or role.
+
+        If `token` is None because it does not exist, the last change to any token counts instead.
+        """
         index = self._topics.latest_index(POLICIES, ROLES)
         return max(index, self._topics.latest_index(TOKENS) if token is None else token.modify_index)
 
     def find_last_change(self, token: TokenRow) -> int:
-        """Return the state index of the last change to a token, its roles or its policies since its creation. 0: there is none.
+        """Return the state index of the last change to a token, its roles or its policies.
 
-        A token that is not stored here has the indexes of another datacenter, so only its roles and policies count.
+        Return 0 if nothing has changed since the token was created. A token that is not stored here has the indexes of another
+        datacenter, so only its roles and policies count.
         """
         roles = self.linked(token.roles, self.roles)
         policy_ids = [*token.policies, *(link.id for role in roles for link in role.policies or ())]
@@ -306,11 +313,14 @@ class AccessControl:
         }
 
     def show_role(self, role: AclRole) -> AclRole:
-        """Return a role as clients see it, with the present names of its policies."""
+        """Return a role as clients see it, with the current names of its policies."""
         return replace(role, policies=_links([link.id for link in role.policies or ()], self.policies))
 
     def list_tokens(self, matches: Callable[[TokenRow], bool], secret: str | None = "") -> QueryResult[Chunks[AclTokenStub]]:
-        """Return the tokens that match, in the order of their accessors. `secret` replaces their secrets, unless it is None."""
+        """Return the tokens that match, sorted by accessor ID.
+
+        Each token shows the text `secret` in place of its secret. Pass None to show the real secrets.
+        """
         chunks = sort_in_chunks(self.tokens.rows, matches)
         stubs = (
             [AclTokenStub(secret_id=row.secret if secret is None else secret, **self._token_fields(row)) for row in chunk]
@@ -340,7 +350,7 @@ def _shared_id(row_id: str, table: Table[str, Linked]) -> str:
 
 
 def _links(ids: Sequence[str], rows: Table[str, Any]) -> list[AclLink] | None:
-    """Return the links to existing rows with their present names."""
+    """Return a link with id and current name for each of `ids` that still exists, or None if none exists."""
     return [AclLink(row_id, rows.rows[row_id].name) for row_id in ids if row_id in rows.rows] or None
 
 
@@ -350,7 +360,7 @@ def with_hash(row: Linked) -> Linked:
 
 
 def content_hash(row: AclRow) -> bytes:
-    """Return a hash of what a client can change in an object."""
+    """Return a hash of the content of an ACL object, without its indexes and its own hash."""
     ignored: dict[str, Any] = {"create_index": 0, "modify_index": 0}
     if not isinstance(row, TokenRow | AuthMethod | BindingRule):
         ignored["hash"] = None

@@ -52,14 +52,14 @@ SERVICES: Final = ("services",)
 CHECKS: Final = ("checks",)
 
 _STANDARD_STATUSES: Final = frozenset({PASSING, WARNING, CRITICAL})
-"""A status may be any text. The topics of other statuses are deleted with their last check."""
+"""Check statuses whose topics always exist. A status can be any text, and another status loses its topic with its last check."""
 
 MIN_ID_PREFIX: Final = 2
 """Minimum length of an id prefix that can be used to look up a node."""
 
 
 def node_topic(name_or_id: str) -> Topic:
-    """Return the topic of a node and its services. All topic functions take folded names."""
+    """Return the topic of a node and its services. Like all topic functions here, it expects a name in lower case."""
     return ("node", name_or_id)
 
 
@@ -82,7 +82,7 @@ def service_topic(name: str) -> Topic:
 
 
 def service_checks_topic(name: str) -> Topic:
-    """Return the topic of the checks that name a service."""
+    """Return the topic of the checks whose `ServiceName` is `name`."""
     return ("service-checks", name)
 
 
@@ -99,7 +99,10 @@ class Catalog:
         self.services = ServiceTable(changes)
         self.checks = CheckTable(changes)
         self.status_times: Table[Key, str] = Table(changes, is_large=True)
-        """Time (RFC 3339) at which each check got its status. The checks do not contain it, because Consul's replies do not."""
+        """Time (RFC 3339) at which each check got its status.
+
+        It is stored apart from the checks, because Consul's replies lack it.
+        """
         self.virtual_ips = VirtualIpTable(changes, topics)
         self.health_cache: dict[str, list[CheckServiceNode]] = {}
         """Health of all instances of a service, by folded name. An entry is removed when its service's topic changes."""
@@ -128,7 +131,7 @@ class Catalog:
             self._register_check(request.node, check)
 
     def register_in_steps(self, request: RegisterRequest) -> Steps[None]:
-        """Register a node with thousands of checks."""
+        """Register a node like `register`, but yield after each check. This is for requests with very many checks."""
         self._register_node_and_service(request)
         for check in _list_checks(request):
             self._register_check(request.node, check)
@@ -218,9 +221,10 @@ class Catalog:
         self._topics.touch(node_id_prefix_topic(node_id[:MIN_ID_PREFIX]))
 
     def _require_free_name(self, node: Node, problem: str, *, may_adopt: bool) -> None:
-        """Refuse the name of `node` if a live agent with a different id uses it.
+        """Refuse the name of `node` if a live agent with a different node id already uses the name.
 
-        `may_adopt` allows the name of a node without an id. `problem` is the first part of the error.
+        With `may_adopt`, the name may be taken from an existing node that has no id. `problem` is the first part of the error
+        text.
         """
         holder = self.find_node(node.node)
         if holder is None or fold(holder.id) == fold(node.id) or (may_adopt and not holder.id):
@@ -289,7 +293,7 @@ class Catalog:
         self._touch_changed_service(key[0], service)
 
     def touch_service(self, key: Key) -> None:
-        """Touch the topics of an existing instance whose virtual IPs have changed."""
+        """Record that the virtual IPs of an existing instance have changed, so that the watches on its service fire."""
         self._touch_changed_service(key[0], self.services.rows[key])
 
     def _touch_changed_service(self, node: str, *versions: NodeService) -> None:
@@ -338,11 +342,11 @@ class Catalog:
         return check
 
     def pass_session_checks(self, session: Session) -> Steps[None]:
-        """Set the checks that name a new session to passing."""
+        """Set the node's checks of type `session` to passing if their `SessionName` is that of this new session."""
         return self._update_session_checks(session, PASSING, f"Session '{session.id}' in force")
 
     def fail_session_checks(self, session: Session) -> Steps[None]:
-        """Set the checks that name a destroyed session to critical."""
+        """Set the node's checks of type `session` to critical if their `SessionName` is that of this destroyed session."""
         return self._update_session_checks(session, CRITICAL, f"Session '{session.id}' is invalid")
 
     def _update_session_checks(self, session: Session, status: str, output: str) -> Steps[None]:
@@ -422,7 +426,10 @@ class Catalog:
         self.nodes.load({fold(node.node): with_shared_index(node) for node in nodes})
 
     def load_services(self, services: Iterable[tuple[str, NodeService]]) -> None:
-        """Load instances by node name. Raises `ValueError` if a node is missing."""
+        """Load the service instances of a snapshot, given as pairs of node name and instance.
+
+        Raises `ValueError` for a missing node.
+        """
         for node_name, service in services:
             node = fold(self.require_node(node_name).node)
             self.services.load({(node, fold(service.id)): with_shared_index(self._intern_service(service, None))})
@@ -438,7 +445,7 @@ class Catalog:
             self.checks.load({key: with_shared_index(_intern_check(check, node, service))})
 
     def _intern_service(self, service: NodeService, existing: NodeService | None) -> NodeService:
-        """Return `service` with equal values replaced by those of another instance or by constants, to save memory."""
+        """Return a copy of `service` that shares equal field values with another instance or with constants, to save memory."""
         weights, proxy, connect = service.weights, service.proxy, service.connect
         other = existing or self.services.any_instance(fold(service.service)) or service
         return replace(
@@ -462,7 +469,7 @@ class Catalog:
 
 
 def _build_node(request: RegisterRequest, existing: Node | None) -> Node:
-    """Return the node of a registration. `existing` is the present one with the same name."""
+    """Build the node that a registration describes. `existing` is the stored node with the same name, if there is one."""
     return Node(
         id=request.id,
         node=request.node,
@@ -484,7 +491,7 @@ def _valid_weights(weights: Weights | None) -> Weights:
 
 
 def _intern_check(check: HealthCheck, node: str, service: NodeService | None) -> HealthCheck:
-    """Return `check` with equal values replaced by those of its node and service or by constants, to save memory."""
+    """Return a copy of `check` that shares equal field values with its node, its service or constants, to save memory."""
     tags = check.service_tags
     return replace(
         check,

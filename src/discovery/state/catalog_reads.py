@@ -1,7 +1,7 @@
-"""Reads of the catalog and of health checks. Each result has its index and the topics to watch.
+"""Reads of the catalog and of health checks. Each result has its state index and the topics to watch.
 
-Lists whose length grows with the whole catalog are returned in chunks (`chunks`). They are correct at any time,
-but fast only after `build_outdated` of `Catalog.node_rows`, or that of `Catalog.summaries` for the summaries.
+Lists that grow with the whole catalog are returned in chunks (`chunks.py`). Such a read is always correct, but it is fast only if
+the caller has first run `Catalog.node_rows.build_outdated`, or `Catalog.summaries.build_outdated` for summaries.
 
 The health of each service is cached until the service changes, because DNS and load balancers read it all the time.
 """
@@ -75,7 +75,7 @@ class CatalogReads:
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
     def nodes(self, meta_filters: MetaFilters = None, suffix: str = "") -> QueryResult[Chunks[Node]]:
-        """Return the nodes that have the metadata, and whose names end with the lowercase `suffix`."""
+        """Return the nodes whose metadata contains `meta_filters`, and whose names end with `suffix`, which is in lower case."""
 
         def matches(node: Node) -> bool:
             return (not suffix or fold(node.node).endswith(suffix)) and has_meta(node.meta, meta_filters)
@@ -83,7 +83,7 @@ class CatalogReads:
         return self._topics.read(sort_in_chunks(self._nodes.rows, matches), NODES)
 
     def _scan(self, list_items: Callable[[NodeRows], list[T]], *topics: Topic) -> QueryResult[Chunks[T]]:
-        """Return a list from the rows of all nodes. `list_items` returns the items of one node."""
+        """Return one list, in chunks, that joins the results of `list_items` for every node in the catalog."""
         return self._topics.read(map(list_items, self._catalog.node_rows.view().rows()), *topics)
 
     def _show_rows(self, rows: NodeRows) -> NodeRows:
@@ -135,11 +135,18 @@ class CatalogReads:
     # --- Services -----------------------------------------------------------------------------------------------------
 
     def services(self) -> QueryResult[dict[str, list[str]]]:
-        """Return all service names with their tags. The index rises with each instance: programs then read those again."""
+        """Return all service names with their tags.
+
+        The index rises with every change of any instance, even if this list stays the same. Some clients rely on that to read the
+        instances again.
+        """
         return self._topics.read(self._catalog.summaries.read_tags(), SERVICES)
 
     def services_on_nodes(self, meta_filters: MetaFilters) -> QueryResult[Chunks[dict[str, list[str]]]]:
-        """Return what `services` returns, but only for the instances on some nodes. The result is the only item of the list."""
+        """Return the names and tags of the services on nodes whose metadata contains `meta_filters`.
+
+        The work is done in chunks. All chunks are empty except the last, whose only item is the result.
+        """
 
         def list_items(rows: NodeRows) -> list[NodeService]:
             return list(rows.services) if has_meta(rows.node.meta, meta_filters) else []
@@ -214,7 +221,7 @@ class CatalogReads:
         return keys, (*topics, *map(service_topic, sorted(gateways)))
 
     def gateway_entry(self, name: str) -> QueryResult[ConfigEntry | None]:
-        """Return the entry of an ingress or terminating gateway, with the topics of all that decides about its services."""
+        """Return the config entry of an ingress or terminating gateway, with the topics to watch for changes to its services."""
         keys = [(kind, fold(name)) for kind in (INGRESS_GATEWAY, TERMINATING_GATEWAY)]
         entry = next(filter(None, map(self._config_entries.table.rows.get, keys)), None)
         topics = [entry_topic(*key) for key in keys]
@@ -223,10 +230,10 @@ class CatalogReads:
         return self._topics.read(entry, *topics)
 
     def matches_wildcard(self, gateway_kind: str, name: str) -> bool:
-        """Return whether the wildcard of an ingress or terminating gateway covers a service. `name` is folded.
+        """Return whether the wildcard `*` in an ingress or terminating gateway includes the service `name` (in lower case).
 
-        An ingress gateway reaches only services of the mesh. A terminating gateway must have a target for the service, or its
-        callers would fail there.
+        For an ingress gateway, the service must be in the mesh. For a terminating gateway, the service must have an instance
+        outside the mesh or a `Destination`, because the gateway could otherwise not forward its connections.
         """
         rows, keys = self._services.rows, self._services.by_name[name]
         if name == CONSUL_SERVICE:
@@ -239,14 +246,17 @@ class CatalogReads:
         )
 
     def find_linked_kind(self, name: str) -> str:
-        """Return the `ServiceKind` of a folded name behind a terminating gateway. Instances take precedence, as in Consul."""
+        """Return the `ServiceKind` that a terminating gateway reports for the service `name` (in lower case).
+
+        It is `service` if the catalog has instances, else `destination` if service-defaults has a `Destination`, else empty.
+        """
         if self._services.by_name[name]:
             return SERVICE_KIND
         defaults = self._config_entries.table.rows.get((SERVICE_DEFAULTS, name))
         return DESTINATION_KIND if defaults and defaults.get("Destination") else ""
 
     def _build_health(self, keys: Iterable[Key]) -> list[CheckServiceNode]:
-        """Return instances with their checks: first those of the node, then those of the instance."""
+        """Return the instances with these keys, each with its checks. The node's checks come before the instance's own checks."""
         nodes, services, checks, by_instance = self._nodes.rows, self._services.rows, self._checks.rows, self._checks.by_instance
         return [
             CheckServiceNode(
@@ -267,7 +277,10 @@ class CatalogReads:
         return self._build_health((key,))[0]
 
     def large_service(self, name: str, *, with_times: bool = False) -> QueryResult[Chunks[CheckServiceNode]]:
-        """Return the health of all instances of a service with thousands of them."""
+        """Return the instances of a service with their nodes and checks, in chunks.
+
+        This is for services with thousands of instances.
+        """
         folded = fold(name)
         return self._scan(
             lambda rows: [
@@ -277,7 +290,7 @@ class CatalogReads:
         )
 
     def large_service_nodes(self, name: str) -> QueryResult[Chunks[ServiceNode]]:
-        """Return all instances of a service with thousands of them, without their health."""
+        """Return the instances of a service without their checks, in chunks. This is for services with thousands of instances."""
         folded, view = fold(name), self._catalog.node_rows.view()
         chunks = (
             [build_service_node(rows.node, self._show(service))] if fold(service.service) == folded else []
@@ -299,7 +312,10 @@ class CatalogReads:
         return self._scan(list_items, NODES, SERVICES, CHECKS)
 
     def gateways(self, kind: str) -> QueryResult[list[CheckServiceNode]]:
-        """Return what `service_dump` returns for a kind of gateway. Checks of other services do not change the index."""
+        """Return all gateway instances of one kind with their health.
+
+        Unlike with `service_dump`, a change to the checks of other services does not raise the index.
+        """
         found = self._build_health(self._services.by_gateway_kind[kind])
         return self._topics.read(found, SERVICES, *map(service_topic, sorted({fold(row.service.service) for row in found})))
 
@@ -309,7 +325,7 @@ class CatalogReads:
         return [self._checks.rows[key] for key in keys]
 
     def add_status_times(self, checks: Iterable[HealthCheck]) -> list[HealthCheck]:
-        """Return the checks with the field `status_changed_at`."""
+        """Return copies of the checks in which `status_changed_at` has the time of their last status change."""
         times = self._catalog.status_times.rows
         return [with_status_time(check, times.get((fold(check.node), fold(check.check_id)))) for check in checks]
 
@@ -317,7 +333,7 @@ class CatalogReads:
         return self._topics.read(self._list_checks(self._checks.by_node[fold(node)]), node_checks_topic(fold(node)))
 
     def service_checks(self, name: str, meta: MetaFilters = None) -> QueryResult[list[HealthCheck]]:
-        """Return the checks that name a service. Those of nodes usually do not."""
+        """Return the checks whose `ServiceName` is `name`. Node checks usually have no service name."""
         keys = self._checks.by_service[fold(name)]
         found = self._list_checks(self._filter_by_node_meta(keys, meta) if meta else keys)
         return self._topics.read(found, service_checks_topic(fold(name)), *((NODES,) if meta else ()))
@@ -364,7 +380,10 @@ def _build_node_info(rows: NodeRows) -> NodeInfo:
 
 
 def read_usage(reads: CatalogReads) -> QueryResult[Chunks[ServiceUsage]]:
-    """Count in steps. The result is the only item of the last chunk."""
+    """Count the nodes, services and instances of the catalog.
+
+    All chunks are empty except the last, whose only item is the result.
+    """
     nodes, instances = reads.nodes(None), reads.service_dump(None, with_times=False)
     topics = tuple(dict.fromkeys((*nodes.topics, *instances.topics)))
     return QueryResult(max(nodes.index, instances.index), _count(nodes.value, instances.value), topics)

@@ -14,7 +14,7 @@ from .session import is_session_check
 from .tables import Changes, Index, SortedIndex, Table
 
 Key = tuple[str, str]
-"""Folded node name, and folded service id or check id."""
+"""Key of an instance or a check: the node name, and the service id or check id, both in lower case."""
 
 
 class NodeTable(Table[str, Node]):
@@ -45,7 +45,7 @@ class NodeTable(Table[str, Node]):
         return self.rows[min(names)] if names else None
 
     def find_by_id_prefix(self, prefix: str) -> Node | None:
-        """Return the node whose id starts with the folded `prefix`. None: there is no such node, or several."""
+        """Return the node whose id starts with `prefix` (in lower case). Return None if no id or several ids match."""
         ids = self._names_by_id.keys_under(prefix)
         first, second = next(ids, None), next(ids, None)
         return self.find_by_id(first) if first is not None and second is None else None
@@ -64,7 +64,7 @@ class ServiceTable(Table[Key, NodeService]):
             lambda _key, service: (service.kind,) if service.kind in GATEWAYS else ()
         )
         self.tag_counts: dict[str, dict[str | None, int]] = {}
-        """Number of instances by service name (case-sensitive) and tag. The tag None counts all instances of the name."""
+        """Number of instances by service name (case-sensitive) and tag. The count under the tag None is the service's total."""
         super().__init__(changes, self.by_node, self.by_name, self.by_connect_name, self.by_upstream, self.by_gateway_kind)
 
     def _set_row(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
@@ -117,7 +117,10 @@ class CheckTable(Table[Key, HealthCheck]):
         )
         """Checks by the key of their instance. Node-level checks have the key (node, "")."""
         self.by_service: SortedIndex[str, Key, HealthCheck] = SortedIndex(_service_of_check)
-        """Checks by the folded service name that the instance had when the check was registered, or that a node check names."""
+        """Checks by their own `ServiceName` in lower case.
+
+        For the check of an instance, this is the name that the instance had when the check was last registered.
+        """
         self.not_passing_by_status: Index[str, Key, HealthCheck] = Index(
             lambda _key, check: (fold(check.status),) if check.status != PASSING else ()
         )

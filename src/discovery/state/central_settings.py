@@ -1,6 +1,7 @@
-"""Results of catalog reads in which proxies and gateways have their central settings (`?merge-central-config`).
+"""Merging of central settings into the proxies and gateways that a catalog read returns (`?merge-central-config`).
 
-As in Consul, a token that may read an instance gets its settings, and needs no permission for the entries.
+The central settings are the config entries `proxy-defaults` and `service-defaults`. As in Consul, a token that may read an
+instance also gets its central settings, and needs no permission for these entries.
 """
 
 from collections.abc import Callable
@@ -21,19 +22,25 @@ T = TypeVar("T")
 
 _INSTANCE_FIELDS: Final = {"destination_service_id": "", "local_service_address": "", "local_service_port": 0}
 _FREE_BYTES: Final = 4096
-"""Central settings of each instance that are not counted, so that usual ones can be read for any number of instances."""
+"""Bytes of merged settings per instance that do not count towards `MAX_REPEATED_BYTES`.
+
+Settings of a usual size can therefore be read for any number of instances.
+"""
 _OVERRIDE_BYTES: Final = 16
-"""Size that each override of an upstream counts for the search in it, even if the result does not contain it."""
+"""Bytes that each upstream override counts towards `MAX_REPEATED_BYTES`. It takes time to search, even if it does not apply."""
 
 
 class CentralSettings:
-    """Merge for one result. The merged result also has the indexes and the topics of the entries that it needed."""
+    """Merger of `proxy-defaults` and `service-defaults` into the result of one read.
+
+    The merged result also depends on the config entries that were used, so its index and its topics include theirs.
+    """
 
     def __init__(self, entries: ConfigEntries) -> None:
         self._entries = entries
         self._reads: dict[EntryName, QueryResult[Any]] = {}
         self._merged: dict[tuple[str, str], tuple[Proxy, int]] = {}
-        """Settings, and the number of bytes that the entries have added to them."""
+        """Cache of merged proxy settings, each with the number of bytes that the config entries have added."""
         self._repeated_bytes = 0
 
     def merge_health(self, result: QueryResult[list[CheckServiceNode]]) -> QueryResult[list[CheckServiceNode]]:
@@ -55,9 +62,9 @@ class CentralSettings:
         return QueryResult(max(read.index for read in reads), value, tuple(topic for read in reads for topic in read.topics))
 
     def merge(self, service: NodeService) -> NodeService:
-        """Return a proxy or gateway with its central settings, and other instances as they are.
+        """Return a proxy or gateway with `proxy-defaults` and `service-defaults` merged in. Return other instances unchanged.
 
-        Raises `InvalidRequest` if the result repeats too much of the entries.
+        Raises `InvalidRequest` if the copies of these settings in the whole result exceed `MAX_REPEATED_BYTES`.
         """
         if not service.kind:
             return service
@@ -85,5 +92,5 @@ class CentralSettings:
 
 
 def _measure_proxy(proxy: Proxy) -> int:
-    """Return the encoded size. The upstreams share their settings in memory, so each is encoded on its own."""
+    """Return the encoded size of a proxy in bytes. It encodes the upstreams one by one, which needs less memory."""
     return measure_bytes(replace(proxy, upstreams=None)) + sum(map(measure_bytes, proxy.upstreams or ()))

@@ -1,11 +1,20 @@
 """Validation and measurement of discovery chains without compiling them.
 
-A compiled chain is a product: each route leads to splits, each split to a resolver, and each resolver has its failover targets.
-Many chains can also share one large entry. But whether a target is valid depends only on its service and its subset, not on its
-datacenter or on the way to it. So `ChainChecker` visits each redirect, failover and splitter once, and adds up their sizes.
+A *discovery chain* describes where the requests for a service go: from its router through splitters to resolvers, which select
+*targets* (sets of instances). A change to a config entry must leave all affected chains valid. The obvious way to check this is
+to compile them (`discovery_chain.py`), but a compiled chain can be far larger than its entries, and many chains can share one
+large entry. Compiling them all could block the servers.
 
-It visits them in the order of the compiler, so it finds the same first error. Servers of release 0.3.0 compile each chain when
-they apply an entry, and all servers must reach the same result. `tests/state/test_chain_check.py` compares the two.
+Whether a target is valid depends only on its service and its subset, not on its datacenter or on the path that leads to it. So
+`ChainChecker` visits each redirect, failover and splitter once, remembers the result, and only adds up the sizes. For example:
+
+1. A router has 50 routes to the service `api`, whose resolver has a failover to 100 datacenters.
+2. The first route makes the checker validate and measure the resolver of `api` with its failover targets.
+3. The other 49 routes reuse that result, and so do the chains of other services that route to `api`.
+
+The checker visits the entries in the same order as the compiler, so it finds the same first error. This matters because servers
+of release 0.3.0 compile each chain when they apply an entry, and all servers must reach the same result.
+`tests/state/test_chain_check.py` compares the checker with the compiler.
 """
 
 from collections.abc import Mapping
@@ -50,18 +59,24 @@ Size = Mapping[Limit, int]
 
 MAX_EXPANDED_BYTES: Final = 4 << 20
 PART_BYTES: Final = 200
-"""Size that each route, split, redirect and target has in addition to its texts."""
+"""Bytes that each route, split, redirect and target adds to the size of a chain, in addition to the length of its texts."""
 FAILOVER: Final = Limit(100, "Datacenters or Targets in one Failover")
 _TARGETS: Final = Limit(2500, "targets (each service or subset in Routes and Splits, and the Failover targets of each)")
 _BYTES: Final = Limit(MAX_EXPANDED_BYTES, "bytes when all Routes, Splits, Redirect and Failover are expanded")
 _STEPS_PER_CHAIN: Final = 5
 _BYTES_PER_STEP: Final = 500
 _MAX_STEPS_BY_ID: Final = 500_000
-"""Limit for the work of `_CheckerById` in one command. A change would make servers apply the same log differently."""
+"""Maximum number of steps of `_CheckerById` in one command.
+
+Never change this value: servers with different values would apply the same log differently.
+"""
 
 
 def find_excess(size: Size, before: Size | None = None) -> str:
-    """Describe the first number that is above its limit and above that of `before`, or return an empty text."""
+    """Return an error text for the first measurement of a chain that exceeds its limit, or an empty text if there is none.
+
+    `before` has the measurements before a change. A measurement that has not grown is accepted, even if it is above its limit.
+    """
     for limit, number in size.items():
         if number > max(limit.maximum, (before or {}).get(limit, 0)):
             return f"has {number} {limit.what}, expected at most {limit.maximum}"
@@ -73,7 +88,7 @@ def measure_bytes(value: object) -> int:
 
 
 class _End(NamedTuple):
-    """End of the redirects of a service and subset. `target` has a datacenter only if a redirect sets one."""
+    """Final target of a service and subset after all redirects. `target` has a datacenter only if a redirect sets one."""
 
     target: Target
     entry: ConfigEntry
@@ -83,7 +98,7 @@ class _End(NamedTuple):
 
 @dataclass
 class _Part:
-    """Size of some splits or routes."""
+    """Measurements of a group of splits or routes: the number of paths to a resolver, the bytes, and the targets."""
 
     leaves: int = 0
     size: int = 0
@@ -99,15 +114,21 @@ class _Part:
 @dataclass
 class _Splitter:
     direct: _Part = field(default_factory=_Part)
-    """The splits that lead to resolvers."""
+    """Measurements of the splits that lead directly to a resolver."""
     children: dict[str, tuple[int, int]] = field(default_factory=dict)
     """Number and bytes of the splits that lead to each further splitter."""
     repeated: list[ConfigEntry] = field(default_factory=list)
-    """The splits that can be invalid in another chain: one for each further splitter, and the first to a resolver."""
+    """Splits to check again when another chain uses this splitter, because they may be invalid there.
+
+    These are the first split to each further splitter, and the first split to a resolver.
+    """
 
 
 class ChainChecker:
-    """Checker of any number of chains. The entries must not change while it is used."""
+    """Validator for any number of discovery chains.
+
+    It caches its results, so the config entries must not change while it is used.
+    """
 
     def __init__(self, find: FindEntry, datacenter: str) -> None:
         self._find = find
@@ -127,7 +148,11 @@ class ChainChecker:
         self._is_at_target = False
 
     def validate(self, service: str) -> None:
-        """Refuse a chain if the compiler does, or if it has an error and is too large to learn whether the compiler misses it."""
+        """Raise `InvalidRequest` if compiling the service's discovery chain would fail.
+
+        The compiler overlooks some errors if names contain dots (see `_CheckerById`), and such a chain is accepted here too. If
+        the chain is too large to find out whether the compiler overlooks the error, the chain is refused.
+        """
         try:
             self.measure(service)
         except InvalidRequest as error:
@@ -189,7 +214,7 @@ class ChainChecker:
     # --- Splitters ----------------------------------------------------------------------------------------------------
 
     def _visit_splitter(self, service: str) -> bool:
-        """Return False if the service has no splitter."""
+        """Check and measure the splitter of a service, once per chain. Return False if the service has no splitter."""
         if service in self._visited:
             return True
         entry = self._find("service-splitter", service)
@@ -243,7 +268,10 @@ class ChainChecker:
             part.target_bytes[end.target] = (1 + count) * end.size + size
 
     def _visit_failover(self, end: _End) -> tuple[int, int]:
-        """Return the number of failover targets, and the bytes that they add to those of `end`."""
+        """Check the failover of a resolver.
+
+        Return the number of its targets, and the bytes that they need in addition to `end.size`.
+        """
         failovers = end.entry.get("Failover") or {}
         label = end.target.subset if failovers.get(end.target.subset) else "*"
         if (failover := failovers.get(label)) is None:
@@ -284,7 +312,7 @@ class ChainChecker:
         return end
 
     def _find_end(self, target: Target) -> _End | None:
-        """Check the protocol of a target. Return the end of its redirects, if that is known."""
+        """Check the protocol of a target. Return the final target of its redirects, or None if that is not known yet."""
         self._has_dots |= "." in target.service or "." in target.subset or "." in target.datacenter or "." in target.peer
         if target.peer:
             return _End(target, {}, PART_BYTES + len(target.service) + len(target.peer))
@@ -310,11 +338,11 @@ class ChainChecker:
 
 
 class _CheckerById(ChainChecker):
-    """Checker of one chain that misses the same errors as the compiler.
+    """Checker for one chain that overlooks the same errors as the compiler, so that all servers accept the same commands.
 
-    Names with dots can give two targets the same ID, and the compiler checks failover and external SNI only for the first.
-    Finding these targets takes a step for each failover target of each resolver. After too many steps, `error` is raised.
-    Only a leader of release 0.3.0 writes a command that needs this checker.
+    Names with dots can give two targets the same ID, and the compiler checks failover and external SNI only for the first of
+    them. To find such targets takes a step for each failover target of each resolver. After too many steps, this checker raises
+    `error`. Only a leader of release 0.3.0 writes a command that needs this checker.
     """
 
     def __init__(self, find: FindEntry, datacenter: str, steps: int, error: InvalidRequest) -> None:
@@ -347,4 +375,4 @@ class _CheckerById(ChainChecker):
         return end
 
     def _check_external(self, service: str, entry: ConfigEntry) -> None:
-        """Leave the check to `_follow`, which knows the datacenter."""
+        """Do nothing. This class checks external services in `_follow`, which knows the target's datacenter."""

@@ -1,12 +1,31 @@
-"""Feed of the latest changes of keys, nodes, services and checks, for clients that subscribe to many of them.
+"""Change feed: the latest changes of keys, nodes, services and checks, in the order of their state indexes.
 
-The feed records which items changed, not their content. A client gets the current content of each item once, at the index of its
-last change. If the feed no longer has all changes that a client missed, the result is marked as incomplete.
+A client that mirrors thousands of objects needs to know which of them have changed since its last request. A blocking query for
+the whole list does not work well for this, because it returns all objects again after each change. A complete history does not
+work either, because it would grow without limit.
 
-The latest transitions of the catalog are stored separately with their content, so that frequent changes do not displace them.
-Changes of health are also stored by check, so that neither registrations nor a flapping check displace them.
-`key_versions.py` has the latest versions of keys with their content.
-Of configuration entries, intentions and the objects of ACLs it has only the names.
+An *item* is one key, node, service instance or check. The feed is a buffer with the last `CAPACITY` changes. It records only
+which item changed at which state index, not the content. Each server fills its own feed in memory while it applies the log, and
+the feed is empty after a start or a restore.
+
+The rule: a client sends the last index that it knows. It gets each item that has changed since then once, with the index of the
+item's last change and with its current content. If the buffer has already dropped a change after the client's index, the result
+is marked as incomplete, and the client must read all its data again.
+
+For example, a client knows index 10:
+
+1. The key `a` is written at index 11, the key `b` is deleted at 12, and `a` is written again at 13.
+2. The client requests the changes after 10. It gets the deletion of `b` at 12, and the current value of `a` at 13.
+3. The client is offline while more than `CAPACITY` further changes happen.
+4. It requests the changes after 13, and gets a result that is marked as incomplete.
+
+Some readers, such as the history, also need to know what happened in between. They use separate buffers, so that frequent changes
+of one kind do not displace the rare changes of another:
+
+- `transitions` has catalog changes with the old and the new row. A check that only changes its output is not included.
+- `health` has the latest status changes of each check, so that neither registrations nor a flapping check displace them.
+- `versions` (`key_versions.py`) has the latest versions of keys with their content.
+- Changes of config entries, intentions and ACL objects (*named objects*) are stored with their names, but without content.
 """
 
 from bisect import bisect_right
@@ -33,7 +52,7 @@ from .tables import NamedObject, Steps
 from .watches import PREFIX
 
 CAPACITY: Final = 16_384
-"""Number of changes in the feed."""
+"""Maximum number of changes in the feed. Older changes are dropped."""
 BATCH_SIZE: Final = 1_000
 """Approximate number of changes in one response. The changes of one command are never split."""
 MAX_CHANGED_CHECKS: Final = 2_048
@@ -53,14 +72,19 @@ CHECK: Final = "check"
 KINDS: Final = (KEY, NODE, SERVICE, CHECK)
 
 ItemKey = tuple[str, ...]
-"""Identity of a changed item: (KEY, key), (NODE, node), or (SERVICE or CHECK, node, id). All but keys are folded."""
+"""Identity of a changed item: (KEY, key), (NODE, node), (SERVICE, node, id) or (CHECK, node, id).
+
+Node names and ids are folded to lower case. KV keys are not.
+"""
 
 
 class ChangeRecord(msgspec.Struct, frozen=True, gc=False):
-    """Change of an item. `services` has the service names of an instance or check before and after the change.
+    """Record that a key, node, service instance or check has changed at the state index `index`.
 
-    `service_ids` has the same for a check by ID. `former_node` is the name that a changed node had, as it was spelled.
-    `destination_ids` has the instances that a proxy serves before and after the change.
+    - `services`: for an instance or a check, the name of its service before and after the change.
+    - `service_ids`: for a check, the ID of its instance before and after the change.
+    - `former_node`: for a node, its name before the change, in the original spelling.
+    - `destination_ids`: for a proxy, the IDs of the instances that it serves before and after the change.
     """
 
     index: int
@@ -75,7 +99,11 @@ _Row = Node | NodeService | HealthCheck | None
 
 
 class Transition(msgspec.Struct, frozen=True, gc=False):
-    """Change of a node, of an instance, or of the existence, the status or the service of a check."""
+    """Change in the catalog, with the row before (`old`) and after (`new`).
+
+    Every change of a node or an instance is a transition. A check has a transition only when it is added or removed, or when its
+    status or its service changes.
+    """
 
     index: int
     time: str
@@ -83,11 +111,11 @@ class Transition(msgspec.Struct, frozen=True, gc=False):
     old: _Row
     new: _Row
     author: Author | None = None
-    """Set for checks only."""
+    """Token and agent that made the change. It is set only for changes of checks."""
 
 
 class ObjectChange(msgspec.Struct, frozen=True, gc=False):
-    """Change of an object in a table with `list_objects`."""
+    """Creation, update or deletion of a config entry, an intention or an ACL object. It has the name, but not the content."""
 
     index: int
     time: str
@@ -105,7 +133,7 @@ class HealthChanges(msgspec.Struct, frozen=True, gc=False):
 
 
 _KeyRecord = tuple[int, str]
-"""State index and key. This is the most frequent kind of change, so it uses the smallest type."""
+"""Change of a KV key, as state index and key. It is a plain tuple to save memory, because such changes are the most frequent."""
 
 
 class ChangeBatch(msgspec.Struct, frozen=True):
@@ -132,17 +160,17 @@ class ChangeFeed:
         self.transitions: deque[Transition] = deque(maxlen=_MAX_TRANSITIONS)
         self.versions = KeyVersions(index)
         self.health: OrderedDict[Key, HealthChanges] = OrderedDict()
-        """Changes by check. The last one has changed last."""
+        """Latest status changes of each check. The check that changed most recently comes last."""
         self.time = ""
-        """Time (RFC 3339) for the next commands that have none of their own. The server sets it. Empty: it is not known."""
+        """Time (RFC 3339) that is recorded for commands that carry no time. The server sets it. It is empty if unknown."""
         self._key_times: deque[tuple[int, str]] = deque(maxlen=CAPACITY)
         """Times at which keys changed, each with the index of the first change."""
         self._objects: deque[ObjectChange] = deque(maxlen=_MAX_OBJECT_CHANGES)
         self._objects_after = index
         self._transfers: dict[str, int] = {}
-        """Index of the last transfer of keys from or to another store, by their prefix."""
+        """State index at which keys were last moved to or from another Raft group, by the prefix of these keys."""
         self.restore: Restore | None = None
-        """The restore with which the feed begins."""
+        """Restore that last emptied the feed, or None if a start or a snapshot from the leader emptied it."""
 
     def reset(self, index: int, restore: Restore | None = None) -> None:
         """Drop all changes, because the state was replaced."""
@@ -171,7 +199,10 @@ class ChangeFeed:
         self._records.extend(zip(indexes[start:], keys[start:], strict=True))
 
     def add_objects(self, index: int, journal: Sequence[tuple[Any, Any, Any]], author: Author | None) -> Steps[bool]:
-        """Add the changes of named objects by the command at `index`, and return whether there are any."""
+        """Record which config entries, intentions and ACL objects the command at `index` has changed.
+
+        Return whether the command has written to any table with such objects.
+        """
         before: dict[object, tuple[NamedObject, object]] = {}
         after: dict[object, tuple[NamedObject, object]] = {}
         seen = set()
@@ -192,27 +223,33 @@ class ChangeFeed:
         return bool(seen)
 
     def list_objects_after(self, index: int) -> list[ObjectChange] | None:
-        """Return the changes of named objects after `index`, oldest first, or None if the feed no longer has all."""
+        """Return the changes of config entries, intentions and ACL objects after `index`, oldest first.
+
+        Return None if the feed has already dropped some of these changes.
+        """
         if index < self._objects_after:
             return None
         return list(takewhile(lambda change: change.index > index, reversed(self._objects)))[::-1]
 
     def add_transfer(self, index: int, prefix: str) -> None:
-        """Record that keys under `prefix` have come from another store or gone to one, and drop their earlier changes."""
+        """Record that the keys under `prefix` have moved to or from another Raft group, and drop their earlier changes."""
         self._transfers[prefix] = index
         self.versions.add_transfer(index, prefix)
         kept = [each for each in self._records if type(each) is not tuple or each[0] > index or not each[1].startswith(prefix)]
         self._records = deque(kept, maxlen=CAPACITY)
 
     def has_transfer_after(self, index: int, prefix: str) -> bool:
-        """Return whether changes under `prefix` after `index` may be missing because of a transfer."""
+        """Return whether keys under `prefix` have moved between Raft groups after `index`, so that changes may be missing."""
         transfers = (each for each, transferred_at in self._transfers.items() if transferred_at > index)
         return any(each.startswith(prefix) or prefix.startswith(each) for each in transfers)
 
     def add_rows(
         self, index: int, time: str, journal: Sequence[tuple[Any, Any, Any]], catalog: Catalog, author: Author | None
     ) -> Steps[None]:
-        """Add the catalog changes of the command at `index`. `time` and `journal` are those of `Changes`."""
+        """Record the changes of nodes, instances and checks that the command at `index` has made.
+
+        `time` and `journal` are the attributes of `Changes` for that command.
+        """
         time = time or self.time
         former_nodes: dict[str, Node] | None = None
         for position, (table, key, old) in enumerate(journal):
@@ -268,7 +305,7 @@ class ChangeFeed:
         return index >= self._transitions_after
 
     def list_transitions_after(self, index: int) -> list[Transition]:
-        """Return the present transitions after `index`, oldest first."""
+        """Return the transitions after `index` that the feed still has, oldest first."""
         return list(takewhile(lambda transition: transition.index > index, reversed(self.transitions)))[::-1]
 
     def _add(self, record: ChangeRecord) -> None:
@@ -289,7 +326,11 @@ class ChangeFeed:
         return _first_batch([*reversed(last_changes.values())]), self.is_complete_after(index)
 
     def list_former_names(self, index: int, changes: Sequence[Change]) -> list[Change]:
-        """Return a deletion under each of its names for each object of `changes` that has had several after `index`."""
+        """Return deletion records for the items in `changes` whose node name or service name has changed after `index`.
+
+        Such an item gets one deletion for each of its names. The ACL filter needs them: a token that could read the item only
+        under an old name must still learn that the item is gone.
+        """
         changes = [change for change in changes if change.kind != KEY]
         nodes: defaultdict[str, set[str]] = defaultdict(set)
         services: defaultdict[ItemKey, set[str]] = defaultdict(set)
@@ -313,7 +354,7 @@ class ChangeFeed:
         return index >= self._complete_after
 
     def iterate_after(self, index: int) -> Iterator[ChangeRecord]:
-        """Iterate over the present changes after `index`, newest first. The feed may change meanwhile."""
+        """Iterate over the recorded changes after `index`, newest first. Later changes do not affect the iterator."""
         return _take_after(index, self._list_after(index))
 
     def list_keys_after(self, index: int) -> list[_KeyRecord]:
@@ -329,13 +370,13 @@ class ChangeFeed:
         return list(self._key_times)
 
     def find_key_time(self, index: int) -> str:
-        """Return the time of a key's change, or an empty text."""
+        """Return the time (RFC 3339) of the KV change at the state index `index`, or an empty text if it is unknown."""
         position = bisect_right(self._key_times, index, key=lambda mark: mark[0])
         return self._key_times[position - 1][1] if position else ""
 
 
 def changes_status(transition: Transition) -> bool:
-    """Return whether a check has a different status than before. One that does not exist counts as passing."""
+    """Return whether a transition changes the status of a check. A check that does not exist counts as passing."""
     before, after = (row.status if isinstance(row, HealthCheck) else PASSING for row in (transition.old, transition.new))
     return before != after
 

@@ -1,6 +1,7 @@
-"""Long lists in chunks, so that the caller can pause while it reads them.
+"""Long lists as iterators over short lists (chunks), so that the caller can pause between two chunks.
 
-Changes of the store in the meantime do not affect the lists. A chunk may be empty: it stands for work that had no result yet.
+Changes to the store during a pause do not affect the list. A chunk may be empty: it then only offers a pause during work, such as
+sorting, that has no output yet.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -24,7 +25,7 @@ def join_chunks(chunks: Chunks[T]) -> list[T]:
 
 
 def join_result(result: QueryResult[Chunks[T]]) -> QueryResult[list[T]]:
-    """Return the result with the whole list, without pauses."""
+    """Return `result` with all its chunks joined into one list. This reads all chunks without a pause."""
     return QueryResult(result.index, join_chunks(result.value), result.topics)
 
 

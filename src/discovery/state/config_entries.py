@@ -85,7 +85,10 @@ class ConfigEntries:
         self._changes = changes
         self._topics = topics
         self.views: dict[str, Callable[[str], QueryResult[ConfigEntry | None]]] = {}
-        """Functions that return an entry by its name, for the kinds whose entries also show rows of other tables."""
+        """Functions that build a config entry from its name, by kind.
+
+        They exist for the kinds of entries that clients see combined with rows of other tables.
+        """
 
     def apply(self, request: ConfigEntryRequest) -> bool:
         """Execute an operation. Return False if the index of a `cas` operation does not match."""
@@ -135,7 +138,10 @@ class ConfigEntries:
             checker.validate(service)
 
     def list_validated_chains(self, kind: str, name: str) -> list[str]:
-        """Return the services whose chains a change of an entry must leave valid. `name` is folded."""
+        """Return the services whose discovery chains must be validated after a change to this config entry.
+
+        `name` is in lower case.
+        """
         rows = self.table.rows
         if kind == "proxy-defaults":
             return sorted({entry["Name"] for key, entry in rows.items() if key[0] in CHAIN_KINDS}) if name == GLOBAL else []
@@ -148,7 +154,10 @@ class ConfigEntries:
         return sorted({self.table.rows[key]["Name"] for key in self._by_folded_related[fold(service)]})
 
     def _validate_gateway(self, key: tuple[str, str]) -> None:
-        """Refuse an ingress gateway whose listener protocol differs from that of a service. Services may change later."""
+        """Refuse an ingress gateway if a listener has a different protocol than one of its services.
+
+        This is checked only when the gateway is written, not when a service changes its protocol later.
+        """
         gateway = self.table.rows.get(key)
         if gateway is None or key[0] not in (INGRESS_GATEWAY, TERMINATING_GATEWAY) or not list(list_linked_services(gateway)):
             return
@@ -162,7 +171,10 @@ class ConfigEntries:
                     )
 
     def _validate_intentions(self, key: tuple[str, str]) -> None:
-        """Refuse a change after which permissions lack an HTTP protocol, or intentions lack their JWT provider."""
+        """Refuse a change that leaves invalid intentions.
+
+        Intentions with `Permissions` need a service with an HTTP protocol, and each JWT provider that they name must exist.
+        """
         kind, name = key
         names = [name] if kind in (SERVICE_INTENTIONS, SERVICE_DEFAULTS) else []
         if kind in ("proxy-defaults", _JWT_PROVIDER):
@@ -182,7 +194,7 @@ class ConfigEntries:
                         )
 
     def find(self, kind: str, name: str) -> ConfigEntry | None:
-        """Return an entry as it is stored, with its private key."""
+        """Return a config entry as it is stored. Unlike `get`, this does not hide the private key of a certificate."""
         return self.table.rows.get((kind, fold(name)))
 
     def get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
@@ -212,7 +224,10 @@ class ConfigEntries:
         return self._topics.read(found, kind_topic(kind) if kind else CONFIG_ENTRIES)
 
     def gateways_of(self, kind: str, service: str) -> list[str]:
-        """Return the names of the gateways of `kind` that are linked to `service` or to the wildcard. All names are folded."""
+        """Return the names of the gateways of `kind` whose config entries list `service`. All names are in lower case.
+
+        Pass `*` as `service` to find the gateways that have a wildcard.
+        """
         entries = sorted((name, entry) for (other, name), entry in self.table.rows.items() if other == kind)
         return [name for name, entry in entries if any(fold(given) == service for given in list_linked_services(entry))]
 

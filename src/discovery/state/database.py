@@ -34,7 +34,7 @@ from .watches import PREFIX
 S = TypeVar("S", bound=FeatureState)
 
 ALL_KEYS: Final = (PREFIX, "")
-"""Topic that stores `KVStore.latest_index` in a snapshot."""
+"""Topic of all KV keys. A snapshot stores `KVStore.latest_index` as the index of this topic."""
 AUTOPILOT: Final = ("autopilot",)
 _AUTOPILOT_KEY: Final = "autopilot"
 _ORIGIN_KEY: Final = "origin"
@@ -72,7 +72,7 @@ class Autopilot:
 
 
 class StoredOrigin:
-    """Table with a single row, the marks of the primary datacenter's cluster (`server/leader/primary.py`)."""
+    """Table with a single row, which identifies the primary datacenter's cluster. See `Origin` and `server/leader/primary.py`."""
 
     def __init__(self, changes: Changes) -> None:
         self.table: Table[str, Origin] = Table(changes)
@@ -125,7 +125,7 @@ class Database:
         return self.feature(import_state(self.schema.owners[part]))
 
     def sections(self) -> dict[str, Section]:
-        """Return the plain tables of the core by the names of their sections."""
+        """Return the core's tables whose rows a snapshot stores unchanged, by section name. `capture` adds the other sections."""
         return {
             "nodes": Section(self.catalog.nodes, self.catalog.load_nodes),
             "sessions": table_section(self.sessions.table, lambda row: row.id),
@@ -146,15 +146,19 @@ class Database:
         return self.kv.graveyard.has_tombstones(index) or self.topics.has_tombstones(index)
 
     def copy_small_tables(self, changes: Changes) -> "Database":
-        """Return a database without keys and catalog that shares all other tables, to stand in while this one is released."""
+        """Return a database with no keys and an empty catalog, which shares all other tables with this database.
+
+        The store uses the result while it frees the large tables of this database.
+        """
         small, empty = copy.copy(self), Database(self.schema, changes)
         small.kv, small.catalog, small.topics, small.reads = empty.kv, empty.catalog, empty.topics, empty.reads
         return small
 
     def release(self) -> Steps[None]:
-        """Remove the keys, the catalog and other large tables from a replaced database. To free them at once takes long.
+        """Free the keys, the catalog and the other large tables of a replaced database, in steps.
 
-        Views that were taken before remain valid. Tokens, users and leases remain, so that requests are still decided by them.
+        Freeing them at once would block the event loop. Views that were taken before remain valid. Tokens, users and leases are
+        not removed, because they are still needed to decide about requests.
         """
         yield from self.catalog.node_rows.release()
         # A read that still builds summaries skips the services that are missing here.
@@ -212,7 +216,7 @@ class SnapshotLoader:
         self.restore: list[RestoreRow] = []
         """Chunks of a restore that was unfinished when release 0.2.0 took the snapshot."""
         self.scopes: list[ScopeRow] = []
-        """Rows that a partial snapshot replaces. Empty for a whole snapshot."""
+        """Description of the data that a partial snapshot replaces. The list is empty for a full snapshot."""
         self._reader = SnapshotReader(schema, self._load_rows)
         self._section_loaders: Final = self._make_section_loaders()
 
@@ -262,10 +266,10 @@ class SnapshotLoader:
 
 
 class SnapshotVerifier(SnapshotLoader):
-    """Loader that accepts the same snapshots, but does not store keys, instances and checks. Another thread may run it.
+    """Loader that only checks whether a snapshot is valid. Another thread may run it.
 
-    A server verifies a snapshot, drops its state, and only then loads the snapshot. So each rule by which the loader of one of
-    these sections refuses rows must also be applied here.
+    To save memory, it does not store keys, instances and checks. A server verifies a snapshot, drops its state, and only then
+    loads the snapshot. So this class must refuse every snapshot that `SnapshotLoader` would refuse.
     """
 
     def __init__(self, schema: Schema) -> None:

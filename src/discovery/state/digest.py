@@ -1,11 +1,13 @@
 """Digest of the state, by which servers find out whether the same log has given them the same data.
 
-Sound servers must have equal digests, whether they have applied the log or loaded a snapshot, and whenever each was upgraded.
-Their snapshots do not always have equal bytes. So the digest leaves out what may differ:
+Correct servers must have equal digests, whether they have applied the log or loaded a snapshot, and no matter when each was
+upgraded. A hash of the snapshot file does not work, because their snapshots do not always have equal bytes. So the digest leaves
+out what may differ:
 
-- The order of the entries of maps. Instances with equal metadata share one map, and their history decides which.
-- Disposable sections, and the fields `Interval` and `Timeout` of checks. A server lacks those that it got with release 0.2.0.
-- Topics and tombstones. They are no data, and only give reads their index.
+- The order of the entries in maps. Instances with equal metadata share one map, and the order of past writes decides which.
+- Disposable sections (data that a rollback may drop), and the fields `Interval` and `Timeout` of checks. A server lacks any such
+  data that arrived while it ran release 0.2.0.
+- Topics and tombstones. They are not client data, and only give reads their index.
 """
 
 from collections.abc import Generator

@@ -53,7 +53,10 @@ SCOPE: Final = f"{_NAMESPACE}.{_PARTITION}"
 _CONNECT_TIMEOUT: Final = Duration.from_seconds(5)
 MAX_SPLITTERS: Final = 100
 MAX_SPLITS: Final = 10_000
-"""Limits far above any real chain. Without them, a few config entries could block all servers with an endless computation."""
+"""Maximum numbers of splitters and of splits in one chain. Both are far above any real chain.
+
+Without these limits, a few config entries could block all servers with an endless computation.
+"""
 _RESOLVER_SETTINGS: Final = (
     "DefaultSubset",
     "Subsets",
@@ -91,8 +94,9 @@ def related_services(entry: ConfigEntry) -> set[str]:
 def find_protocol(find: FindEntry, service: str) -> str:
     """Return the protocol of a service from its service-defaults, or else from proxy-defaults.
 
-    Service-defaults without a protocol mean TCP, as in Consul 1.8 to 1.16, unless they have a field of a release after 1.8.
-    Servers validate log entries with this rule, so a change needs a new command.
+    A service-defaults entry without a protocol means TCP, as in Consul 1.8 to 1.16. But if the entry has a field that Consul 1.8
+    lacks, it inherits the protocol from proxy-defaults. Servers validate log entries with this rule, so changing the rule needs a
+    new command.
     """
     defaults = find("service-defaults", service)
     if defaults is None or (not defaults.get("Protocol") and not _OLDER_DEFAULTS.issuperset(defaults)):
@@ -102,7 +106,10 @@ def find_protocol(find: FindEntry, service: str) -> str:
 
 
 def with_protocol(find: FindEntry, entry: ConfigEntry) -> ConfigEntry:
-    """Return an entry for Consul. Up to 1.16, its service-defaults never take their protocol from proxy-defaults."""
+    """Return a config entry to send to Consul, with an inherited protocol written into service-defaults.
+
+    Up to 1.16, Consul's service-defaults never inherit their protocol from proxy-defaults.
+    """
     if entry["Kind"] != "service-defaults" or entry.get("Protocol"):
         return entry
     protocol = find_protocol(find, entry["Name"])
@@ -228,7 +235,7 @@ class _Compiler:
         return self._add_splitter(service) or self._add_resolver(self._target(service))
 
     def _add_splitter(self, service: str) -> str:
-        """Return an empty name if the service has no splitter."""
+        """Add the node for a service's splitter. Return the node's name, or an empty text if there is no splitter."""
         entry = self._find("service-splitter", service)
         if entry is None:
             return ""
@@ -378,7 +385,7 @@ class _Compiler:
             acyclic.add(node)
 
     def _flatten(self) -> None:
-        """Replace splits that lead to further splitters by the splits of these, with proportional weights."""
+        """Replace each split that leads to another splitter by that splitter's splits, with scaled weights."""
         for node in self._splits:
             self._splits[node] = list(islice(self._leaves(node, 100), MAX_SPLITS + 1))
             if len(self._splits[node]) > MAX_SPLITS:
@@ -460,7 +467,7 @@ def refuse_redirect_cycle(path: Sequence[Target]) -> NoReturn:
 
 
 def refuse_cycle(node: str, path: Sequence[str]) -> None:
-    """Refuse a splitter that is on the path that leads to it. Raises `InvalidRequest`."""
+    """Raise `InvalidRequest` if `node` is already in `path`, which means that the splitters form a cycle."""
     if node in path:
         raise InvalidRequest(f"detected circular reference: [{' -> '.join([*path[path.index(node) :], node])}]")
 
@@ -508,7 +515,7 @@ _HASH_DIGITS: Final = 8
 
 
 def customization_hash(overrides: ChainOverrides) -> str:
-    """Return the hash of `overrides`, which must only have values that changed the chain."""
+    """Return Consul's `CustomizationHash` for `overrides`. Pass only the overrides that actually changed the chain."""
     gateway = _hash_record("MeshGatewayConfig", Mode=_hash_text(overrides.override_mesh_gateway.mode))
     timeout = _fnv(struct.pack("<q", int(overrides.override_connect_timeout or 0)))
     protocol = _hash_text(overrides.override_protocol)

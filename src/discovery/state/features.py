@@ -1,4 +1,4 @@
-"""What a feature adds to the replicated state: the class `State` in its module `state`."""
+"""Base class and helpers for the replicated state of a feature. Each feature defines its class `State` in its module `state`."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from importlib import import_module
@@ -24,7 +24,7 @@ class Section(NamedTuple):
     load: Callable[[list[Any]], None]
 
     def capture(self) -> Rows:
-        """Return a function that yields the present rows by key. Another thread may call it."""
+        """Copy the current rows, and return a function that yields the copy sorted by key, in any thread."""
         rows = dict(self.table.rows)
         return lambda: (rows[key] for key in iterate_sorted(rows))
 
@@ -49,8 +49,9 @@ class CoreTables(NamedTuple):
 class FeatureState:
     """Base of the class `State` of a feature. Most features override only the constructor, `handlers` and `sections`.
 
-    It is created with the feature's first command, row or read, which differs between servers. So a new one must add nothing to
-    a snapshot. A restore replaces it. Avoid reference cycles, which keep the replaced one in memory.
+    The object is created on the feature's first command, snapshot row or read. That moment differs between servers, so a newly
+    created state must add nothing to a snapshot. A restore replaces the object. Avoid reference cycles, because they would keep
+    the replaced object in memory.
     """
 
     def __init__(self, core: CoreTables) -> None:
@@ -65,7 +66,7 @@ class FeatureState:
         return {}
 
     def capture(self) -> tuple[Mapping[str, Rows], list[Releasable]]:
-        """Return the present rows of each section, and the views to release after they are encoded."""
+        """Return the current rows of each snapshot section, and the views to release after the rows are encoded."""
         return {name: section.capture() for name, section in self.sections().items()}, []
 
     def load(self, section: str, rows: list[Any]) -> None:
@@ -73,15 +74,24 @@ class FeatureState:
         self.sections()[section].load(rows)
 
     def verify(self, section: str, rows: list[Any]) -> None:
-        """Raise `ValueError` for the rows that `load` refuses. It need not store them, and may run in another thread."""
+        """Raise `ValueError` if `load` would refuse these rows.
+
+        An override need not store the rows. It may run in another thread.
+        """
         self.load(section, rows)
 
     def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
-        """Prepare the state from a backup to follow `replaced`, in steps. `unix_seconds` is the leader's time, or 0."""
+        """Adapt this state, which was loaded from a backup, before it takes the place of `replaced`. The work is done in steps.
+
+        `unix_seconds` is the leader's time at the restore, or 0 if it is unknown.
+        """
         return iter(())
 
     def recover(self, survivors: Collection[str]) -> Iterator[None]:
-        """Prepare the state to continue with these server ids, in steps. The lost majority may have had later writes."""
+        """Adapt the state after a recovery from a lost majority, in steps. `survivors` has the ids of the remaining servers.
+
+        The lost servers may have committed later writes, which this state lacks.
+        """
         return iter(())
 
     def release(self) -> Iterator[None]:
@@ -90,7 +100,10 @@ class FeatureState:
 
     @property
     def large_bytes(self) -> int:
-        """Bytes of large data outside of the KV store, by which a server estimates its next snapshot."""
+        """Size in bytes of this feature's large data outside the KV store.
+
+        A server uses it to estimate the size of its next snapshot.
+        """
         return 0
 
 

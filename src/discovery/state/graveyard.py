@@ -19,7 +19,7 @@ _TOMBSTONES_PER_STEP: Final = 256
 
 
 class Tombstones:
-    """State index of each deletion, by key or by prefix (`name`)."""
+    """Tombstones: the state index at which each key or prefix was deleted. Methods call the key or prefix `name`."""
 
     def __init__(self, changes: Changes) -> None:
         self.ordered: OrderedMap[int] = OrderedMap()
@@ -101,7 +101,11 @@ class Graveyard:
         self.keys.put(key)
 
     def add_tree(self, prefix: str, keys: Sequence[str]) -> Steps[None]:
-        """Record that all keys under `prefix` were deleted. `keys` has all of them, or more than `LARGE_TREE`."""
+        """Record that all keys under `prefix` were deleted.
+
+        `keys` has the deleted keys. The list may be incomplete if it is longer than `LARGE_TREE`, because the tree then gets a
+        single tombstone.
+        """
         if len(keys) > LARGE_TREE:
             self.trees.put(prefix)
             return
@@ -111,20 +115,26 @@ class Graveyard:
                 yield
 
     def remove(self, key: str) -> None:
-        """Remove the tombstone of a key that was written again, because its new index is higher."""
+        """Remove the tombstone of a key that was written again.
+
+        The key's new modify index is higher, so the tombstone is not needed.
+        """
         if self.keys.ordered:
             self.keys.remove(key)
 
     def latest_deletion(self, key: str) -> int:
-        """Return the index at which `key` was last deleted, alone or with a tree. 0: there is no tombstone."""
+        """Return the state index at which `key` was last deleted, alone or with a tree, or 0 if there is no tombstone."""
         return max(self.keys.rows.get(key) or 0, self.trees.latest_of_prefixes(key))
 
     def latest_deletion_under(self, prefix: str) -> int:
-        """Return the index of the last deletion under `prefix`, also if a larger tree was deleted. 0: there is no tombstone."""
+        """Return the state index of the last deletion under `prefix`, or 0 if there is no tombstone.
+
+        The deletion of a larger tree that contains `prefix` counts too.
+        """
         return max(self.keys.latest_under(prefix), self.latest_tree_deletion(prefix))
 
     def latest_tree_deletion(self, prefix: str) -> int:
-        """Return the index at which a tree was last deleted that has keys in common with `prefix`. 0: there is no tombstone."""
+        """Return the latest index at which a large tree was deleted that contains `prefix` or lies under it, or 0."""
         return max(self.trees.latest_under(prefix), self.trees.latest_of_prefixes(prefix))
 
     def finish_load(self) -> None:

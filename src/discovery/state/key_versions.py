@@ -1,7 +1,18 @@
-"""Latest versions of keys with their entries, from which the history reads each version. They are a part of the change feed.
+"""Latest versions of KV keys with their content, so that the history can record every version. A part of the change feed.
 
-A server cannot know which keys a recorder will ask it for after a change of leader. So every server holds a few versions of all
-keys. Keys under the prefixes that a recorder has asked for have a larger buffer of their own, which other keys cannot fill.
+A *recorder* is an agent that writes the history of some key prefixes. It fetches new versions from a server. After a change of
+leader it may ask a different server, which could not know in advance which keys the recorder wants. To hold all versions of all
+keys on every server would take too much memory.
+
+So every server has two buffers. A small one has the latest versions of all keys. A large one has the keys under the prefixes that
+a recorder has already requested (the *followed* prefixes), so that writes to other keys cannot displace them. When a buffer is
+trimmed, one key may keep only a quarter of it.
+
+For example:
+
+1. A recorder of `app/` loses its server, and requests the versions after index 100 from another one.
+2. That server answers from its small buffer. If the buffer no longer reaches back to 100, the result is incomplete.
+3. From now on, the server stores the versions under `app/` in its large buffer.
 """
 
 from bisect import bisect_right
@@ -16,7 +27,11 @@ from .tables import KeyChange, Steps
 
 
 class Bound(NamedTuple):
-    """Number of versions, and bytes of their keys and of the values that they have replaced. Present values cost nothing."""
+    """Limits of a buffer: the number of versions, and their size in bytes.
+
+    The size of a version is that of its key plus the old value that it replaced. Current values are not counted, because the
+    store holds them anyway.
+    """
 
     versions: int
     size: int
@@ -24,9 +39,9 @@ class Bound(NamedTuple):
 
 FOLLOWED: Final = Bound(32_768, 32 << 20)
 OTHERS: Final = Bound(4_096, 4 << 20)
-"""What a buffer retains at least. It grows to twice as much, so that it is seldom reduced."""
+"""Limits to which the two buffers are trimmed. A buffer may grow to twice its limit first, so that trimming is rare."""
 KEY_SHARE: Final = 4
-"""One key retains this fraction of a bound."""
+"""Divisor for the share of one key: when a buffer is trimmed, a key keeps at most a quarter of the buffer's limits."""
 
 _MAX_PREFIXES: Final = 256
 _MAX_PREFIX_LENGTH: Final = 256
@@ -37,7 +52,11 @@ _index: Final = attrgetter("index")
 
 
 class _Buffer:
-    """Versions in the order of their indexes. After `complete_after`, only those before a `dropped_index` are missing."""
+    """Versions of keys, in the order of their state indexes.
+
+    The buffer has all versions after the index `complete_after`, except for old versions of keys that exceeded their share. The
+    oldest remaining version of such a key has `dropped_index` set.
+    """
 
     def __init__(self, bound: Bound, index: int) -> None:
         self.bound = bound
@@ -46,7 +65,7 @@ class _Buffer:
         self.size = 0
 
     def reduce(self) -> Steps[None]:
-        """Drop the versions beyond the share of their key, and then the oldest ones beyond the bound."""
+        """Drop the old versions of keys that exceed their share, and the oldest versions beyond the buffer's limits."""
         versions, (free_versions, free_size) = self.versions, self.bound
         key_versions, key_size = free_versions // KEY_SHARE, free_size // KEY_SHARE
         kept: list[KeyChange] = []
@@ -57,7 +76,7 @@ class _Buffer:
                 yield
             version = versions.pop()
             key, old = version.key, version.old
-            # A single value must not displace all others, also if the configuration allows a very large one.
+            # A single value must not displace all others, even if the configuration allows a very large one.
             size = min(len(key) + len(old.value or b"") if old else len(key), key_size)
             count, total, position = usage.get(key) or (0, 0, -1)
             if count >= key_versions or total + size > key_size:
@@ -96,13 +115,13 @@ class KeyVersions:
         self._transfers: list[tuple[int, str]] = []
 
     def follow(self, prefix: str, index: int) -> None:
-        """Hold more versions of the keys under `prefix` after the present state index `index`."""
+        """Store future versions of the keys under `prefix` in the large buffer. `index` is the current state index."""
         if not prefix.startswith(self._prefixes) and len(self._prefixes) < _MAX_PREFIXES:
             self._followed_since[prefix[:_MAX_PREFIX_LENGTH]] = index
             self._prefixes = tuple(self._followed_since)
 
     def add(self, changes: list[KeyChange]) -> Steps[None]:
-        """Take the changes of a block of commands out of `changes`."""
+        """Move the key changes of one block into the buffers, in steps. `changes` is empty afterwards."""
         changes.reverse()
         while changes:
             change = changes.pop()
@@ -117,18 +136,22 @@ class KeyVersions:
                 yield
 
     def add_transfer(self, index: int, prefix: str) -> None:
-        """Record that keys under `prefix` have come from another store or gone to one."""
+        """Record that the keys under `prefix` have moved to or from another Raft group at the state index `index`."""
         self._transfers.append((index, prefix))
         if len(self._transfers) > _MAX_TRANSFERS:
             self._followed.complete_after = max(self._followed.complete_after, self._transfers.pop(0)[0])
 
     def list_transfers_after(self, index: int, prefixes: tuple[str, ...]) -> list[int]:
-        """Return the indexes of the transfers that may concern keys under `prefixes`, oldest first."""
+        """Return the indexes after `index` at which keys under `prefixes` may have moved between Raft groups, in order."""
         later = ((at, moved) for at, moved in self._transfers if at > index)
         return [at for at, moved in later if moved.startswith(prefixes) or any(each.startswith(moved) for each in prefixes)]
 
     def is_complete_after(self, index: int, prefixes: tuple[str, ...]) -> bool:
-        """Return whether each version after `index` is present, or comes before one of its key that has a `dropped_index`."""
+        """Return whether the buffers have all versions after `index` of the keys under `prefixes`.
+
+        Versions that were dropped because one key exceeded its share do not count as missing, because `dropped_index` reports
+        them.
+        """
         followed = tuple(prefix for prefix, since in self._followed_since.items() if since <= index)
         needs_others = not all(prefix.startswith(followed) for prefix in prefixes)
         return index >= max(self._followed.complete_after, self._others.complete_after if needs_others else 0)

@@ -31,39 +31,43 @@ _KEYS_PER_CHUNK: Final = 256
 
 
 def entry_size(entry: DirEntry | None) -> int:
-    """Return the lengths of the key and the value of an entry."""
+    """Return the length of an entry's key plus the length of its value, or 0 for None."""
     return 0 if entry is None else len(entry.key) + len(entry.value or b"")
 
 
 class KeyOwner(Protocol):
-    """Rules of a store that serves only a part of all keys. Such a store has no entries of other keys.
+    """Hooks for a store that serves only some of the keys, because other Raft groups serve the rest (the feature `ranges`).
 
-    The checks raise `Moved` or another `RequestFailed`. Those of writes must depend only on the replicated state.
+    Such a store has no entries for the other keys. The `check_` methods raise `Moved` or another `RequestFailed`. `check_write`
+    must depend only on the replicated state, so that all servers decide alike.
     """
 
     def check_read(self, key: str, *, is_tree: bool) -> None:
-        """Refuse a read of a key, or of all keys with this prefix."""
+        """Raise an error if this store may not serve a read of `key`, or with `is_tree` of all keys with that prefix."""
 
     def check_write(self, verb: str, key: str, value: bytes | None) -> None:
-        """Refuse an operation of a write. `verb` is that of a KV command or of a transaction."""
+        """Raise an error if this store may not execute an operation on `key`. `verb` is that of a KV command or a transaction."""
 
     def find_excluded(self, prefix: str, *, can_move: bool) -> list[str]:
-        """Do what `KVStore.find_excluded` describes."""
+        """Return the prefixes that a read under `prefix` omits, because other Raft groups serve them.
+
+        See `KVStore.find_excluded`.
+        """
 
     def find_end(self, key: str) -> str:
-        """Do what `KVStore.find_end` describes."""
+        """Return the lowest key after `key` that another Raft group serves, or an empty text. See `KVStore.find_end`."""
 
     def defers_release(self, key: str, session: Session) -> bool:
-        """Return whether the lock of an ended session must remain for now. The owner then has to release it later."""
+        """Return whether `key` must stay locked although its session has ended. If so, this object must unlock it later."""
 
     def on_change(self, key: str, old: DirEntry | None, new: DirEntry | None) -> None:
-        """Handle a change of an entry, also one that undoes another."""
+        """Handle a change of an entry from `old` to `new`. It is also called when a change is undone."""
 
 
 class PrefixIndexes:
-    """Cache of the latest index under each prefix that was read.
+    """Cache of the state index of the last change under each prefix that clients have read.
 
-    Single writes update the cache. Operations that would make an update expensive clear it.
+    A write of a single key updates the cache. Operations for which an update would be expensive clear the whole cache.
     """
 
     _MAX_PREFIXES: Final = 1024
@@ -97,20 +101,23 @@ class PrefixIndexes:
 
 
 class KVStore:
-    """Entries ordered by key, and the locks of `sessions`."""
+    """Table of KV entries, ordered by key. It also tracks which keys each session has locked."""
 
     def __init__(self, changes: Changes, sessions: Mapping[str, Session]) -> None:
         self.ordered: OrderedMap[DirEntry] = OrderedMap()
         self.rows = self.ordered.rows
         self.size = 0
-        """Sum of `entry_size`."""
+        """Total length of all keys and values."""
         self.latest_index = MIN_INDEX
         """State index of the last change to any key."""
         self.transferred_at = 0
-        """State index of the last `record_transfer` since this table was loaded."""
+        """State index at which keys last moved to or from another Raft group.
+
+        It is 0 if none have moved since this table was loaded.
+        """
         self.graveyard = Graveyard(changes)
         self.owner: KeyOwner | None = None
-        """None: the store serves all keys."""
+        """Hooks that decide which keys this store serves, or None if it serves all keys."""
         self._locks: dict[str, dict[str, None]] = {}
         """Locked keys by session id."""
         self._prefixes = PrefixIndexes()
@@ -155,7 +162,10 @@ class KVStore:
         return self._write(old, new)
 
     def cas(self, key: str, value: bytes | None, flags: int, index: int) -> DirEntry | None:
-        """Write an entry if its modify index is `index`. 0 means that it must not exist. Return None if this does not hold."""
+        """Write an entry only if its modify index is `index`, and otherwise return None.
+
+        Index 0 requires that the key does not exist.
+        """
         old = self.rows.get(key)
         if (old.modify_index if old is not None else 0) != index:
             return None
@@ -227,7 +237,7 @@ class KVStore:
             yield from ((key, session) for key in list(self._locks.get(session, ())))
 
     def release_locks(self, session: Session) -> Steps[None]:
-        """Release or delete the keys that a destroyed session had locked, as its behavior says, and start their lock-delay."""
+        """Unlock the keys of a destroyed session, or delete them if its behavior is `delete`. Record their lock-delay."""
         for key in sorted(self._locks.get(session.id, ())):
             if self.owner is not None and self.owner.defers_release(key, session):
                 continue
@@ -245,7 +255,7 @@ class KVStore:
         self._prefixes.clear()
 
     def remove_between(self, first: str, stop: str) -> Iterator[list[DirEntry]]:
-        """Remove the entries from `first` up to, but without, `stop`, because another store serves them now. Yield them.
+        """Remove the entries with `first <= key < stop`, because another Raft group serves them now. Yield them in batches.
 
         This is not a deletion: it leaves no tombstones, and cannot be undone. Call `record_transfer` afterwards.
         """
@@ -257,7 +267,11 @@ class KVStore:
             yield removed
 
     def take_entries(self, entries: OrderedMap[DirEntry], size: int, locked_keys: Iterable[str]) -> Steps[None]:
-        """Take over the entries of another store, with its `size`, as they are. This is the opposite of `remove_between`."""
+        """Add entries that another Raft group served before, without changing their indexes.
+
+        This is the opposite of `remove_between`. `size` is the total length of their keys and values, and `locked_keys` has those
+        keys that a session holds.
+        """
         self.size += size
         yield from self.ordered.take_all(entries)
         for key in locked_keys:
@@ -265,7 +279,10 @@ class KVStore:
             yield
 
     def record_transfer(self, prefix: str) -> None:
-        """Raise the index of the lists and missing keys under `prefix` to that of the current command, and wake their readers."""
+        """Record that the keys under `prefix` have moved to or from another Raft group.
+
+        Reads of lists and of missing keys under `prefix` then return the index of the current command, and their watches fire.
+        """
         self.graveyard.trees.put(prefix)
         self.latest_index = self.transferred_at = self._changes.index
         self._prefixes.clear()
@@ -349,7 +366,10 @@ class KVStore:
         return self.ordered.rows_under(prefix)
 
     def compute_index(self, prefix: str) -> Steps[None]:
-        """Compute the index under `prefix` in steps and cache it for the reads below. Otherwise they compute it at once."""
+        """Compute and cache the state index of the last change under `prefix`, in steps.
+
+        Call this before a read of a large tree. Otherwise the read computes the index without a pause.
+        """
         prefixes = self._prefixes
         while prefix and not prefixes.get(prefix):
             # Every write under the prefix replaces this value by its own index, which is then the highest.
@@ -369,18 +389,24 @@ class KVStore:
         return QueryResult(self._index_under(prefix, None), None, ((PREFIX, prefix),))
 
     def find_excluded(self, prefix: str, *, can_move: bool = False) -> list[str]:
-        """Return the prefixes whose keys a read under `prefix` lacks, because other stores serve them.
+        """Return the prefixes that a read under `prefix` omits, because other Raft groups serve their keys.
 
-        With `can_move`, raise `Moved` instead if all keys under `prefix` are meant for other stores.
+        With `can_move`, raise `Moved` instead if all keys under `prefix` belong to other groups.
         """
         return [] if self.owner is None else self.owner.find_excluded(prefix, can_move=can_move)
 
     def find_end(self, key: str) -> str:
-        """Return the lowest key after `key` that another store serves, or "". Raises `Moved` if one serves `key` itself."""
+        """Return the lowest key after `key` that another Raft group serves, or an empty text if there is none.
+
+        Raises `Moved` if another group serves `key` itself.
+        """
         return "" if self.owner is None else self.owner.find_end(key)
 
     def _check_tree(self, prefix: str, is_part: bool) -> None:
-        """Raise `Moved` unless the store serves all keys under `prefix`, or the caller wants only the part that it serves."""
+        """Raise `Moved` if other Raft groups serve keys under `prefix`.
+
+        With `is_part`, the caller accepts a partial list instead.
+        """
         if self.owner is not None and not is_part:
             self.owner.check_read(prefix, is_tree=True)
 
@@ -418,7 +444,10 @@ class KVStore:
 
 
 def _cut_keys(keys: OrderedMap[DirEntry] | View[DirEntry], prefix: str, separator: str) -> Iterator[str]:
-    """Yield each distinct cut key once. Skip the other keys that start with it without reading them."""
+    """Yield the keys under `prefix`, each cut after the next `separator`, without duplicates.
+
+    For example, `a/1` and `a/2` yield only `a/`. The other keys under `a/` are skipped without being read.
+    """
     key = keys.first_key_from(prefix)
     while key is not None and key.startswith(prefix):
         position = key.find(separator, len(prefix))

@@ -14,13 +14,16 @@ R = TypeVar("R")
 Default = TypeVar("Default")
 
 HASH_SHIFT: Final = 60
-"""The dicts themselves use the low bits of the hash, so the part is selected by the high ones. It may be negative."""
+"""Shift that turns the hash of a key into the index of its part.
+
+The high bits are used, because each part uses the low bits itself. The index may be negative, which a list accepts.
+"""
 _PARTS: Final = 1 << 64 - HASH_SHIFT
 _get: Final[Any] = dict.get
 
 
 class LargeDict(MutableMapping[K, R]):
-    """Dict without an order of its keys."""
+    """Dict that is split into several smaller dicts, so that it grows without long pauses. Its keys have no defined order."""
 
     __slots__ = ("parts",)
 

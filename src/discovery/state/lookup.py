@@ -54,7 +54,10 @@ def has_tags(tags: Sequence[str], wanted: Set[str]) -> bool:
 def narrow_instances(
     rows: list[CheckServiceNode], tags: Sequence[str], meta: Mapping[str, str] | None, *, connect: bool
 ) -> list[CheckServiceNode]:
-    """Return the instances with the tags and the node metadata, or `rows` itself if none are wanted. `connect` ignores `tags`."""
+    """Return the instances that have all `tags`, and whose nodes have the metadata `meta`. With `connect`, ignore `tags`.
+
+    If there is nothing to filter by, the result is `rows` itself and not a copy.
+    """
     if not (meta or (tags and not connect)):
         return rows
     wanted = set(map(fold, () if connect else tags))
@@ -62,7 +65,10 @@ def narrow_instances(
 
 
 class PrefixLengths:
-    """Lengths of the prefixes in a collection, to look up the prefixes of a key without trying every length."""
+    """The lengths that occur in a collection of prefixes.
+
+    To find the prefixes that match a key, a caller then cuts the key only at these lengths, not at every length.
+    """
 
     __slots__ = ("_counts",)
 

@@ -1,8 +1,9 @@
-"""All rows of a node in one record, from which long lists are read in chunks.
+"""One immutable record for each node with all its instances and checks. Long catalog lists are read from these records.
 
-A list of all instances has 100,000 rows or more. To read it in chunks, the store needs a copy of the catalog that does not change
-in between, and that is taken at once. A copy of 10,000 records is fast, and `OrderedMap` even avoids most of it. Each record is
-built when it is first needed, and again when one of its rows has changed.
+A list of all instances has 100,000 rows or more, so the store reads it in chunks with pauses. That needs a copy of the catalog
+that is taken at once, and that does not change during the pauses. To copy all rows would take too long. But 10,000 records, one
+for each node, are copied quickly, and `OrderedMap` avoids even most of that work. A record is built when it is first needed, and
+again after one of its rows has changed.
 """
 
 from collections.abc import Iterable
@@ -27,11 +28,11 @@ class NodeRows(msgspec.Struct, frozen=True, gc=False):
     services: tuple[NodeService, ...]
     checks: tuple[HealthCheck, ...]
     status_times: tuple[str, ...]
-    """These are tuples, because the garbage collector would visit lists again and again."""
+    """The three sequences are tuples, because the garbage collector would visit lists again and again."""
 
 
 class NodeRowsCache:
-    """Records of all nodes, by folded name."""
+    """Cache with one `NodeRows` for each node, by the node's name in lower case."""
 
     def __init__(self, nodes: NodeTable, services: ServiceTable, checks: CheckTable, status_times: Table[Key, str]) -> None:
         self._nodes = nodes
@@ -89,7 +90,7 @@ class NodeRowsCache:
 
 
 def list_instances(rows: NodeRows, *, with_times: bool = False) -> list[CheckServiceNode]:
-    """Return the instances of a node with their checks: first those of the node, then those of the instance.
+    """Return the instances of a node, each with its checks. The node's checks come before the instance's own checks.
 
     `with_times` sets the field `status_changed_at` of the checks.
     """

@@ -1,9 +1,18 @@
 """Map from text keys to rows, ordered by key, with cheap immutable views.
 
-The keys are stored in many short sorted tuples (runs), the rows in a `LargeDict`. A view shares the runs, and a change creates
-a new run. While a view exists, the map saves the old row in the view before it changes a row. So a view of a million rows never
-causes a long pause, neither when it is taken nor later, and another thread may read it while the map changes. Runs are tuples
-also because the garbage collector does not visit tuples of text.
+A snapshot or a long list needs the rows as they were at one moment, while writes continue. To copy a million rows would block the
+event loop. A *view* gives the same result without that copy.
+
+The keys are stored in many short sorted tuples, called *runs*, and the rows in a `LargeDict`. A view shares both with the map.
+Runs never change: to add or remove a key, the map creates a new run. Before the map changes a row, it saves the old row in each
+existing view. For example:
+
+1. The map has `a = 1`, and a snapshot takes a view. This copies only the list of runs.
+2. A write sets `a = 2`. The map first saves `a = 1` in the view.
+3. The snapshot reads `a` from the view, which prefers the saved row, and gets 1.
+
+Another thread may read a view while the map changes. Runs are tuples also because the garbage collector does not visit tuples of
+text.
 """
 
 import weakref
@@ -35,7 +44,7 @@ class View(Generic[R]):
         self._runs = runs
         self._last_keys = [run[-1] for run in runs]
         self.saved: LargeDict[str, R | None] = LargeDict()
-        """Old rows of the keys that changed since the view was taken. None: the key is new."""
+        """Old row of each key that has changed since the view was taken. The row is None if the key did not exist then."""
 
     def __len__(self) -> int:
         return sum(map(len, self._runs))
@@ -57,7 +66,10 @@ class View(Generic[R]):
             yield cast(list[R], rows)
 
     def release(self) -> Iterator[None]:
-        """Empty the view in steps. It may be the last owner of a million deleted rows, and to free them at once takes long."""
+        """Empty the view in steps.
+
+        It may hold the last references to a million deleted rows, and freeing them at once takes long.
+        """
         while self._runs:
             self._runs.pop()
             yield
@@ -117,11 +129,14 @@ class OrderedMap(Generic[R]):
         self._remove_key(key)
 
     def remove_some_under(self, prefix: str) -> list[R]:
-        """Remove the first rows whose key starts with `prefix`, and return them. An empty list: there are none left."""
+        """Remove and return one batch of the rows whose key starts with `prefix`. Repeat until the result is empty."""
         return self.remove_some_between(prefix, prefix_end(prefix))
 
     def remove_some_between(self, first: str, stop: str | None) -> list[R]:
-        """Remove the first rows from the key `first` up to, but without, `stop`, like `remove_some_under`. None: no end."""
+        """Remove and return one batch of the rows with `first <= key < stop`. Call it again until it returns an empty list.
+
+        If `stop` is None, the range has no upper end.
+        """
         position = bisect_left(self._last_keys, first)
         if position == len(self._runs):
             return []
@@ -138,7 +153,10 @@ class OrderedMap(Generic[R]):
         return [parts[hash(key) >> HASH_SHIFT].pop(key) for key in keys]
 
     def take_all(self, other: "OrderedMap[R]") -> Iterator[None]:
-        """Move all rows of `other` into this map, in steps. This map must have no key between the first and the last of them."""
+        """Move all rows of `other` into this map, in steps.
+
+        This map must have no key between the first and the last key of `other`.
+        """
         if not other:
             return
         first = other._runs[0][0]
@@ -201,7 +219,7 @@ class OrderedMap(Generic[R]):
         self._set_run(position, run[:place] + run[place + 1 :])
 
     def _set_run(self, position: int, run: Run) -> None:
-        """Replace a run. Remove it if the new one is empty."""
+        """Replace the sorted tuple of keys at `position` by `run`, or remove it if `run` is empty."""
         if run:
             self._runs[position] = run
             self._last_keys[position] = run[-1]
@@ -215,7 +233,7 @@ class OrderedMap(Generic[R]):
         return chain.from_iterable(self._runs_under(prefix)) if prefix else iter(self)
 
     def keys_between(self, first: str, stop: str) -> Iterator[str]:
-        """Iterate over the keys from `first` up to, but without, `stop`, in order."""
+        """Iterate over the keys with `first <= key < stop`, in order."""
         return chain.from_iterable(self._runs_between(first, stop))
 
     def _runs_under(self, prefix: str) -> Iterator[Run]:
@@ -233,7 +251,7 @@ class OrderedMap(Generic[R]):
                 return
 
     def is_large(self, prefix: str, min_rows: int) -> bool:
-        """Return whether `min_rows` keys or more start with `prefix`. This is an estimate: it counts runs, not keys."""
+        """Return whether at least `min_rows` keys start with `prefix`. The result is only a fast estimate."""
         stop = prefix_end(prefix)
         last = len(self._runs) if stop is None else bisect_left(self._last_keys, stop)
         return (last - bisect_left(self._last_keys, prefix)) * _RUN_SIZE >= min_rows

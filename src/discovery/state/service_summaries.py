@@ -1,7 +1,7 @@
 """Summaries of the services for the UI: their nodes and tags, and the numbers of their instances and checks.
 
-The checks are counted with every change. The rest of a summary is built when it is read after a change of the service. So a
-read costs as much as it returns, and not as much as the catalog has.
+The counts of checks are updated with every change. The rest of a summary is built again on the first read after its service has
+changed. So a read need not visit the whole catalog.
 """
 
 from collections.abc import Iterable
@@ -151,5 +151,5 @@ class ServiceSummaries:
 
 
 def _sorted_names(names: Iterable[str]) -> list[str] | None:
-    """Return the different names in order, without the empty one. None: there are none."""
+    """Return the names sorted, without duplicates and without the empty name. Return None if no name remains."""
     return sorted(set(names) - {""}) or None

@@ -19,16 +19,20 @@ from discovery.model.service_rules import (
 
 
 def connect_name(service: NodeService) -> str | None:
-    """Return the folded name of the service for which this instance accepts mesh connections. None: it accepts none."""
+    """Return the service name, in lower case, for which this instance accepts mesh connections.
+
+    For a proxy this is its destination, and for a native instance its own name. Return None for all other instances.
+    """
     if service.kind == CONNECT_PROXY:
         return fold(service.proxy.destination_service_name)
     return fold(service.service) if service.connect.native else None
 
 
 def destination_id(service: NodeService) -> str | None:
-    """Return the folded ID of the instance on the same node that a proxy serves. None: this is not a proxy.
+    """Return the ID, in lower case, of the instance on the same node that a proxy serves.
 
-    A proxy without `DestinationServiceID` serves the instance that has the default ID, which is the name of its service.
+    Return None if `service` is not a proxy. A proxy without `DestinationServiceID` serves the instance whose ID is the name of
+    the destination service.
     """
     if service.kind != CONNECT_PROXY:
         return None
@@ -36,7 +40,7 @@ def destination_id(service: NodeService) -> str | None:
 
 
 def validate_service(service: NodeService) -> NodeService:
-    """Refuse an invalid service. Return it with its name as the id if it has no id. Raises `InvalidRequest`."""
+    """Validate a service, and return it with its defaults: a missing id becomes the service's name. Raises `InvalidRequest`."""
     service = fill_default_port(service)
     problems = list(validate_mesh_service(service.kind, service.port, service.proxy, service.connect, service.socket_path))
     if problems:
@@ -47,14 +51,17 @@ def validate_service(service: NodeService) -> NodeService:
 
 
 def needs_transaction(service: NodeService | None) -> bool:
-    """Return whether a valid service is an API gateway without a port. Release 0.3.0 applies it only in a `Txn` command."""
+    """Return whether a service must be registered by a `Txn` command instead of a `Register` command.
+
+    This is true for an API gateway without a port, which release 0.3.0 accepts only in a transaction.
+    """
     return service is not None and service.kind == API_GATEWAY and not service.port
 
 
 def fill_default_port(service: NodeService) -> NodeService:
-    """Refuse invalid named ports. Return the service with the default one as `port`, which is all that older clients read.
+    """Validate the named `ports` of a service, and return the service with `port` set to the default port among them.
 
-    Raises `InvalidRequest`.
+    Older clients read only `port`. Raises `InvalidRequest`.
     """
     if not service.ports:
         return service

@@ -43,7 +43,7 @@ class CatalogLookup(Protocol):
 
 
 def is_session_check(check: HealthCheck) -> bool:
-    """Return whether the status of the check shows if a session exists."""
+    """Return whether a check has the type `session`, so that its status shows whether a session with a certain name exists."""
     return check.type == "session" and bool(check.definition.session_name)
 
 
@@ -103,10 +103,10 @@ class Sessions:
         raise InvalidRequest(f"Invalid session operation '{request.op}'")
 
     def create(self, session: Session, catalog: CatalogLookup) -> str:
-        """Create a session.
+        """Create a session, and return its id.
 
-        Raises `RequestFailed` if its node or a check is missing, or a check is critical. This is no mistake of the client: it
-        happens after each start of an agent, and clients try again only after status 500.
+        Raises `RequestFailed` (status 500) if the node or a check is missing, or if a check is critical. This is not a mistake of
+        the client: it happens after each start of an agent, and clients retry only after status 500.
         """
         if not session.id:
             raise InvalidRequest("Missing session ID")
@@ -143,11 +143,14 @@ class Sessions:
         self._topics.allow_reaping(node_sessions_topic(node))
 
     def end_with_check(self, key: CheckKey) -> None:
-        """Mark the sessions that depend on a check for `destroy_ended`, because it is critical or was removed."""
+        """Mark the sessions that depend on a check that is now critical or removed. `destroy_ended` destroys them later."""
         self._changes.ended_sessions.update(dict.fromkeys(sorted(self.table.by_check[key])))
 
     def destroy_ended(self) -> Steps[None]:
-        """Destroy the sessions that the current command has ended. They may have thousands of locks."""
+        """Destroy the sessions that `end_with_check` has marked.
+
+        This works in steps, because a session may hold thousands of locks.
+        """
         ended = self._changes.ended_sessions
         while ended:
             session_id = next(iter(ended))
@@ -164,7 +167,7 @@ class Sessions:
         return self._topics.read(sort_in_chunks(self.table.rows), SESSIONS)
 
     def find_many(self, ids: Iterable[str]) -> QueryResult[list[Session]]:
-        """Return those of the sessions that exist, with the index of the list of all."""
+        """Return the sessions with these ids, and skip unknown ids. The index is that of the last change to any session."""
         return self._topics.read(self._rows(self.table.rows.keys() & map(fold, ids)), SESSIONS)
 
     def list_for_node(self, node: str) -> QueryResult[list[Session]]:

@@ -35,7 +35,7 @@ _FRAME: Final = struct.Struct(">IB")
 _FRAME_BYTES: Final = 256 * 1024
 _FRAME_ROWS: Final = 500
 _MAX_FRAME: Final = 64 * 1024 * 1024
-"""Maximum size in bytes that the reader accepts. Frames of valid snapshots are much smaller."""
+"""Maximum size of a frame, in bytes, that the reader accepts. Frames of valid snapshots are much smaller."""
 _ROWS_PER_STEP: Final = 128
 """Number of rows that are loaded at once."""
 _HEADER: Final = 0
@@ -104,7 +104,7 @@ class Snapshot:
         return self._sections.get(section, tuple)()
 
     def release(self) -> Steps[None]:
-        """Free the rows in steps that the store has dropped meanwhile. The snapshot cannot be encoded afterwards."""
+        """Free, in steps, the rows that only this snapshot still holds. The snapshot cannot be encoded afterwards."""
         for view in self._views:
             yield from view.release()
 
@@ -174,7 +174,10 @@ def read_rows(schema: Schema, chunks: Iterable[bytes]) -> Iterator[tuple[str, li
 
 
 def split_snapshots(chunks: Iterable[bytes]) -> Iterator[Iterator[bytes]]:
-    """Yield the chunks of each snapshot of a backup, without checking them. To advance skips the rest of the previous one."""
+    """Split a backup into its snapshots, and yield an iterator over the bytes of each. The content is not validated.
+
+    When the caller advances to the next snapshot, any unread rest of the previous snapshot is skipped.
+    """
     stream = _ChunkStream(chunks)
     while True:
         yield (snapshot := _read_to_footer(stream))
@@ -211,7 +214,10 @@ def _read_to_footer(stream: _ChunkStream) -> Iterator[bytes]:
 
 
 class SnapshotReader:
-    """Incremental decoder. It calls `load_rows` with a section name and rows, which may raise `InvalidSnapshot`."""
+    """Decoder that receives a snapshot piece by piece.
+
+    It calls `load_rows` with a section name and a batch of rows. `load_rows` may raise `InvalidSnapshot`.
+    """
 
     def __init__(self, schema: Schema, load_rows: Callable[[str, list[Any]], None]) -> None:
         self._schema = schema

@@ -1,16 +1,38 @@
 """The state store: the replicated data of a datacenter, which depends only on the commands in the log.
 
-Where to find what:
+Each server has its own store. All stores must hold the same data after the same log, and a client must never see half of a
+command. But Raft shares the event loop with the store, and one command may delete a million keys.
+
+Terms:
+
+- A *block* is the list of commands in one Raft entry.
+- The *state index* counts commands. Clients see it as `X-Consul-Index` and `ModifyIndex`.
+- The *journal* lists the old rows that the current command has replaced, so that the command can be undone.
+- A *topic* names a part of the state, such as one service. A read returns its value, the state index of the last change to that
+  value, and its topics. A *watch* on these topics fires when one of them changes.
+
+The rule: only the log changes the store. Each command gets the next state index, even if it fails or changes nothing. A command
+is atomic: if it fails, it changes nothing, and its result is the error. Long commands pause so that Raft can run, but the caller
+must not read the store until the whole block is applied. Watches fire once, after the block.
+
+For example, the state index is 10, and a block has three commands:
+
+1. A write of the key `a` gets index 11.
+2. A transaction gets index 12. It writes the key `b`, and then one of its conditions fails. The store undoes the write of `b`
+   from the journal, and the result of the transaction has the error.
+3. A registration of the service `web` gets index 13.
+4. The block has ended, so the watches on `a` and `web` fire. A watch on `b` does not.
+
+It is not enough to let the leader check each command before it writes the log. Earlier commands may not be applied yet, so two
+check-and-set writes with the same index would both pass. The store therefore decides while it applies the command.
+
+The store is not thread-safe, except where a method says so. Where to find what:
 
 - `database.py` creates all tables. `tables.py` has rows, secondary indexes and undo, and `ordered_map.py` the ordered KV keys.
 - `watches.py` notifies readers of changes. `change_feed.py` has the latest changes in order.
-- `snapshot.py` defines the format of a snapshot, `database.py` fills it from the tables and loads it.
-- `features.py` has the base of the states of features, which `StateStore.feature` returns.
-- The other modules have one resource each, such as `kv.py`, `session.py` and `catalog.py`.
-
-`apply` executes a block of commands. Each command gets the next state index, even if it changes nothing, and is atomic: if it
-fails, it changes nothing, and its result is the error. Watches fire once, after the block. A read returns the index of its last
-change and the topics to watch for the next one. The store is not thread-safe, except where a method says so.
+- `snapshot.py` defines the format of a snapshot. `database.py` fills a snapshot from the tables, and loads one.
+- `features.py` has the base class for the state of a feature, which `StateStore.feature` returns.
+- Most other modules have one resource each, such as `kv.py`, `session.py` and `catalog.py`.
 """
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
@@ -47,28 +69,32 @@ from .watches import Watches
 S = TypeVar("S", bound=FeatureState)
 
 Result = object
-"""What the handler of a command returns, or the `RequestFailed` that it raises."""
+"""Result of a command: the value that its handler returns, or the `RequestFailed` that the handler raises."""
 
 ReadChunk = Callable[[], bytes]
 
 LONG_LIST: Final = 4096
-"""Number of rows from which on a list is read in chunks."""
+"""Minimum number of rows for which a list counts as long, and is read in chunks."""
 _LONG_LIST_WITH_TIMES: Final = 1024
-"""The same for instances whose checks are copied to add their times."""
+"""Replaces `LONG_LIST` for instances that are read with status times, because each check is then copied."""
 _KV_STEP_MASK: Final = 0x7F
-"""A command without a journal ends a step if these bits of its index are zero. All others are steps of their own."""
+"""Bit mask that lets a block pause after every 128th state index, while it applies commands without a journal.
+
+Such commands are fast. After each other command, the block may always pause.
+"""
 _MAX_CHECKS: Final = 100
-"""Number of checks up to which a registration is applied in one step."""
+"""Maximum number of checks in a registration that is applied without a pause."""
 _NO_TOPICS: Final = ()
 _WITHOUT_OBJECTS: Final = frozenset({c.Register, c.RegisterMany, c.Deregister, c.Txn, c.CoordinateBatch, c.SessionChange})
-"""Frequent commands whose journal need not be searched for named objects."""
+"""Frequent commands that cannot change config entries, intentions or ACL objects. The feed skips its search for these."""
 
 
 def restore_scope(target: Database, source: Database, scope: ScopeRow, index: int) -> Steps[None]:
-    """Replace the rows in `scope` by those of `source`. All reads of lists then have `index`, that of the current command.
+    """Replace the rows of `target` that `scope` names by the rows of `source`.
 
-    `source` is a partial snapshot with the last changes of a Consul cluster. Its rows keep their indexes.
-    This cannot fail, so it uses `revert`, which sets a row without a journal.
+    `source` is a partial snapshot with the last changes of a Consul cluster that is being migrated. Its rows keep their indexes.
+    `index` is the state index of the current command, and reads of lists return it afterwards. This function cannot fail, so it
+    sets rows with `revert`, which bypasses the journal.
     """
     for key in scope.keys:
         entry = source.kv.rows.get(key)
@@ -112,7 +138,7 @@ def _replace_table(target: Table[Any, Any], source: Table[Any, Any]) -> Steps[No
 
 
 class StateLost(Exception):
-    """The state was dropped, and the next one could not be loaded. The store must no longer be used."""
+    """Error for a store that has dropped its old state and then failed to load the new one. Do not use the store again."""
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -124,14 +150,14 @@ class Usage(msgspec.Struct, frozen=True):
     instances: int
     keys: int
     large_bytes: int = 0
-    """Size of the keys and values, and of the large data of features."""
+    """Total size of all KV keys and values, plus the large data that features report."""
 
 
 class StateStore:
-    """All replicated data, its watches, and its snapshots.
+    """All replicated data, with its watches and snapshots.
 
-    Read the tables through `kv`, `sessions`, `catalog_reads`, `acl` and the like, and write only through `apply`. Do not keep a
-    table or one of its methods: a restore replaces it.
+    Read the tables through attributes such as `kv`, `sessions`, `catalog_reads` and `acl`, and write only through `apply`. Do not
+    store a reference to a table or to one of its methods, because a restore replaces the tables.
     """
 
     def __init__(self, schema: Schema, prepare: Callable[[Database], object] | None = None) -> None:
@@ -141,16 +167,28 @@ class StateStore:
         self.index = 0
         """State index: the number of commands applied so far, or higher after a restore."""
         self.drops = 0
-        """Number of times that the state was dropped for another one. A view from before keeps the old state in memory."""
+        """Number of times that the state was dropped to load a snapshot.
+
+        A reader that took a view before a drop keeps the old state in memory.
+        """
         self.watches = Watches()
         self._changes = Changes()
         self.feed = ChangeFeed(0)
         self.tracked_results: dict[int, list[Any]] = {}
-        """Lists that receive the results of commands without a journal, by their `tracker_id`. They are not replicated."""
+        """Lists that collect the results of commands without a journal. The key is the command's `tracker_id`.
+
+        The lists exist only on this server, and are not replicated.
+        """
         self.keep_chunk: Callable[[bytes], ReadChunk] = _keep_in_memory
-        """Called while a chunk of a restore is applied. A server returns a function that reads the chunk from its log again."""
+        """Hook that receives each chunk of a restore, and returns a function that yields the chunk again later.
+
+        The default holds the chunk in memory. A server's hook reads it from the Raft log again.
+        """
         self.read_ahead: Callable[[Iterator[bytes]], Iterator[bytes]] = iter
-        """Passes on the chunks that are read again. A server reads them in a thread, and may insert empty ones."""
+        """Hook that wraps the iterator over the chunks of a restore, when they are loaded after their verification.
+
+        A server's hook reads the chunks in a thread, and may yield empty chunks in between.
+        """
         self._restore: _PendingRestore | None = None
         self._set_database(Database(schema, self._changes))
 
@@ -165,7 +203,7 @@ class StateStore:
         self.used_capabilities = database.used_capabilities
         """Names of the capabilities that a server must know to read this state."""
         self._handlers: dict[type, Handler] = {}
-        """Handlers of the types of commands that this database has seen."""
+        """Handler for each type of command that has been applied to the current database."""
         self._core_handlers: Mapping[type, Handler] = {
             c.Register: lambda command: self._apply_register(command.request),
             c.Skipped: lambda _command: None,
@@ -193,8 +231,9 @@ class StateStore:
     def apply(self, commands: Sequence[c.Command]) -> list[Result]:
         """Execute a block of commands and return their results.
 
-        A command that fails has a `RequestFailed` as its result. If this method raises, no more commands must be applied, because
-        the state may differ from that of the other servers. It is then as after the last command before the failed one.
+        A command that is refused has a `RequestFailed` as its result. If this method itself raises an exception, do not apply
+        further commands, because the state may differ from that of the other servers. The state is then the one before the
+        command that raised.
         """
         results: list[Result] = []
         for _ in self.apply_in_steps(commands, results):
@@ -262,12 +301,18 @@ class StateStore:
         yield from self._fire_watches()
 
     def recover(self, survivors: Collection[str]) -> Iterator[None]:
-        """Apply the log entry of a recovery without a majority, in steps. It takes no state index."""
+        """Let each feature adapt its state after a recovery from a lost majority, in steps. The state index does not rise.
+
+        `survivors` has the ids of the servers that remain.
+        """
         for state in list(self._database.features.values()):
             yield from state.recover(survivors)
 
     def _add_handler(self, kind: type) -> Handler:
-        """Return the handler for the first command of a type, and record that the state now needs its capability."""
+        """Look up and cache the handler for a type of command, when the first such command is applied.
+
+        If the command belongs to a capability that is not disposable, also record that the state now depends on that capability.
+        """
         if (capability := self.schema.capability_of.get(kind)) and not capability.disposable:
             self.used_capabilities.add(capability.name)
         self._handlers[kind] = self._core_handlers.get(kind) or self._database.find_owner(kind).handlers()[kind]
@@ -322,10 +367,10 @@ class StateStore:
         return RegisterManyResponse(changed=len(command.requests))
 
     def changes(self, request: ChangesRequest) -> QueryResult[ChangeBatch]:
-        """Return the changes after `request.min_query_index`; with index 0 only the current index.
+        """Return the changes after `request.min_query_index`. If that index is 0, return only the current index.
 
-        If changes are missing, the result has a higher index than the request, so that a blocking query returns at once.
-        Raises `Moved` if the request is for the keys of another store.
+        If the feed no longer has all these changes, the result has a higher index than the request, so that a blocking query
+        returns at once. Raises `Moved` if another Raft group serves the requested keys.
         """
         min_index, prefix = request.min_query_index, request.key_prefix
         if get_followed_prefix(request) and not request.max_index:
@@ -343,7 +388,7 @@ class StateStore:
         return QueryResult(last_index, batch, watched_topics(request))
 
     def read_last_change(self, *, with_keys: bool) -> QueryResult[None]:
-        """Return the index of the last restore or change of the catalog, optionally also of the keys."""
+        """Return the state index of the last restore or change to the catalog. With `with_keys`, KV writes count too."""
         topics = (NODES, SERVICES, CHECKS)
         index = max(self.feed.started_at, self._database.topics.latest_index(*topics))
         if with_keys:
@@ -356,7 +401,10 @@ class StateStore:
         return self.feed.started_at <= index and all(0 < indexes.get(topic, 0) <= index for topic in topics)
 
     def try_change(self, change: Callable[[], object]) -> None:
-        """Call `change` as the next command would, and undo it. Raises its errors. No other command may be in progress."""
+        """Test a change: call `change` as if it were the next command, and then undo its writes.
+
+        Errors of `change` reach the caller. Do not call this method while a block is being applied.
+        """
         self._changes.begin(self.index + 1)
         try:
             change()
@@ -378,9 +426,9 @@ class StateStore:
             changes.undo()
 
     def _has_known_names(self, request: RegisterRequest) -> bool:
-        """Return whether the node, the service and the checks of `request` exist, and are few.
+        """Return whether the node, service and checks of `request` all exist, and there are at most `_MAX_CHECKS` checks.
 
-        Saves `is_registered` a trial registration.
+        If not, `is_registered` returns False without a trial registration.
         """
         catalog, node, service = self.catalog, request.node, request.service
         if catalog.find_node(node) is None or len(request.checks or ()) > _MAX_CHECKS:
@@ -390,7 +438,7 @@ class StateStore:
         return all(catalog.find_check(node, check.check_id) is not None for check in request.checks or ())
 
     def take_released_locks(self) -> list[tuple[str, int]]:
-        """Return the keys that destroyed sessions had locked, with the lock-delay in nanoseconds, since the last call."""
+        """Return the keys that ended sessions have unlocked since the last call, each with its lock-delay in nanoseconds."""
         released, self._changes.released_locks = self._changes.released_locks, []
         return released
 
@@ -426,9 +474,10 @@ class StateStore:
         return self._restore is not None
 
     def capture(self) -> Snapshot:
-        """Return a snapshot of the current state. It is fast after `catalog.node_rows.build_outdated`. A thread may encode it.
+        """Return a snapshot of the current state, which another thread may encode.
 
-        It lacks the chunks of an unfinished restore, so it must not replace the log while `is_restoring` holds.
+        Run `catalog.node_rows.build_outdated` first to make this call fast. The snapshot lacks the chunks of an unfinished
+        restore, so it must not replace the log while `is_restoring` is true.
         """
         return self._database.capture(self.index)
 
@@ -454,7 +503,7 @@ class StateStore:
         yield from steps
 
     def _drop_large_tables(self) -> Steps[None]:
-        """Free most of the memory of the state, so that the next one can use it."""
+        """Free the large tables of the current state, so that the old and the new state are not both in memory."""
         self.drops += 1
         dropped = self._database
         self._set_database(dropped.copy_small_tables(self._changes))
@@ -468,7 +517,7 @@ class StateStore:
         return _notify_and_release(self.watches.fire_all(), replaced)
 
     def _apply_restore(self, command: c.RestoreChunk) -> Steps[None]:
-        """Verify a chunk of a restore. The last chunk replaces the state; the state index never becomes lower."""
+        """Verify one chunk of a restore. After the last chunk, replace the state. A restore never lowers the state index."""
         restore = self._restore = _continue_restore(self.schema, self._restore, command.restore_id)
         try:
             yield from restore.add(command.data, self.keep_chunk(command.data))
@@ -502,7 +551,10 @@ class StateStore:
             yield from self._restore_fully(loader.database, unix_seconds)
 
     def _find_replaced_feature(self, scopes: list[ScopeRow]) -> type[FeatureState] | None:
-        """Return the state that a partial snapshot replaces, if it is that of a feature. Raises `InvalidSnapshot`."""
+        """Return the class `State` of the feature whose data a partial snapshot replaces, or None if `scopes` names no feature.
+
+        Raises `InvalidSnapshot`.
+        """
         if not any(scope.section for scope in scopes):
             return None
         if len(scopes) > 1 or scopes[0].section not in self.schema.owners:
@@ -573,7 +625,7 @@ class _PendingRestore(msgspec.Struct, frozen=True):
 
 
 def _continue_restore(schema: Schema, restore: _PendingRestore | None, restore_id: str) -> _PendingRestore:
-    """Return `restore`, or a new one if it has a different id."""
+    """Return `restore` if its id is `restore_id`. Otherwise begin a new restore with that id, and return it."""
     if restore is not None and restore.restore_id == restore_id:
         return restore
     return _PendingRestore(restore_id, [], SnapshotVerifier(schema))

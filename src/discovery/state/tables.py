@@ -1,7 +1,14 @@
 """Tables of immutable rows, with secondary indexes and undo.
 
-Commands are atomic: if a command fails, its changes are undone. Every change appends the previous row to a journal, and undoing
-restores these rows in reverse order. Indexes and counters are updated with each row, also when it is restored.
+Commands are atomic: if a command fails, its changes are undone. To copy the tables before each command would be too slow. So
+every change appends the previous row to a list, the *journal*, and an undo restores these rows in reverse order. Secondary
+indexes and counters are updated with each row, including when the row is restored. For example:
+
+1. A registration adds a node. The journal records that this node had no row before.
+2. The registration's check refers to a service that does not exist, so the command fails.
+3. The store undoes the journal, which removes the node and its index entries.
+
+The journal also covers `Topics`, which has the state index of the last change to each topic.
 """
 
 from bisect import bisect_left
@@ -24,13 +31,16 @@ T = TypeVar("T")
 Result = TypeVar("Result", covariant=True)
 
 Steps = Generator[None, None, Result]
-"""Command that touches many rows. It is executed in steps, between which the caller can pause."""
+"""Type of a generator that does long work in steps. It yields wherever the caller may pause, and finally returns its result."""
 
 _UNDO_STEP_MASK: Final = 0xFF
 
 
 class NamedObject(NamedTuple):
-    """Object whose changes the feed names. `id` is unique within `kind`. `source` is that of an intention to `name`."""
+    """Identity of a config entry, an intention or an ACL object in the change feed.
+
+    `id` is unique within `kind`. For an intention, `name` is the destination service and `source` is the source service.
+    """
 
     kind: str
     id: Hashable
@@ -39,16 +49,23 @@ class NamedObject(NamedTuple):
 
 
 ListObjects = Callable[[Any, Any], Iterable[tuple[NamedObject, object]]]
-"""Function that returns the objects in a row from its key and the row, each with a value that differs after a change of it."""
+"""Function that lists the named objects in a table row, given the row's key and the row.
+
+Each object comes with a value that represents its content. The change feed compares these values to detect a change.
+"""
 
 
 class Undoable(Protocol):
     def revert(self, key: Any, row: Any) -> None:
-        """Restore `row` as the row of `key`. None: remove the row."""
+        """Set the row of `key` back to `row`. If `row` is None, remove the row."""
 
 
 class KeyChange(Struct, frozen=True, gc=False):
-    """Entries of a key before and after a change. `dropped_index` is that of the version before, if the feed has dropped it."""
+    """Change of a KV key, with its entry before (`old`) and after (`new`).
+
+    If the feed has dropped the previous version of this key, `dropped_index` is the state index of that version. Otherwise it is
+    0.
+    """
 
     index: int
     key: str
@@ -59,7 +76,7 @@ class KeyChange(Struct, frozen=True, gc=False):
 
 
 class Changes:
-    """Changes of the current command, to undo them, and of the current block, to fire the watches."""
+    """Record of recent changes. Those of the current command allow an undo, and those of the current block fire the watches."""
 
     __slots__ = (
         "_savepoint", "author", "ended_sessions", "index", "journal", "key_indexes", "keys", "recording", "released_locks",
@@ -75,7 +92,10 @@ class Changes:
         self.journal: list[tuple[Undoable, Any, Any]] = []
         """Changes of the current command: table, key, and previous row (None if there was none)."""
         self.recording = True
-        """Whether the current command needs the journal. A single KV operation fails before it changes anything."""
+        """Whether the current command writes the undo journal.
+
+        A single KV operation does not, because it fails before any change.
+        """
         self.topics: list[Topic] = []
         """Topics that the current block changed."""
         self.keys: list[str] = []
@@ -83,11 +103,11 @@ class Changes:
         self.key_indexes: list[int] = []
         """State index of each change in `keys`."""
         self.versions: list[KeyChange] = []
-        """Entries of each change in `keys`."""
+        """Old and new entry for each change in `keys`."""
         self.transferred_trees: list[tuple[int, str]] = []
-        """State index and prefix of each transfer of keys from or to another store in the current block."""
+        """State index and prefix for each move of keys to or from another Raft group in the current block."""
         self.ended_sessions: dict[str, None] = {}
-        """Sessions that the current command has ended, but not destroyed yet."""
+        """Ids of the sessions that the current command must still destroy, because one of their checks failed or was removed."""
         self.released_locks: list[tuple[str, int]] = []
         """Keys that destroyed sessions had locked, with the lock-delay in nanoseconds."""
         self._savepoint = (0, 0, 0)
@@ -100,7 +120,7 @@ class Changes:
         self._savepoint = (len(self.topics), len(self.keys), len(self.released_locks))
 
     def release_journal(self) -> Iterator[None]:
-        """Drop the journal of a successful command that changed many rows."""
+        """Free the undo journal in steps, after a successful command that changed many rows."""
         while self.journal:
             del self.journal[-_UNDO_STEP_MASK:]
             yield
@@ -126,16 +146,20 @@ class Changes:
 
 _NO_KEYS: Final[tuple[Any, ...]] = ()
 _MAX_TUPLE_KEYS: Final = 8
-"""Number of keys up to which a tuple needs much less memory than a dict and is about as fast."""
+"""Maximum number of keys that `Index` stores in a tuple. Up to this size, a tuple is about as fast as a dict, and much smaller.
+"""
 _MAX_SORTED_TUPLE: Final = 64
-"""Number of keys up to which a tuple is about as fast as a list. The garbage collector need not visit tuples of text."""
+"""Maximum number of keys that `SortedIndex` stores in a tuple instead of a list.
+
+Up to this size a tuple is about as fast, and the garbage collector need not visit tuples of text.
+"""
 
 
 class Index(Generic[V, K, R]):
-    """Secondary index: for each value, the keys of the rows that have it, in no particular order.
+    """Secondary index: for each indexed value, the keys of the rows that have this value, in no particular order.
 
-    `values_of` returns the values of a row, without duplicates. `by_key` states that they depend on the key alone, so that a
-    changed row keeps its place.
+    `values_of` returns the indexed values of a row, without duplicates. Set `by_key` if these values depend only on the row's
+    key. The table then skips this index when an existing row changes.
     """
 
     def __init__(self, values_of: Callable[[K, R], Iterable[V]], *, by_key: bool = False) -> None:
@@ -145,7 +169,7 @@ class Index(Generic[V, K, R]):
 
     @property
     def entries(self) -> MutableMapping[Any, Any]:
-        """Keys by value."""
+        """Underlying dict, which maps each indexed value to the keys of its rows."""
         return self._keys
 
     def __getitem__(self, value: V) -> Collection[K]:
@@ -159,7 +183,7 @@ class Index(Generic[V, K, R]):
         return len(self._keys)
 
     def update(self, key: K, old: R | None, new: R | None) -> None:
-        """Move `key` from the values of its `old` row to those of its `new` row. None: there is no such row."""
+        """Update the index for a changed row. `old` is None if the row is new, and `new` is None if it was removed."""
         old_values = self._values_of(key, old) if old is not None else ()
         new_values = self._values_of(key, new) if new is not None else ()
         if old_values == new_values:
@@ -195,10 +219,11 @@ _find: Final[Callable[[Any, Any], int]] = bisect_left
 
 
 class SortedIndex(Index[V, K, R]):
-    """Secondary index that has the keys of each value in ascending order.
+    """Secondary index that returns the keys for each value in ascending order.
 
-    Long lists of keys are changed in place. Copy them before you change rows. `is_large`: there are about as many values as
-    rows, so a plain dict would grow in the same step as that of the table.
+    A long list of keys is changed in place, so copy it before you change rows. Set `is_large` if there are about as many values
+    as rows. The index then uses a `LargeDict`, because a plain dict would grow at the same moment as the table, and the pauses
+    would add up.
     """
 
     def __init__(self, values_of: Callable[[K, R], Iterable[V]], *, by_key: bool = False, is_large: bool = False) -> None:
@@ -248,14 +273,18 @@ class SortedIndex(Index[V, K, R]):
 
 
 class Table(Generic[K, R]):
-    """Rows by key, with their indexes. `rows` is read-only for callers. With `is_large` it is a `LargeDict`."""
+    """Rows by key, with their secondary indexes.
+
+    Callers must not change `rows` directly. With `is_large`, `rows` is a `LargeDict`.
+    """
 
     def __init__(self, changes: Changes, *indexes: Index[Any, K, R], is_large: bool = False) -> None:
         self.rows: MutableMapping[K, R] = LargeDict() if is_large else {}
         self.observers: list[Callable[[K, R | None, R | None], None]] = []
-        """Functions that are called after each change, also when it is undone, with the key, the old and the new row."""
+        """Callbacks that get the key, the old row and the new row after each change, including when a change is undone."""
         self.list_objects: ListObjects | None = None
-        """Set it if the change feed shall name the changes of this table."""
+        """Function that lists the named objects in a row. If it is set, the change feed reports which of them a command changes.
+        """
         self._changes = changes
         self._indexes = indexes
         self._content_indexes = tuple(index for index in indexes if not index.by_key)
@@ -332,7 +361,10 @@ def with_shared_index(row: IndexedRow) -> IndexedRow:
 
 
 class _TopicUndo:
-    """Undo for a dict of state indexes by topic. The dict is a plain one, which the garbage collector need not visit."""
+    """Adapter that lets the journal undo changes to a dict of state indexes by topic.
+
+    The dict itself stays a plain dict, because the garbage collector need not visit that.
+    """
 
     def __init__(self, indexes: dict[Topic, int]) -> None:
         self._indexes = indexes
@@ -383,7 +415,10 @@ class Topics:
         self.tombstones[topic] = changes.index
 
     def allow_reaping(self, topic: Topic) -> None:
-        """Turn the index of an unchanged `topic` into a tombstone, because its data can no longer change."""
+        """Turn the index of `topic` into a tombstone that can be removed later, because its node no longer exists.
+
+        No watch fires.
+        """
         index = self.indexes.pop(topic, None)
         if index is not None:
             self._changes.journal.append((self._index_undo, topic, index))
@@ -391,7 +426,7 @@ class Topics:
             self.tombstones[topic] = index
 
     def latest_index(self, *topics: Topic) -> int:
-        """Return the state index of the last change to any of `topics`, at least that of `START` or `MIN_INDEX`."""
+        """Return the state index of the last change to any of `topics`. It is never below `MIN_INDEX` or the index of `START`."""
         indexes, tombstones = self.indexes, self.tombstones
         return max([indexes.get(START, MIN_INDEX), *(indexes.get(topic) or tombstones.get(topic, MIN_INDEX) for topic in topics)])
 
@@ -413,4 +448,7 @@ class Topics:
 MIN_INDEX: Final = 1
 """State index of data that has never changed. It is not 0, because a blocking query for index 0 returns at once."""
 START: Final = ("start",)
-"""Topic with the lowest index of all reads. Only a state that comes from Consul has it, whose clients know higher indexes."""
+"""Topic whose index is the minimum that any read returns.
+
+Only a state that was migrated from Consul has this topic, because its clients already know Consul's higher indexes.
+"""

@@ -26,16 +26,22 @@ _MAX_VARIABLES: Final = 256
 _MAX_NAME_LENGTH: Final = 512
 
 _VARIABLE: Final = re.compile(r"\$\$\{|\$\{([^}]*+)\}|\$\{[^}]*+\Z")
-"""Matches also the rest of a text without closing brace. Otherwise the search would continue at each further `${` in it, which
-takes quadratic time."""
+"""Pattern for a variable `${...}` or the escape `$${` in a template.
+
+It also matches an unclosed `${` up to the end of the text. Otherwise the search would start again at each further `${`, which
+takes quadratic time.
+"""
 _MATCH: Final = re.compile(r"match\((\d+)\)")
 _VARIABLE_NAMES: Final = frozenset({"name.full", "name.prefix", "name.suffix", "agent.segment"})
 
 _CONSUL_VARIABLE: Final = "|".join([*map(re.escape, sorted(_VARIABLE_NAMES)), r"match\((?:0|[1-9][0-9]{0,8})\)"])
 _CONSUL_TEXT: Final = re.compile(rf"(?>(?:[^$]++|\$\$|\$(?!\{{)|\$\{{[ \t\n]*+(?:{_CONSUL_VARIABLE})[ \t\n]*+\}})*)")
-"""Consul reads each `$$` as one character, and numbers with a leading zero as octal."""
+"""Pattern for the template texts that Consul accepts too. Consul reads `$$` as one character, and a leading zero as octal."""
 _CONSUL_PATTERN: Final = re.compile(r"(?>(?:(?!\\C|\\[pP]\{\^?\w{3}|\(\?<|\(\?P<\w*+[^\w>])\\?+.)*)", re.ASCII | re.DOTALL)
-"""Go lacks `\\C` and group names outside of ASCII. `(?<name>` and the names of scripts depend on its release."""
+r"""Pattern for the regular expressions that every release of Consul can compile.
+
+Go lacks `\C` and group names outside of ASCII. Support for `(?<name>` and for names of Unicode scripts depends on Go's release.
+"""
 
 
 def is_template(query: PreparedQuery) -> bool:
@@ -67,9 +73,10 @@ def describe_template_excess(query: PreparedQuery) -> str:
 
 
 def validate_template_syntax(query: PreparedQuery) -> None:
-    """Refuse large templates and patterns, and empty and unclosed variables. Raises `InvalidRequest`.
+    """Refuse a template or regular expression that is too large, and variables that are empty or unclosed.
 
-    Call this before the log: such entries must still be applied.
+    Raises `InvalidRequest`. Call this only before a write enters the log. The log may already have such templates from earlier
+    releases, and servers must still apply them.
     """
     if excess := describe_template_excess(query):
         raise InvalidRequest(f"Invalid prepared query: {excess}")
@@ -80,7 +87,7 @@ def validate_template_syntax(query: PreparedQuery) -> None:
 
 
 def is_readable_by_consul(query: PreparedQuery) -> bool:
-    """Return whether all releases of Consul compile a valid query. Our servers accept some more forms in templates."""
+    """Return whether every release of Consul accepts this prepared query. Our servers accept a few more forms in templates."""
     if not is_template(query):
         return True
     texts = (text for _, text in _iterate_texts("Service", msgspec.to_builtins(query.service)))

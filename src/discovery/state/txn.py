@@ -40,11 +40,14 @@ _WITH_VALUE: Final = ("get", "get-or-empty")
 """Verbs on single keys whose result has the value."""
 TREE_VERBS: Final = frozenset({"get-tree", "delete-tree"})
 _MAX_KEYS_AT_ONCE: Final = 128
-"""Number of operations on single keys that need no pause between them."""
+"""Maximum number of operations on single keys that a transaction executes without a pause."""
 
 
 def is_read(op: TxnOp) -> bool:
-    """Return whether an operation changes nothing. If it has several parts, only the first one is executed."""
+    """Return whether an operation only reads.
+
+    If several of its fields are set, the first decides, because only that one is executed.
+    """
     if op.kv is not None:
         return op.kv.verb in _KV_READS
     part = op.node or op.service or op.check
@@ -102,7 +105,7 @@ class Txn(msgspec.Struct, frozen=True):
         return TxnOutcome(errors, iter(()) if errors else chain.from_iterable(parts))
 
     def _write_keys(self, ops: Sequence[TxnKVOp]) -> TxnOutcome:
-        """Execute operations on single keys like `write`, but without steps, which would cost as much as the operations."""
+        """Execute operations on single keys like `write`, but without pauses, whose overhead would equal the work itself."""
         errors: list[TxnError] = []
         entries: list[DirEntry | None] = []
         for number, op in enumerate(ops):
@@ -113,7 +116,7 @@ class Txn(msgspec.Struct, frozen=True):
         return TxnOutcome(errors, iter(()) if errors else _build_key_results(ops, entries))
 
     def _execute_write(self, op: TxnOp) -> Steps[Chunks[TxnResult]]:
-        """Execute an operation. In contrast to `_execute`, it may delete thousands of rows in steps."""
+        """Execute one operation of a write. Unlike `_execute`, this supports `delete-tree`, which works in steps."""
         if op.kv is not None and op.kv.verb == "delete-tree":
             yield from self.kv.delete_tree(op.kv.dir_ent.key)
             return iter(())
@@ -128,7 +131,7 @@ class Txn(msgspec.Struct, frozen=True):
         return self._execute(op)
 
     def _execute(self, op: TxnOp) -> Chunks[TxnResult]:
-        """Execute an operation and return its results. Those of `get-tree` are read later, but do not change until then."""
+        """Execute an operation and return its results. The results of `get-tree` are read later, from an immutable view."""
         results: list[TxnResult] = []
         if op.kv is not None and op.kv.verb == "get-tree":
             entries = self.kv.ordered.view(op.kv.dir_ent.key).chunks()
@@ -146,7 +149,7 @@ class Txn(msgspec.Struct, frozen=True):
     # --- Keys ---------------------------------------------------------------------------------------------------------
 
     def _execute_kv(self, op: TxnKVOp) -> DirEntry | None:
-        """Execute an operation on one key, and return the entry for its result. None: it has no result."""
+        """Execute an operation on one key. Return the entry for its result, or None if the operation has no result."""
         verb, given, kv = op.verb, op.dir_ent, self.kv
         if verb == "set":
             return kv.set(given.key, given.value, given.flags)

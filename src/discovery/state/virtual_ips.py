@@ -43,11 +43,14 @@ class VirtualIpTable(Table[str, VirtualIp]):
         return self._topics.read(self.rows.get(fold(name)), virtual_ip_topic(fold(name)))
 
     def has_changed_tags(self, index: int) -> bool:
-        """Return whether `show` may have returned something else for the same instance at the state index `index`."""
+        """Return whether the virtual IPs that reads add to instances may have changed after the state index `index`."""
         return self._topics.indexes.get(VIRTUAL_TAGS, 0) > index
 
     def show(self, service: NodeService) -> NodeService:
-        """Return an instance as clients see it. Stored copies of virtual IPs, which a migration may have left, do not count."""
+        """Return an instance with its virtual IPs added as tagged addresses.
+
+        Stored copies, which a migration may leave, are replaced.
+        """
         if not may_have_virtual_ips(service):
             return service
         service = without_virtual_ips(service)

@@ -1,9 +1,14 @@
 """Watches: notifications that a part of the state has changed.
 
-A watch covers one or more topics (`model.query.Topic`). All watches on a topic share one signal. Commands touch topics; at the
-end of a block, the signals of these topics fire and are removed, so the next watch gets a new signal. Signals are referenced
-weakly: a watch that is dropped without `cancel` leaves nothing behind. The watched prefixes of a changed key are found by their
-lengths.
+A *topic* (`model.query.Topic`) names a part of the state, such as one service. A *watch* covers one or more topics, and fires
+once, when the first of them changes. All watches on a topic share one *signal*, which holds the flag `fired`. For example:
+
+1. A hundred blocking queries watch the service `web`, and share its signal.
+2. A command changes `web`. At the end of its block, the store fires the signal and removes it from the table of signals.
+3. The queries are notified. Each reads again and creates a new watch, which gets a new signal.
+
+The table references signals weakly, so a watch without callbacks can be dropped without `cancel`. To find the watched prefixes of
+a changed key, the key is cut at each length that a watched prefix has.
 """
 
 import weakref
@@ -114,7 +119,7 @@ class _Signals:
         """Handle the first watch on `name`."""
 
     def on_removed(self, name: str | Topic) -> None:
-        """Handle that the signal of `name` fired or its last watch was dropped."""
+        """Handle the removal of the signal for `name`, after it has fired or after its last watch was dropped."""
 
     def get_or_create(self, name: str | Topic) -> _Signal:
         reference = self._references.get(name)
@@ -180,7 +185,10 @@ class _PrefixSignals(_Signals):
 
 
 _MAX_KEYS_TO_CUT: Final = 1000
-"""With many more keys than watched prefixes, it is faster to search the keys for each prefix."""
+"""Number by which the changed keys must outnumber the watched prefixes before `prefixes_of` changes its method.
+
+It then searches the sorted keys for each prefix, which is faster than cutting each key into its prefixes.
+"""
 
 
 def _any_starts_with(sorted_keys: Sequence[str], prefix: str) -> bool:

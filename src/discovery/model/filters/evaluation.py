@@ -31,7 +31,7 @@ _NOT_SELECTABLE: Final = frozenset(
 )  # fmt: skip
 
 _list_fields: Final = cache(msgspec.structs.fields)
-"""msgspec evaluates the annotations in each call, which also leaves a reference cycle."""
+"""Cached version of `msgspec.structs.fields`, which evaluates the annotations in each call and leaves a reference cycle."""
 
 
 def compile_filter(expression: str, record_type: type) -> Predicate:
@@ -64,9 +64,10 @@ def _is_negative(comparison: Comparison) -> bool:
 
 
 def _compile_selector(kind: Any, path: tuple[str, ...], comparison: Comparison, patterns: PatternBudget) -> Predicate:
-    """Compile the positive form of `comparison` for values of type `kind`. `path` leads from them to the compared value.
+    """Compile `comparison` without its negation (`!=` as `==`) for values of the type `kind`.
 
-    The predicate also accepts None, which stands for a missing key or part.
+    `path` leads from such a value to the field that is compared. The predicate also accepts None, which stands for a missing key
+    or field.
     """
     kind = _without_none(kind)
     matches = _compile_present(kind, path, comparison, patterns)
@@ -114,10 +115,10 @@ def _compile_step(kind: Any, path: tuple[str, ...], comparison: Comparison, patt
 
 
 def _match_any_element(matches: Predicate, comparison: Comparison) -> Predicate:
-    """Match a list if any element satisfies the comparison.
+    """Return a predicate for a list, so that the comparison holds if any element satisfies it.
 
-    For a negative operator this means: any element does not match the positive form. The caller negates the result, so this
-    returns whether all elements match the positive form.
+    `matches` tests one element without the negation (`==` for `!=`). The caller negates the result for a negative operator. So
+    for such an operator, the predicate returns whether all elements match.
     """
     if _is_negative(comparison):
         return lambda items: all(matches(item) for item in items or ())
