@@ -35,7 +35,10 @@ _MAX_TEXT_BYTES: Final = 8000
 _MAX_HEADER_CHANGES: Final = 100
 _MAX_RING_SIZE: Final = 2**23
 _MAX_MINIMUM_RING_SIZE: Final = 2**18
-"""Envoy builds the ring in the thread that also applies intentions."""
+"""Maximum for `MinimumRingSize`.
+
+Envoy builds the ring in the thread that also applies intentions, so a larger ring would delay them.
+"""
 
 
 def check_entry(kind: str, entry: _Fields) -> None:
