@@ -412,7 +412,7 @@ class Forwarder(_Sender):
         changed. Each heartbeat of the server yields an update without changes, which reports that server's last contact with the
         leader of the local datacenter.
 
-        The subscription ends with a `DiscoveryError`: an unknown method if the server is Consul, `ViewInvalid`, or status 403 for
+        Raises `DiscoveryError` when it ends: an unknown method if the server is Consul, `ViewInvalid`, or status 403 for
         a refused token. The first update of the next subscription makes the instances valid again, so resuming is safe after each
         error. If the server has failed, the next subscription uses another server. The caller must pause between its attempts.
         """
