@@ -1,6 +1,6 @@
 """Requests to the HTTP API of an agent.
 
-The token in a file can be replaced at any time, also during a blocking query. So a read or a refusal counts only if its token is
+The token in a file can be replaced at any time, even during a blocking query. So a read or a refusal counts only if its token is
 still the current one. Otherwise the request is repeated. All requests of the library pass through this rule.
 """
 

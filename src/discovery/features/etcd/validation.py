@@ -99,7 +99,7 @@ def _derive(etcd: Etcd, derived: Derived) -> Derived:
         election_timeout=etcd.election_timeout,
         heartbeat_interval=etcd.heartbeat_interval,
         advertise_server_port=etcd.advertise_peer_port,
-        # Also with mutual TLS, because etcd's clients often have certificates of the same authority.
+        # Even with mutual TLS, because etcd's clients often have certificates of the same authority.
         requires_address_proofs=etcd.require_member_add,
         verifies_server_address=etcd.verify_peer_address,
         client_cert_file=etcd.peer_client_cert_file,

@@ -45,7 +45,7 @@ _MAX_TAGS_LENGTH: Final = 4096
 
 
 class Wanted(NamedTuple):
-    """What a Service asks for. It claims its `name` also while it has no instances. Without a name, it is not registered."""
+    """What a Service asks for. It claims its `name` even while it has no instances. Without a name, it is not registered."""
 
     name: str = ""
     instances: Mapping[str, NodeService] = {}

@@ -295,7 +295,7 @@ class _OidcLogins:
         method, flow = await self._prepare(service, params.auth_method)
         attributes, name, meta = await flow.finish(method, params)
         await load_parser()
-        # The history and the audit log show the description, also after the token has expired.
+        # The history and the audit log show the description, even after the token has expired.
         person = (format_token_name(method, attributes) or clean_name(name))[:_MAX_PERSON_LENGTH]
         return await _create_token(service, method, attributes, f"token created via OIDC login of {person}", meta)
 

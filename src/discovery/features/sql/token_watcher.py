@@ -18,7 +18,7 @@ _POLL_SECONDS: Final = 0.5
 
 
 class TokenWatcher:
-    """Watcher of the tokens of one SQL process. It decides as the HTTP API does, also while no server responds."""
+    """Watcher of the tokens of one SQL process. It decides as the HTTP API does, even while no server responds."""
 
     def __init__(self, identities: Identities, channel: Channel) -> None:
         self._identities = identities

@@ -25,7 +25,7 @@ def install(server: ServerContext) -> ServerBackend:
     protection = EtcdProtection(server, backend, backend.membership)
 
     async def handle(request: schema.EtcdWriteRequest | schema.EtcdLeasesRequest | schema.EtcdMemberRequest) -> schema.EtcdReply:
-        # Also without access control lists, because the caller would bypass the client certificates of the etcd port.
+        # Even without access control lists, because the caller would bypass the client certificates of the etcd port.
         if not server.is_called_by_server():
             raise PermissionDenied("Permission denied: only servers may forward etcd requests, from their advertised address")
         protection.require_server(request)

@@ -54,7 +54,7 @@ def translate_peers(values: Values, name: str, data_dir: Path) -> None:
         if is_first_start and others:
             raise values.refuse(_CLUSTER, f"has peer URLs with different schemes. {problem}: use one scheme for all")
         values.warn(_CLUSTER, f"the schemes of the peer URLs differ. {problem}")
-    # Also with TLS, because clients often have certificates of the same authority.
+    # Even with TLS, because clients often have certificates of the same authority.
     values.set("etcd.require_member_add", True, _LISTEN)
     if listen.has_tls:
         _translate_tls(values, [own, *others])

@@ -78,7 +78,7 @@ async def _hide_objects(call: Call, reply: r.ObjectChanges) -> r.ObjectChanges:
 
 
 def require_recorder(call: Call) -> None:
-    """Refuse the token of an application. Servers hold replaced values also without a history, which Consul never shows."""
+    """Refuse the token of an application. Servers hold replaced values even without a history, which Consul never shows."""
     call.require(OPERATOR, READ)
 
 

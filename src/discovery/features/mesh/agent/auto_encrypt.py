@@ -125,7 +125,7 @@ class CertificateRequester:
 
 
 async def trust_issued_certificates(delegate: Delegate, certificates: Certificates) -> None:
-    """Let this server accept the certificates of client agents, also after a change of the root. Runs until cancelled."""
+    """Let this server accept the certificates of client agents, even after a change of the root. Runs until cancelled."""
 
     async def read(index: int) -> int:
         query = DCSpecificRequest(allow_stale=True, min_query_index=index, max_query_time=int(_MAX_WAIT_SECONDS * 1e9))

@@ -1,4 +1,4 @@
-"""Copy of the intentions for one destination, with which the proxy decides also while the agent is unavailable."""
+"""Copy of the intentions for one destination, with which the proxy decides even while the agent is unavailable."""
 
 import asyncio
 import logging

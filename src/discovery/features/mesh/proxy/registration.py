@@ -49,7 +49,7 @@ class Registration:
         }
 
     async def maintain(self) -> None:
-        """Register the proxy, also after the agent has lost it. Deregister it when the task is cancelled."""
+        """Register the proxy, even after the agent has lost it. Deregister it when the task is cancelled."""
         try:
             while True:
                 await run_in_thread(self._renew)

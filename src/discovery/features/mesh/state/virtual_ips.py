@@ -165,7 +165,7 @@ class Comparison:
         return bool(self._pending or self._changed_gateways)
 
     def count_steps(self) -> int:
-        """Return the number of calls of `compare` after which all present changes are handled, if its commands are applied."""
+        """Return the number of calls of `compare` after which all current changes are handled, if its commands are applied."""
         self._read_gateways()
         return 2 * -(-len(self._pending) // BATCH_SIZE)
 

@@ -64,7 +64,7 @@ class ConsulAgent:
         return self.client.get("/v1/agent/self").json()["Stats"]
 
     def read_state(self, options: Options, previous: Conversion | None = None) -> Conversion:
-        """Convert a new snapshot. A server returns its own state, also without a leader."""
+        """Convert a new snapshot. A server returns its own state, even without a leader."""
         with store_temporarily(self.client.download("/v1/snapshot", {"stale": True}), options.data_dir) as archive:
             if not read_start(archive).startswith(CONSUL_FORMAT.signature):
                 raise CommandError(f"the servers behind {self.client.endpoint.url} run discovery already, expected Consul")

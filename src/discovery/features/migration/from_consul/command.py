@@ -124,7 +124,7 @@ def _review(args: Arguments, plan: Plan, conversion: Conversion) -> None:
         raise CommandError("some data cannot be taken over, see above. Remove it from Consul, or pass -accept-losses")
     if sum(server.voter for server in plan.servers) == 1 and not args.flag("writers-stopped"):
         raise CommandError(
-            "a single Consul server accepts writes until it stops, also after the final copy. Stop the programs that write keys "
+            "a single Consul server accepts writes until it stops, even after the final copy. Stop the programs that write keys "
             "or take locks and pass -writers-stopped, or join a second Consul server first"
         )
 

@@ -1,7 +1,7 @@
 """etcd's part of each step of a migration.
 
 The alarm CORRUPT ends etcd's writes. It is an entry of etcd's log, so every member refuses all later changes of keys and leases,
-including expiries, whichever member leads and also after a restart. Reads, watches and keep-alives continue until the stop.
+including expiries, whichever member leads and even after a restart. Reads, watches and keep-alives continue until the stop.
 
 So do changes of users, roles and members. The coordinator looks for them while etcd responds. After the stop, each run reads the
 rest of its member's write-ahead log, because a change may have reached any majority.

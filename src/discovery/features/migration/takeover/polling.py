@@ -17,7 +17,7 @@ _CONNECT_SECONDS: Final = 2.0
 
 
 def wait_until(is_done: Callable[[], object], what: str, *, needs_operator: bool = False) -> None:
-    """Call `is_done` until its result is true, also after failed requests. Raises `CommandError`, which names `what`."""
+    """Call `is_done` until its result is true, even after failed requests. Raises `CommandError`, which names `what`."""
     deadline = math.inf if needs_operator else time.monotonic() + TIMEOUT_SECONDS
     last_error = ""
     while time.monotonic() < deadline:

@@ -107,7 +107,7 @@ class Restorer:
             raise RequestFailed("restore interrupted: the leader changed; the state is unchanged, repeat the restore")
 
     async def _propose_repeatedly(self, row: Range, command: Any, seconds: float) -> Any:
-        """Commit a command that may be repeated, also during an election. Raises `TimeoutError` and `DiscoveryError`."""
+        """Commit a command that may be repeated, even during an election. Raises `TimeoutError` and `DiscoveryError`."""
         async with asyncio.timeout(seconds):
             while True:
                 self._require_row(row)

@@ -35,7 +35,7 @@ class Deadlines:
         """Highest log index of each newcomer, and the time at which it was first reported, by replica id."""
 
     def reset(self) -> None:
-        """Start all waits anew. Servers stay avoided, also after a failed restore has left no range."""
+        """Start all waits anew. Servers stay avoided, even after a failed restore has left no range."""
         self.overdue, self._silent_since, self._progress = set(), {}, {}
 
     def update(self, survey: Survey, now: float, repair_after: float) -> None:

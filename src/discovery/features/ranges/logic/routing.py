@@ -65,7 +65,7 @@ class Groups(Protocol):
         """Execute calls concurrently. Return the reply or the `DiscoveryError` of each."""
 
     async def call_first(self, calls: Sequence[Call]) -> None:
-        """Execute calls concurrently until one of them ends, also with an error."""
+        """Execute calls concurrently until one of them ends, even with an error."""
 
 
 class _NotExecuted(NoLeader):

@@ -12,7 +12,7 @@ from discovery.model.requests import QueryOptions
 PROBE: Final = Method("Range.Probe", QueryOptions, bool)
 """Tells whether a replica executes requests: as the leader, or with `allow_stale` as any voter.
 
-It waits before it says no, and also while the replica knows no leader, so that callers prefer one that does."""
+It waits before it says no. It also waits while the replica knows no leader, so that callers prefer one that does."""
 PROBE_WAIT_SECONDS: Final = 1.0
 
 _SEPARATOR: Final = "@"

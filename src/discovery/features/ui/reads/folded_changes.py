@@ -140,7 +140,7 @@ def fold_changes(store: StateStore, request: RecentChangesRequest, may_read: May
 def _fold_keys(store: StateStore, request: RecentChangesRequest, may_read: MayRead) -> Steps[list[RecentChange]]:
     """Return the last change of each key, folded by folder and by whether the key was deleted."""
     feed, lines, depth = store.feed, _Lines(), len(request.fold_below or "")
-    # The ranges report their keys, also while these return to the main group.
+    # The ranges report their keys, even while these return to the main group.
     omitted = (MARKER_PREFIX, *(() if request.is_part else store.kv.find_excluded(request.key_prefix)))
     keys, times, time = feed.list_keys_after(request.since), feed.list_key_times(), ""
     seen: set[str] = set()
