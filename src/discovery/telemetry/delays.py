@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 from discovery.tasks import runtime
 
 SLOW_SECONDS: Final = 1.0
-"""Duration above which a request is logged."""
+"""Duration above which a request is logged as slow."""
 _MIN_DELAY_SECONDS: Final = 0.02
 _MAX_DELAYS: Final = 256
 
@@ -18,7 +18,10 @@ RequestKind = Literal["write", "read", "other"]
 
 
 class SlowRequest(NamedTuple):
-    """Request that has just ended. It waited for servers during `server_seconds`. `fields` describe it in the log."""
+    """Slow request that has just ended.
+
+    `seconds` is its total duration, and `server_seconds` the part spent waiting for servers. `fields` are for its log line.
+    """
 
     fields: dict[str, object]
     kind: RequestKind
@@ -53,6 +56,9 @@ class Delays:
             self._operation, self._started = operation, now
 
     def relative_to(self, now: float) -> list[Period]:
-        """Return the periods, including an unfinished one, as offsets from `now`, so that other machines can use them."""
+        """Return the periods, including an unfinished one, as offsets from `now`.
+
+        Unlike times of the monotonic clock, offsets can be sent to another machine.
+        """
         unfinished = [] if self._operation is None else [(self._started, now)]
         return [(start - now, end - now) for start, end in (*self._periods, *unfinished)]

@@ -172,7 +172,11 @@ class Histogram(Sample):
 
 
 class Gauge:
-    """Current value: the last one that was `set`, or the result of `read`, which returns None if it is unknown."""
+    """Instrument that reports a current value.
+
+    The value is the result of the function `read`, which returns None if it is unknown. Without `read`, it is the last value
+    passed to `set`.
+    """
 
     __slots__ = ("_value", "read")
 
@@ -200,7 +204,8 @@ T = TypeVar("T", Counter, Sample)
 class Family(Generic[T]):
     """Set of instruments for one metric, with one instrument (a child) for each combination of label values.
 
-    Values that are too long, or exceed the maximum number of children, share the child `other`.
+    If a label value is too long, or the family already has `_MAX_CHILDREN` children, a new combination gets no child of its own.
+    It is counted in a shared child whose labels all have the value `other`.
     """
 
     def __init__(self, make: Callable[[], T], labels: Sequence[str]) -> None:

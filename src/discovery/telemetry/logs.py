@@ -174,10 +174,11 @@ class JsonLines(io.TextIOBase):
 
 
 class LogFile(logging.Handler):
-    """Log files, rotated by size and age.
+    """Handler that writes log files, and rotates them by size and age.
 
-    The name is `path` with the time in nanoseconds before its extension. A path that ends in `/` gets the name `consul-`, and one
-    without extension gets `.log`. At most `max_files` older files remain (0: all, -1: none). The folder must exist.
+    Each file name contains its creation time in nanoseconds: the `path` `logs/agent.log` gives `logs/agent-<time>.log`. The
+    default name is `consul`, for a path that ends in `/`, and the default extension is `.log`. At most `max_files` older files
+    are kept (0: all, -1: none). The folder must exist.
     """
 
     def __init__(
@@ -460,7 +461,10 @@ def _level_name(level: int) -> str:
 
 @lru_cache(maxsize=512)
 def _shorten(logger: str) -> str:
-    """Return the name of a logger as `LogOptions.sublevels` has it: without the folder `features`, for example."""
+    """Return a logger's name without the package names that `_FOLDER` matches, such as `features`.
+
+    The keys of `LogOptions.sublevels` have this short form.
+    """
     return _FOLDER.sub("discovery.", logger)
 
 

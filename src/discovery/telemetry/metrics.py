@@ -92,10 +92,11 @@ class _Series(msgspec.Struct, frozen=True):
 
 
 class Metrics:
-    """All series of an agent. Those without labels exist from the start, except the gauges of the leader.
+    """All metrics of an agent. Use this class only on the event loop.
 
-    `host` is part of the names of gauges (empty: `telemetry.disable_hostname`). `node` is the value of the label `node`.
-    `of_features` are the series that features declare. Use this class only on the event loop.
+    Series without labels are reported from the start, except for the gauges that only the leader reports. `host` is the host name
+    that is included in the names of gauges. It is empty if `telemetry.disable_hostname` is set. `node` is the value of the label
+    `node`. `of_features` are the series that features declare.
     """
 
     def __init__(
@@ -190,7 +191,7 @@ class Metrics:
         return instrument
 
     def read_gauge(self, name: str) -> float | None:
-        """Return the value of a gauge of another feature. None: it has no value, or the program lacks that feature."""
+        """Return the value of a gauge that a feature has declared, or None if the gauge is missing or has no value."""
         gauge = self._of_features.get(name)
         return gauge.value if isinstance(gauge, Gauge) and gauge.has_value else None
 
@@ -394,14 +395,20 @@ class Metrics:
         self.certificate_days_left: dict[tuple[str, ...], Gauge] = {}
         """Gauges by the file and the subject of a certificate."""
         self.certificate_actions: dict[tuple[str, ...], Callable[[], str]] = {}
-        """Functions that return what the operator must do now about a certificate, if anything, by its file and subject."""
+        """Functions that return what the operator must do now about a certificate, if anything.
+
+        The key is the file and the subject of the certificate.
+        """
         text, labels = "Days until a certificate expires", ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
         self.task_failures = self._counter("runtime.task_failures", "Unexpected exceptions in tasks, threads and callbacks")
         self.loop_lag = self._sample("runtime.loop_lag", "Delay of the event loop")
         self.loop_delays = Delays()
         self.usage = Usage()
-        """Time that each client has used on the event loop. The agent replaces this empty record with its scheduler's."""
+        """Time that each client has used on the event loop.
+
+        This is an empty placeholder until the agent replaces it with the `Usage` of its `WorkScheduler`.
+        """
         text = "Share of the last 10 s in which work has waited for the event loop"
         self._gauge("runtime.saturation", text).read = lambda: self.usage.measure_saturation()
         text = "Share of the last 10 s that one of the three busiest pairs of client and endpoint has used"
@@ -496,7 +503,10 @@ class Metrics:
         )
 
     def list_alert_series(self) -> Iterator[Series]:
-        """Yield the series with the names that alerting rules for Raft use. The filter does not apply to them."""
+        """Yield the four Raft series whose names are fixed, because alerting rules use them.
+
+        `telemetry.prefix_filter` does not apply to these series.
+        """
         yield unlabelled("raft_leader_elections_total", "counter", "Elections that this server won", self.raft_leader_elections)
         text = "Seconds since the last message from a leader; 0 on the leader"
         yield unlabelled("raft_leader_last_contact_seconds", "gauge", text, self.raft_leader_last_contact)
@@ -525,7 +535,10 @@ class Metrics:
         return {"Timestamp": stamp, "Gauges": gauges, "Points": [], "Counters": counters, "Samples": samples}
 
     def list_instruments(self, *, with_host: bool) -> Iterator[tuple[str, dict[str, str], Instrument, bool]]:
-        """Yield name, labels and instrument of all series, and whether the filter allows them. The caller may pause."""
+        """Yield a tuple for each series: its name, its labels, its instrument, and whether the prefix filter allows it.
+
+        The caller may let other tasks run while it iterates.
+        """
         for series in self._series:
             name = self._full_name(series) if with_host else self._prefix + series.name
             is_allowed = self._allows(series)

@@ -66,7 +66,8 @@ def configure_heap() -> None:
 def release_free_memory() -> None:
     """Return the free pages of the C allocator to the system. Call this in a thread.
 
-    A process of more than a gigabyte keeps them for later data, because the pause could cause an election.
+    Do nothing if the process is larger than a gigabyte. Returning the pages would then block it for so long that Raft might start
+    an election.
     """
     if read_resident_bytes() <= _MAX_RELEASED_BYTES and (trim := _find_c_function("malloc_trim")):
         trim(0)

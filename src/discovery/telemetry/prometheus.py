@@ -84,7 +84,10 @@ class _Collector(NamedTuple):
 
 
 def _list_samples(kind: Kind, child: Value) -> Iterator[tuple[str, dict[str, str], float]]:
-    """Yield the suffix of the name, additional labels and the value. Only summaries use the scale of their instrument."""
+    """Yield the Prometheus samples of one instrument, each as (suffix of the metric's name, additional labels, value).
+
+    The values of a summary are multiplied by the instrument's `scale`. Those of other kinds are not.
+    """
     if not isinstance(child, Sample):
         yield "", {}, child.total if isinstance(child, Counter) else child.value if isinstance(child, Gauge) else child
         return

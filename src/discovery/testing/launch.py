@@ -24,7 +24,7 @@ _START_ATTEMPTS: Final = 3
 
 
 class StartFailed(Exception):
-    """Agent that exited or did not become ready. The text includes its output."""
+    """Error for an agent that has exited during its start, or was not ready in time. The text includes the agent's output."""
 
 
 @contextmanager
@@ -64,7 +64,8 @@ def _start(config: Mapping[str, Any], cleanup: ExitStack, timeout_seconds: float
 def _reserve_port() -> Iterator[int]:
     """Reserve a free TCP port by binding a socket to it, so that the system does not hand it out again.
 
-    The agent can still open the port, because this socket never listens. BSD allows that only for the wildcard address.
+    The agent can still listen on the port, because this socket has `SO_REUSEADDR` and never listens. The socket binds the
+    wildcard address, because on BSD systems the agent's bind would fail if both sockets had the same address.
     """
     with socket.socket() as reservation:
         reservation.bind(("", 0))

@@ -1,7 +1,7 @@
 """Script that cleans up after a test agent, even if the test process is killed.
 
-Arguments: the ID of the test process, the temporary directory, and the command of the agent. The start of the agent waits for the
-imports of this script, so it has few.
+Its arguments are the ID of the test process, the temporary directory, and the command of the agent. It imports few modules,
+because each import delays the start of the agent.
 """
 
 import os
@@ -25,7 +25,7 @@ def supervise(parent: int, command: list[str]) -> None:
 
 
 def _stop(agent: int) -> None:
-    """Give the agent time to end its script checks, and then kill it."""
+    """Send SIGTERM, so that the agent can end its script checks. Kill the agent if it still runs after `_STOP_SECONDS`."""
     os.kill(agent, signal.SIGTERM)
     deadline = time.monotonic() + _STOP_SECONDS
     while not _has_exited(agent):

@@ -14,7 +14,7 @@ from .tls_handshake import TlsFailure, describe_tls_error
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 
 WRITE_TIMEOUT_SECONDS: Final = 10.0
-"""Maximum time for which a peer may accept no data while data waits to be sent to it."""
+"""Maximum time for which a connection may stay congested, because its peer does not read, before it is aborted."""
 
 HIGH_WATER_BYTES: Final = 1 << 20
 """Number of unsent bytes above which a connection is congested."""
@@ -32,7 +32,10 @@ class Connection(asyncio.Protocol):
     """
 
     sends_first_message: ClassVar[bool] = False
-    """Whether the peer must send a complete message soon after the type byte. The subclass then calls `confirm` for it."""
+    """Whether the peer must send a complete message soon after the type byte.
+
+    A subclass that sets this must call `confirm` when the message arrives. Otherwise the connection is aborted.
+    """
 
     def __init__(self, write_timeout: float = WRITE_TIMEOUT_SECONDS) -> None:
         self.transport: asyncio.Transport
@@ -92,12 +95,12 @@ class Connection(asyncio.Protocol):
 
     @property
     def peer_host(self) -> str:
-        """IP address of the peer. An IPv4 address is in the usual notation, also on a listener for IPv6. Empty if unknown."""
+        """IP address of the peer, or an empty text if it is unknown. An IPv4-mapped IPv6 address is returned as plain IPv4."""
         return remove_mapped_prefix(self._peer_address[0]) if self._peer_address else ""
 
     @property
     def closing(self) -> bool:
-        """Whether no more data can be sent."""
+        """Whether the connection is closed or being closed, so that sending is no longer possible."""
         return self.closed.is_set() or self.transport.is_closing()
 
     def _on_write_timeout(self) -> None:

@@ -27,9 +27,10 @@ RAFT: Final = 0xD1
 """Raft between our servers."""
 
 CHILD_PROCESS: Final = 0xD2
-"""Connection to a child process of our server, whose number is the next byte.
+"""Connection that the server passes to one of its child processes. The next byte is the number of the process.
 
-The process replies with this byte. Then the connection starts again with a type byte, as at the server port.
+The child process confirms by sending the byte `CHILD_PROCESS` back. The client then sends another type byte, as on a new
+connection to the server port.
 """
 
 UNSUPPORTED: Final = {

@@ -67,16 +67,17 @@ class Dialer:
 
     @property
     def connect_seconds(self) -> float:
-        """Time that connecting to the most distant server takes at best, which is at least one round trip.
+        """Time needed to connect to the most distant server, which is at least one round trip.
 
-        It is 0 before the first connection.
+        The dialer remembers its fastest connection time for each server. This is the largest of those times, or 0 before the
+        first connection.
         """
         return max(self._fastest_seconds.values(), default=0.0)
 
     def for_datacenter(self, datacenter: str) -> "Dialer":
-        """Return a dialer for the servers of another datacenter, whose certificates contain its name.
+        """Return a dialer for the servers of another datacenter. It expects that datacenter's name in their certificates.
 
-        The system chooses the source address, because the way there may start at a different interface.
+        The new dialer ignores `bind_address`, because the route to another datacenter may use a different network interface.
         """
         return Dialer(self._tls, timeout=self._timeout, datacenter=datacenter)
 
@@ -177,7 +178,10 @@ class Dialer:
 
 
 async def _select_process(sock: socket.socket, process: int) -> None:
-    """Wait until a child process of the server has the connection. Raises `ConnectionRefusedError` if it does not run."""
+    """Ask the server to pass the connection to one of its child processes, and wait until that process confirms.
+
+    Raises `ConnectionRefusedError` if the process is not running.
+    """
     loop, reply = asyncio.get_running_loop(), b""
     with suppress(ConnectionResetError, BrokenPipeError):
         await loop.sock_sendall(sock, bytes([CHILD_PROCESS, process]))

@@ -22,7 +22,10 @@ async def load_parser() -> None:
 
 
 async def apply_filter(expression: str, record_type: type, items: Sequence[T]) -> list[T]:
-    """Return the items that match `expression`, or all items if it is empty. Pauses if there are many."""
+    """Return the items that match `expression`, or all items if it is empty.
+
+    Other tasks can run while a long list is filtered.
+    """
     if not expression:
         return list(items)
     await load_parser()
@@ -49,7 +52,10 @@ async def filter_node_service_list(expression: str, reply: IndexedNodeServiceLis
 async def list_matching_services(
     expression: str, node_meta: Mapping[str, str] | None, instances: Sequence[CheckServiceNode]
 ) -> dict[str, list[str]]:
-    """Return the tags of the matching instances by service name. The selectors are the fields of `ServiceNode`."""
+    """Return a dict from service name to tags, for the instances that match both `expression` and `node_meta`.
+
+    The expression may refer to the fields of `ServiceNode`.
+    """
     await load_parser()
     matches = compile_filter(expression, ServiceNode)
     tags_by_service: dict[str, dict[str, None]] = {}

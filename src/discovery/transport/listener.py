@@ -9,16 +9,20 @@ event loop for 1 to 4 ms. At the same moment, these servers need new Raft connec
 agents that are already connected. Without replies, those agents would connect again and add more handshakes.
 
 The rule: the listener accepts every connection without delay, but may delay its *handshake*, which is the setup of TLS, if any,
-and of the protocol. The handshake of another server starts at once. All other handshakes wait in one queue. The `WorkScheduler`,
-which divides the time of the event loop among clients, treats this whole queue as a single client.
+and of the protocol. The handshake of another server starts at once. The listener recognizes a server by its IP address, which is
+known from the Raft configuration or from gossip (`is_server`). All other handshakes wait in one queue. The `WorkScheduler`, which
+divides the time of the event loop among clients, gives this whole queue only the share of a single client.
 
 1. The leader fails, and 2,000 of its agents connect to server B with TLS. B accepts them all, and queues their handshakes.
-2. Server C connects to B for the election. B knows that C's IP address is a server's, so this handshake skips the queue.
+2. Server C connects to B for the election. C's IP address is in B's Raft configuration, so this handshake skips the queue.
 3. B starts the queued handshakes a few at a time. In between, it replies to the agents that are connected.
 4. B refuses a TLS connection that has waited for `MAX_QUEUE_SECONDS`, because its agent is about to time out. The agent retries.
 
-It would be simpler to accept connections slowly, and leave the others in the kernel's queue. But the listener learns the address
-of a peer only by accepting its connection, so C would wait behind the 2,000 agents.
+The queue has no maximum length. Only the connections of each IP address (`max_per_client`) and the waiting time of TLS
+connections (step 4) are limited. A connection without TLS stays in the queue until its turn comes.
+
+It would be simpler to accept connections slowly, and let the rest wait in the kernel's listen backlog. But the listener learns
+the address of a peer only by accepting its connection, so C would wait behind the 2,000 agents.
 """
 
 import asyncio
@@ -51,8 +55,8 @@ _ACCEPTED_AT_ONCE: Final = 64
 HANDSHAKES_AT_ONCE: Final = 4
 """Maximum number of handshakes that wait for the `WorkScheduler` at the same time.
 
-The scheduler cannot limit handshakes by itself: the event loop spends their 1 to 4 ms later, where the scheduler does not measure
-the time.
+The scheduler alone would start too many handshakes at once. It measures only the start of a handshake, which is cheap, and not
+the 1 to 4 ms that TLS takes in later event loop iterations.
 """
 _MAX_TURN_SECONDS: Final = 0.1
 """Maximum time for which a handshake waits for the `WorkScheduler`.
@@ -74,12 +78,12 @@ _NEW_CONNECTIONS: Final = "new connections"
 _RETRY_SECONDS: Final = 0.1
 """Pause after a failure to accept, which usually means that the process has too many open files."""
 _LOGGED_AT_ONCE: Final = 5
-"""Maximum number of refused connections that are logged in a burst. They may have different reasons."""
+"""Maximum number of refused connections that are logged in a burst. It is more than 1 because their reasons may differ."""
 
 _MIN_SILENCE_SECONDS: Final = 1.0
-"""Minimum age of a connection that is closed because it has not delivered a complete message yet.
+"""Minimum age at which a connection without a complete message may be closed to make room for a new connection.
 
-The listener closes such a connection only if its client opens another one while it is at its connection limit.
+The listener does this only if both connections come from the same client, and that client is at its connection limit.
 """
 
 CreateConnection = Callable[[], Connection]
@@ -104,7 +108,7 @@ class _Slot:
 
     @property
     def is_silent(self) -> bool:
-        """Whether the client has not sent a complete message yet."""
+        """Whether the connection is still waiting for the client's first complete message."""
         return self.connection is None or (self.connection.sends_first_message and not self.connection.confirmed)
 
     def close(self) -> None:
@@ -206,7 +210,7 @@ class Listener:
             self._admit(sock, address)
 
     def take_over(self, sock: socket.socket) -> None:
-        """Accept, in a child process, a connection that its server has passed on."""
+        """Start to serve a connection that the server's main process has passed to this child process."""
         try:
             address = sock.getpeername()
             sock.send(bytes([CHILD_PROCESS]))
@@ -471,7 +475,10 @@ async def _wait_until_readable(sock: socket.socket) -> None:
 
 
 def _is_closed_by_peer(sock: socket.socket) -> bool:
-    """Return whether the peer has closed the connection. `recv` would report that only after the unread data."""
+    """Return whether the peer has closed the connection, even if the socket still has unread data.
+
+    This uses `poll`, because `recv` reports the end of a connection only after all data has been read.
+    """
     poll = select.poll()
     # Only Linux has this event. Errors and resets are reported in any case.
     poll.register(sock, getattr(select, "POLLRDHUP", select.POLLHUP))
@@ -479,10 +486,10 @@ def _is_closed_by_peer(sock: socket.socket) -> bool:
 
 
 async def _attach(create: CreateConnection, sock: socket.socket, context: ssl.SSLContext | None = None) -> Connection:
-    """Create the protocol and the transport of a socket. If the caller is cancelled, finish that and then close them.
+    """Create the protocol and the transport of a socket, and return the protocol.
 
-    If its creation were interrupted, a transport of uvloop would never report the loss of the connection, and the connection's
-    timers and buffers would remain.
+    If the caller is cancelled, the creation still runs to its end, and the transport is then aborted. A uvloop transport whose
+    creation is interrupted would never call `connection_lost`, so the connection's timers and buffers would leak.
     """
     # With TLS, uvloop returns its own protocol instead of this one.
     connection = create()

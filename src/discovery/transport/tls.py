@@ -84,7 +84,7 @@ class TlsOptions(msgspec.Struct, frozen=True, kw_only=True):
     issues_certificates: bool = False
     """Whether clients without a certificate may connect to request one (`auto_encrypt.allow_tls`)."""
     awaits_certificate: bool = False
-    """Whether a server issues the certificate, so that there are no files (`auto_encrypt.tls`)."""
+    """Whether this agent gets its certificate from a server (`auto_encrypt.tls`), instead of reading it from files."""
 
 
 class InvalidTls(ValueError):
@@ -247,7 +247,7 @@ class Tls:
         return _server_name(self._options, datacenter)
 
     def expected_name(self, address: str, datacenter: str | None) -> str:
-        """Return the name to ask for in a handshake with the server at `ip:port`."""
+        """Return the name that the certificate of the server at `ip:port` is expected to have. It may be the IP address."""
         if self._options.verify_server_address and not self._options.verify_server_hostname:
             return address.rpartition(":")[0].strip("[]")
         return self.server_name(datacenter)
@@ -284,7 +284,7 @@ class Tls:
         return not any(name[0] == "URI" and "/svc/" in str(name[1]) for name in certificate.get("subjectAltName", ()))
 
     def find_server_refusal(self, tls_session: ssl.SSLObject) -> TlsFailure | None:
-        """Return why the certificate of an incoming connection is not that of a local server, or None if it may be one."""
+        """Return the reason why the peer's certificate cannot belong to a server of this datacenter, or None if it can."""
         certificate = tls_session.getpeercert() or {}
         if self.server_name_setting and ("DNS", self.server_name()) not in certificate.get("subjectAltName", ()):
             return TlsFailure(f"certificate that does not contain the name {self.server_name()}", self.server_name_setting)

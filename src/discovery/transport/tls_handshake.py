@@ -29,7 +29,7 @@ class TlsFailure(NamedTuple):
     setting: str
 
     def describe(self, peer: str) -> str:
-        """Return the text of an error, which `FAILED_HANDSHAKE` matches."""
+        """Return the error text for a failed handshake with `peer`. The pattern `FAILED_HANDSHAKE` must match this text."""
         return f"TLS handshake with {peer} failed: {self.reason} (setting: {self.setting})"
 
 
@@ -75,7 +75,7 @@ class HandshakeRefused(Exception):
 
 
 class _NameRefused(ssl.SSLError):
-    """Valid certificate without one of the allowed names."""
+    """Error for a peer whose certificate is valid, but has none of the allowed names."""
 
     failure: TlsFailure
 
@@ -115,8 +115,9 @@ class _AlertingSession(ssl.SSLObject):
     def read(self, len: int = 1024, buffer: Any = None) -> bytes:
         """Return decrypted data. On a snapshot connection, treat the client's `close_notify` as if no data had arrived yet.
 
-        Agents send it after their request, and then wait for the reply. The event loop would close both directions.
-        It may arrive together with the type byte, before the connection has its protocol.
+        Agents send `close_notify` after their snapshot request, and then wait for the reply. If the event loop saw this alert, it
+        would close both directions, and the reply would be lost. The alert may arrive before the connection has its protocol, so
+        this method itself recognizes a snapshot connection by its type byte.
         """
         try:
             data = super().read(len, buffer)
@@ -165,7 +166,10 @@ class AlertingContext(ssl.SSLContext):
     allowed_hosts: Sequence[str] = ()
 
     def find_name_refusal(self, session: ssl.SSLObject) -> TlsFailure | None:
-        """Return why the verified certificate of a peer lacks an allowed name, or None. Source: etcd's options of that name."""
+        """Return why the peer's certificate fails the check of `allowed_common_names` or `allowed_hosts`, or None if it passes.
+
+        Source: etcd's options for allowed common names and host names.
+        """
         if not (self.allowed_common_names or self.allowed_hosts):
             return None
         certificate: Any = session.getpeercert() or {}
@@ -216,8 +220,9 @@ def _is_name_of(host: str, kind: str, name: object) -> bool:
 def is_from_added_authority(session: ssl.SSLObject) -> bool:
     """Return whether the peer's certificate may have been accepted only because of `AlertingContext.add_authorities`.
 
-    The root of the chain that OpenSSL has verified decides, because any authority can copy the name of another one. A resumed
-    session has no chain. Agents do not resume sessions.
+    This compares the root certificate of the verified chain, and not the issuer's name, which any authority could copy. A resumed
+    session has no chain, so the result is True if any authorities were added. That does not affect agents, because they never
+    resume sessions.
     """
     context = session.context
     if not (isinstance(context, AlertingContext) and context.added_authorities):

@@ -27,10 +27,10 @@ _SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 1 << 63, _CHECKSUMS: 4096}
 VERSION: Final = 1
 """Highest archive version that can be read. The archives of Consul and of release 0.2.0 have this version."""
 OWN_VERSION: Final = -1
-"""Version of the archives that our servers write, chosen so that Consul refuses them without harm.
+"""Version of the archives that our servers write. It is chosen so that Consul refuses to restore them.
 
-Consul checks the version before it replaces its state. If it accepted the version, our `state.bin` would end its process. With
-version 0, Consul would first cancel its unfinished writes.
+Consul must refuse them, because reading our `state.bin` would end its process. Consul also refuses version 0, but only after it
+has cancelled its unfinished writes.
 """
 _CHUNK_BYTES: Final = 256 * 1024
 _MAX_PADDING_BYTES: Final = 64 * 1024
@@ -163,7 +163,7 @@ def verify(file: BinaryIO) -> ArchiveMeta:
 
 
 def read_state(file: BinaryIO) -> Iterator[bytes]:
-    """Yield the state of a verified archive in chunks. Only the last one has less than 256 KiB."""
+    """Yield the content of `state.bin` from a verified archive, in chunks of 256 KiB. The last chunk may be shorter."""
     return (chunk for name, chunk in _read_members(file) if name == _STATE and chunk)
 
 
@@ -241,7 +241,10 @@ def _check_gzip_header(start: bytes) -> None:
 
 
 class EndFinder:
-    """Search for the end of an archive of unknown size. It checks only the gzip stream, which has a checksum of its own."""
+    """Detector for the end of an archive that arrives in chunks, and whose size is unknown.
+
+    It checks only the gzip stream and its checksum, and not the files inside.
+    """
 
     def __init__(self) -> None:
         self._decompressor = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
@@ -260,7 +263,7 @@ class EndFinder:
         return self._decompressor.eof
 
     def refuse_incomplete(self) -> NoReturn:
-        """Raise the `RequestFailed` that `verify` would raise for the chunks so far."""
+        """Raise `RequestFailed` because the data has ended before the end of the archive. `verify` raises the same error."""
         _check_gzip_header(self._start)
         _refuse("unexpected EOF")
 

@@ -27,10 +27,13 @@ class Limits(NamedTuple):
 REQUEST: Final = Limits(values=262_144, containers=16_384)
 """Limits for one request. They allow a registration with 5,000 checks."""
 BULK_REQUEST: Final = Limits(values=2_097_152, containers=262_144)
-"""Limits for a request with many registrations. They only exclude requests that consist of empty objects."""
+"""Limits for a request with many registrations.
+
+They are so high that they only stop abusive requests, such as a long list of empty objects.
+"""
 
 _PART: Final = Limits(values=65_536, containers=8192)
-"""Limits for each element of a long list, and for the rest of the request. Each of them is decoded in one step."""
+"""Limits for a part that is decoded in one step: one element of a long list, or the request without that list."""
 _MAX_DEPTH: Final = MAX_NESTING + 8
 """Maximum depth of nested lists and maps.
 

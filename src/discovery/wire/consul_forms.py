@@ -48,9 +48,9 @@ _FROM_GO: Final[dict[str, Callable[[Any], object]]] = {
     "Weight": round_weight,
     "Hash": lambda value: value,
 }
-"""Functions that convert a value from Consul's form to ours, by field name.
+"""Functions that convert a value from Consul's form to ours. The key is the field name.
 
-Durations stay numbers, because the records of configuration entries accept numbers.
+Durations need no conversion, because our records of configuration entries also accept them as numbers.
 """
 
 _FREE_FORM: Final = frozenset({"Meta", "LegacyMeta", "ServiceMeta", "Config", "ProxyConfig", "Arguments", "Add", "Set"})
@@ -59,7 +59,7 @@ _POINTERS: Final = {
     "Limits": ("MaxConnections", "MaxPendingRequests", "MaxConcurrentRequests"),
     "PassiveHealthCheck": ("EnforcingConsecutive5xx", "MaxEjectionPercent", "BaseEjectionTime"),
 }
-"""Fields in which 0 means something different from a missing value, by the name of their parent field."""
+"""Fields in which 0 means something different from a missing value. The key is the name of their parent field."""
 
 _AUTOPILOT_GROUPS: Final = {
     "Server": ("ID", "Name", "Address", "NodeStatus", "NodeType", "Version", "Meta"),
@@ -86,9 +86,9 @@ _USES: Final = {
     (key := go_msgpack.encode(name)): re.compile(key + rb"(?![\xa0\xc0\xc2]" + (rb"|\xa7default)" if name in _SCOPES else b")"))
     for name in _UNSUPPORTED
 }
-"""Regular expression for each unsupported field that finds it in an encoded request, by the encoded field name.
+"""Regular expressions that find the unsupported fields in an encoded request. The key is the encoded field name.
 
-It does not match if the value is an empty text, nil, false, or the default namespace or partition.
+An expression does not match if the field's value is an empty text, nil, false, or the default namespace or partition.
 """
 
 
@@ -153,7 +153,7 @@ def to_record(document: object, record_type: type[T]) -> T:
 
 
 def to_go(value: Any, field: str = "") -> Any:
-    """Return a document with Go's times and durations."""
+    """Return a copy of a document in which times and durations are converted from our text form to Consul's form."""
     if field in _FREE_FORM:
         return remove_nulls(value)
     if isinstance(value, dict):

@@ -192,7 +192,10 @@ def _from_builtin(value_type: type, value: Any) -> Any:
 
 
 def decode_in_steps(data: Buffer, value_type: type[T]) -> Generator[None, None, T]:
-    """Decode one object like `decode`, and yield so that the caller can pause. Only the lists of a Struct are divided."""
+    """Decode one Struct like `decode`, but in steps, so that the caller can let other tasks run in between.
+
+    The generator yields after each batch of items of a list field. All other fields are decoded together in the last step.
+    """
     with memoryview(data) as view:
         lists = _list_fields(cast(Hashable, value_type))
         scanner = _Scanner(view)
@@ -218,7 +221,7 @@ def decode_in_steps(data: Buffer, value_type: type[T]) -> Generator[None, None, 
 
 @cache
 def _list_fields(struct_type: Hashable) -> dict[bytes, tuple[str, Callable[[Buffer], Any]]]:
-    """Return the attribute name and the decoder of each field that is a list, by its encoded name."""
+    """Return the attribute name and the decoder of each list field of a Struct. The key is the encoded field name."""
     fields: dict[bytes, tuple[str, Callable[[Buffer], Any]]] = {}
     for field in msgspec.structs.fields(cast(type[msgspec.Struct], struct_type)):
         for kind in get_args(field.type) if get_origin(field.type) in (Union, UnionType) else (field.type,):
@@ -256,7 +259,7 @@ class _Scanner:
         self._read(self._unpacker.skip)
 
     def read_batches(self, count: int) -> Iterator[tuple[memoryview, int]]:
-        """Yield the next `count` objects in batches, each with its length."""
+        """Yield the next `count` objects in batches. Each batch is a pair: the encoded objects, and how many they are."""
         start, length = self.position, 0
         for _ in range(count):
             self._read(self._unpacker.skip)

@@ -44,7 +44,7 @@ def _encode_delimited(number: int, value: str | bytes) -> bytes:
 
 
 def encode_map(entries: Mapping[str, str | bytes] | None) -> list[bytes]:
-    """Return the value of a map field."""
+    """Encode the entries of a protobuf map. The result can be passed to `encode_message` as the value of a field."""
     return [encode_message({1: key, 2: value}) for key, value in (entries or {}).items()]
 
 

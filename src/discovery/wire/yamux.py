@@ -26,11 +26,11 @@ import msgspec
 
 INITIAL_WINDOW: Final = 262_144
 LARGE_WINDOW: Final = 16 << 20
-"""Window for trusted peers. It allows about 50 MiB per second at a round trip of 300 ms."""
+"""Maximum flow control window of a stream for trusted peers. It allows about 50 MiB per second at a round trip of 300 ms."""
 ACCEPT_BACKLOG: Final = 256
-"""Default for the maximum number of open streams that the peer has opened.
+"""Default limit for the number of streams from the peer that may be open at the same time.
 
-Other implementations limit only the streams that wait to be accepted.
+In other yamux implementations, the accept backlog limits only the streams that have not been accepted yet.
 """
 
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)

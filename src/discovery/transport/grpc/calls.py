@@ -1,7 +1,8 @@
 """Interface between the transports (gRPC, JSON gateway) and the services. All messages are encoded protobuf.
 
-A service adds its handlers to the `Router`. A transport subclasses `Call`, creates one for each request, and passes on what the
-client does with `feed`, `end_requests`, `notify_writable` and `cancel`.
+A *handler* is the Python function that serves the calls of one gRPC method. A service adds its handlers to the `Router`. A
+transport subclasses `Call`, and creates an instance for each call. It reports what the client does by calling `feed`,
+`end_requests`, `notify_writable` and `cancel`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ DirectHandler: TypeAlias = Callable[[bytes, "Call"], None]
 UnaryHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[bytes]]
 ServerStreamHandler: TypeAlias = Callable[[bytes, "Call"], Awaitable[None]]
 StreamHandler: TypeAlias = Callable[["Call"], Awaitable[None]]
-"""Function that serves a call in which client and server both send any number of messages."""
+"""Handler for a bidirectional stream, in which client and server both send any number of messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +40,10 @@ class Metadata:
     """Whether the client has sent `hasleader: true`."""
     token: str = field(default="", repr=False)
     common_name: str = ""
-    """Name in the verified certificate of a gRPC client, if the port reads it."""
+    """Common name in the client's verified TLS certificate. It is empty unless the port sets `reads_common_name`."""
     min_query_index: bytes = b""
     max_query_time: bytes = b""
-    """Headers with which Consul's agents make a call a blocking query."""
+    """Values of the headers `min-query-index` and `max-query-time`, which Consul's agents send for a blocking query."""
     is_anonymous: bool = field(init=False)
     size: int = field(init=False, compare=False)
     """Total length of the token and the blocking query headers, whose sizes the client controls."""
@@ -55,7 +56,7 @@ class Metadata:
 
 @dataclass(slots=True)
 class CallCounts:
-    """Calls of one method over all transports, for the metrics."""
+    """Statistics of the calls of one gRPC method, summed over all transports, for the metrics."""
 
     started: int = 0
     ended: list[int] = field(default_factory=lambda: [0] * len(Status))
@@ -70,7 +71,7 @@ class CallCounts:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """Handler of one method. `path` has the form `/grpc.health.v1.Health/Check`."""
+    """Entry of the `Router` for one gRPC method. `path` has the form `/grpc.health.v1.Health/Check`."""
 
     path: str
     kind: Kind
@@ -79,10 +80,11 @@ class Route:
 
 
 class Router:
-    """Methods of all services, by gRPC path.
+    """Table of the handlers of all services. The key is the path of the gRPC method that a handler serves.
 
-    Every handler may raise `GrpcError`. A coroutine ends its call by returning. It is cancelled when the call
-    ends in another way: the client cancels or disconnects, the deadline passes, or `Call.fail` is used.
+    Any handler may raise `GrpcError` to fail its call. All handlers except those of `add_direct` are async. When an async handler
+    returns, its call ends. If the call ends first, the handler is cancelled. That happens when the client cancels or disconnects,
+    the deadline passes, or `Call.fail` is called.
     """
 
     def __init__(self) -> None:
@@ -156,7 +158,7 @@ class Call(ABC):
             self._task = start_task(charge(self.client, self.route.path, self._run(work)))
 
     def start_after(self, check: Callable[[], Awaitable[None]], start: Callable[[], None]) -> None:
-        """Run `check` in a task, and then `start` the handler. An error of either ends the call."""
+        """Run `check` in a task, and then call `start` to start the handler. If either function raises, the call fails."""
 
         async def run() -> None:
             try:
@@ -197,7 +199,10 @@ class Call(ABC):
         self._held_bytes = size
 
     async def drain(self) -> None:
-        """Wait until the call is writable or has ended. If that is already so, return without letting other tasks run."""
+        """Wait until the call is writable or has ended.
+
+        If there is no need to wait, return without yielding to the event loop.
+        """
         while not (self.has_ended or self.is_writable):
             self._writable = self._writable or asyncio.Event()
             self._writable.clear()
@@ -206,7 +211,7 @@ class Call(ABC):
     @property
     @abstractmethod
     def is_writable(self) -> bool:
-        """Whether the client has read enough of the previous responses."""
+        """Whether the handler may send another response, because the client has read enough of the previous responses."""
 
     # --- For transports -----------------------------------------------------------------------------------------------
 

@@ -23,9 +23,9 @@ from .options import GrpcOptions
 
 HANDSHAKE_SECONDS: Final = 20.0
 MAX_OVERHEAD_FRAMES: Final = 10_000
-"""Maximum number of frames per second that advance no call, such as resets and settings.
+"""Maximum number of frames per second that carry no data of a call, such as RST_STREAM and SETTINGS.
 
-Further input is delayed and not refused, because an honest client may cancel many calls.
+Above this rate, the server pauses reading. It does not close the connection, because a legitimate client may cancel many calls.
 """
 _MAX_EARLY_PINGS: Final = 2
 _PING_DELAY_SECONDS: Final = 0.25
@@ -84,11 +84,14 @@ class GrpcConnection(asyncio.Protocol):
 
     @property
     def has_handshake(self) -> bool:
-        """Whether the client has sent the preface and its settings."""
+        """Whether the client has sent the HTTP/2 connection preface and its SETTINGS frame."""
         return self._receiver.has_settings
 
     def _read_common_name(self) -> str:
-        """Return the user that the client's verified certificate names. As in Go, the last of several names counts."""
+        """Return the common name in the client's verified certificate, or an empty text.
+
+        If the certificate has several common names, return the last one, as Go does.
+        """
         certificate = self._transport.get_extra_info("peercert") if self._options.reads_common_name else None
         subject = certificate.get("subject", ()) if certificate else ()
         return str({name: value for part in subject for name, value in part}.get("commonName", ""))

@@ -32,7 +32,7 @@ class RequestHead:
 def interpret_headers(
     router: Router, options: GrpcOptions, common_name: str, headers: Mapping[bytes, bytes]
 ) -> RequestHead | bytes:
-    """Return the method and metadata that a request's headers name, or the encoded response headers that refuse it."""
+    """Return the route and the metadata of a request. If the request must be refused, return the encoded response headers."""
     if not _CONTENT_TYPE.match(headers.get(b"content-type", b"")):
         return _refuse(415, Status.INVALID_ARGUMENT, "expected the content type application/grpc, use HTTP/1.1 for JSON")
     if headers.get(b":method") != b"POST":
@@ -59,7 +59,7 @@ def encode_trailers(status: Status, text: str) -> bytes:
 
 
 def decode_timeout(encoded: bytes) -> float:
-    """Convert the compressed value of `grpc-timeout` to seconds. Raises `GrpcError`."""
+    """Convert the HPACK-encoded value of the header `grpc-timeout` to seconds. Raises `GrpcError`."""
     return parse_timeout(decode_string(encoded) or b"")
 
 

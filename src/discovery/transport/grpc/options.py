@@ -18,9 +18,9 @@ class GrpcOptions(msgspec.Struct, frozen=True, kw_only=True):
     stop_text: str = "the agent stops"
     """Error text with which streaming calls end when the port shuts down."""
     token_headers: tuple[bytes, ...] = (b"x-consul-token",)
-    """Headers with the caller's token. The first one with a value counts."""
+    """Names of the headers that may contain the caller's token. The first header that is not empty is used."""
     reads_common_name: bool = False
-    """Whether the certificate of a client identifies it."""
+    """Whether the common name in a client's TLS certificate is passed to the handlers, to identify the user."""
     max_calls: int = 100
     """Maximum number of open calls on one connection."""
     max_message_bytes: int = 2 * 2**20

@@ -24,9 +24,9 @@ _OPTIONS: Final = GrpcOptions()
 
 
 class GrpcServer:
-    """The agent's gRPC ports.
+    """Server for the agent's gRPC ports. It serves the gRPC health service and `handlers`.
 
-    They serve the health service, and `handlers` by gRPC path. `quota` limits the connections.
+    The keys of `handlers` are the paths of gRPC methods. `quota` limits the number of connections.
     """
 
     def __init__(self, quota: ClientQuota, handlers: Mapping[str, StreamHandler]) -> None:

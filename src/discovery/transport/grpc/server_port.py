@@ -37,7 +37,10 @@ _STATUSES: Final = {ViewInvalid: Status.ABORTED, NoLeader: Status.UNAVAILABLE, R
 
 @contextmanager
 def report_errors() -> Iterator[None]:
-    """Raise the errors of a handler as `GrpcError`. Consul's agents find the cause, such as `ACL not found`, in the text."""
+    """Raise a `GrpcError` in place of a `DiscoveryError` or `InvalidMessage` from the `with` block.
+
+    The error keeps its text, because Consul's agents recognize errors such as `ACL not found` by their text.
+    """
     try:
         yield
     except InvalidMessage as error:

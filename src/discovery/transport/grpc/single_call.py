@@ -18,7 +18,7 @@ from discovery.transport.rpc.client import NoReply, RpcError
 from discovery.wire.grpc import MESSAGE_PREFIX
 
 _MAX_REQUEST_BYTES: Final = 8192
-"""Limit for the message and the token, so that each fits into one frame."""
+"""Maximum size of the request message and of the token, so that each fits into one HTTP/2 frame."""
 
 
 class _Call(Connection):

@@ -81,10 +81,10 @@ class ListenerSet:
         return [(name[0], name[1]) for name in names if isinstance(name, tuple)]
 
     async def open(self, listeners: Sequence[Listener], factory: ProtocolFactory, quota: ClientQuota) -> None:
-        """Open further listeners. If one fails, close all listeners and raise its `OSError`.
+        """Open `listeners`, and add them to this set. If one fails, close the whole set and raise the `OSError`.
 
-        The protocols count their connections in `quota`. In addition to its connections, an IP address may have the same number
-        of unfinished TLS handshakes.
+        `quota` limits the connections of each IP address, which the protocols from `factory` must count. The same limit applies
+        separately to the unfinished TLS handshakes of each address.
         """
         try:
             for listener in listeners:

@@ -27,7 +27,10 @@ class Hello(msgspec.Struct, frozen=True):
     cluster_id: str = ""
     """Id of the sender's cluster. Empty if it knows none yet."""
     challenge: str = ""
-    """Text that the receiver must send back as `proof` to show that it receives data at its known address."""
+    """Challenge that the receiver must return as `proof` in its own `Hello`.
+
+    By returning it, the receiver proves that it really is reachable at the address that the sender has for it.
+    """
     proof: str = ""
     receiver: str | None = None
     """Raft node for which the connection is meant, if the process has several. It is empty for the server's main node.

@@ -36,7 +36,7 @@ _MIN_BACK_OFF_SECONDS: Final = 0.05
 _STABLE_SECONDS: Final = 5.0
 """Minimum age at which a connection counts as stable.
 
-If a stable connection is lost, the count of failures in a row, which lengthens the pause before reconnecting, starts again.
+The pause before reconnecting grows with each failure in a row. The loss of a stable connection resets this backoff.
 """
 
 
@@ -222,7 +222,10 @@ class RaftPeers:
 
 
 class _Peer:
-    """Connection to one peer, and the frames that wait for it. Do not connect before `retry_at` (time of the event loop)."""
+    """Connection to one peer, and the frames that wait to be sent on it.
+
+    `retry_at` is the earliest time for the next attempt to connect, on the clock of the event loop.
+    """
 
     __slots__ = ("_pending", "_pending_bytes", "address", "connected_at", "connection", "dial", "failures", "retry_at")
 

@@ -175,7 +175,7 @@ class InboundSnapshot:
             self._task = start_task(self._process_frames())
 
     def on_connection_lost(self) -> None:
-        """Let the sink prepare to resume the transfer, when it has finished the current frame."""
+        """Arrange for the sink's `pause` to be called after the current frame, so that a later transfer can resume."""
         self._idle_timer.cancel()
         if self._task is None and self._sink is not None:
             self._sink.pause()

@@ -55,7 +55,10 @@ memory do not count here.
 _DECODED_FACTOR: Final = 3
 """Estimated memory for the decoded reply of another server, relative to its encoded size."""
 _MAX_COUNTED_BYTES: Final = MAX_TOTAL_BYTES // 3
-"""Maximum memory that is counted for one reply, so that no single reply gets its connection closed."""
+"""Maximum memory that is counted for one reply.
+
+Without this cap, one huge reply could exceed the limit of `RpcBuffers`, which would then close the connection.
+"""
 
 caller_backlog: Final[ContextVar["Backlog | None"]] = ContextVar("caller_backlog", default=None)
 """Backlog of the connection whose call is being executed, or None if the request is from this agent."""
@@ -138,7 +141,7 @@ class Backlog:
 
     @contextmanager
     def count_waiting(self, size: int) -> Iterator[None]:
-        """Count `size` bytes of an encoded reply that waits for the client."""
+        """Count an encoded reply of `size` bytes as memory of this connection, for the duration of the `with` block."""
         size = min(size, _MAX_COUNTED_BYTES)
         self._add_waiting(size)
         try:

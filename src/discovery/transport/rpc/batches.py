@@ -47,14 +47,15 @@ log = logging.getLogger(__name__)
 
 MAX_WRITES: Final = 128
 MAX_BYTES: Final = 64 * 1024
-"""Maximum number and total size of the requests in one batch, because a server starts them all without a pause.
+"""Maximum number (`MAX_WRITES`) and total size (`MAX_BYTES`) of the requests in one batch.
 
-A larger write is sent in a separate call.
+The limits are needed because a server starts all requests of a batch without letting other tasks run. A write that is larger than
+`MAX_BYTES` is sent in a separate call.
 """
 MAX_VALUE_BYTES: Final = 1 << 20
 """Maximum total size of the KV values in the reply to one batch of reads."""
 _UNCOUNTED_BYTES: Final = 4096
-"""Size up to which the memory of a reply is not counted, so that usual calls cost nothing."""
+"""Size up to which a reply is not counted in the memory limits. This saves ordinary calls the cost of the accounting."""
 _MAX_BATCHES_PER_CLIENT: Final = 256
 """Maximum number of batches from one IP address that a server executes at the same time."""
 _REFUSAL_SECONDS: Final = 600.0
@@ -142,7 +143,10 @@ class BatchClient:
         self._tasks = BackgroundTasks()
 
     async def call(self, address: str, method: Method[Any, Any], request: object) -> Any:
-        """Execute a request like `RpcPool.call`. A write continues after a cancellation. Raises `RpcError` and `NoReply`."""
+        """Execute a request like `RpcPool.call`, but in a batch if possible. Raises `RpcError` and `NoReply`.
+
+        Cancelling the caller does not stop a write.
+        """
         (outcome,) = await self.call_many(address, method, (request,))
         if isinstance(outcome, SendAlone):
             return await self.call_alone(address, method, request)
@@ -335,7 +339,10 @@ def _describe_error(error: Exception, method: str) -> str:
 
 
 def _check_batch(request: BatchRequest, method: Method[Any, Any] | None) -> Method[Any, Any]:
-    """Return the method of a batch. Raises `RequestFailed` if no agent would send this batch."""
+    """Check a batch, and return `method`.
+
+    Raises `RequestFailed` if the method is unknown or cannot be batched, or if the batch is empty or too large.
+    """
     if method is None or not method.batched:
         raise RequestFailed(f"rpc: can't find method {request.method[:64]} for batches", kind=ErrorKind.METHOD_NOT_BATCHED)
     count, size = len(request.bodies), sum(map(len, request.bodies))

@@ -12,7 +12,10 @@ MAX_CONNECTION_BYTES: Final = 64 << 20
 MAX_TOTAL_BYTES: Final = 256 << 20
 
 _MIN_SHARE: Final = 32
-"""A client keeps its connections if it uses less than the total limit divided by this number."""
+"""Divisor that protects small clients from being disconnected.
+
+With 32, a client is not disconnected because of the total limit if it uses less than 1/32 of that limit.
+"""
 
 log = logging.getLogger(__name__)
 
@@ -32,9 +35,9 @@ class RpcBuffers:
     """Memory limits for the buffered requests and replies of all RPC connections.
 
     A connection whose requests exceed `max_connection` bytes is closed, unless it comes from a server. If all connections
-    together exceed `max_total` bytes, the client (IP address) that uses the most memory loses its largest connection. If the
-    largest connection of any client were chosen, a client with many small connections could make the server close those of other
-    clients.
+    together exceed `max_total` bytes, the client (IP address) that uses the most memory loses its largest connection. Simply
+    closing the largest connection overall would be unfair: a client could fill the memory with many small connections, and other
+    clients would lose their connections.
     """
 
     def __init__(

@@ -44,7 +44,7 @@ MAX_REPLY_BYTES: Final = 256 << 20
 """Maximum size of one reply, which may contain the whole catalog or all keys."""
 
 _SHORT_REPLY_BYTES: Final = 4096
-"""Size up to which the memory of a forwarded reply is not counted, so that usual calls cost nothing."""
+"""Size up to which a forwarded reply is not counted in the memory limits, to keep ordinary calls fast."""
 _OWN_METHOD: Final = "Internal.Batch"
 """Method that all our releases have and Consul lacks, so that a call shows whether a server is Consul.
 
@@ -102,7 +102,10 @@ class _Dial:
         self.task = task
         self.callers = 0
         self.is_overtaken = False
-        """Whether an attempt at another server has succeeded meanwhile."""
+        """Whether a connection to another server has been opened since this attempt began.
+
+        If so, this attempt is cancelled as soon as no caller waits for it.
+        """
         self.abort_reason = ""
         """Why `RpcPool.disconnect` has ended the attempt."""
 
@@ -191,7 +194,11 @@ class RpcPool:
     async def call_encoded(
         self, address: str, method: Method[Request, Reply], body: bytes, timeout: float | None, share: Share | None = None
     ) -> Reply:
-        """Work like `call`, with an encoded request. Raises `RpcError`, `NoReply`, and with a `share` also `LimitReached`."""
+        """Call a method like `call`, but with a request that is already encoded. Raises `RpcError` and `NoReply`.
+
+        `share` is the call's part of the agent's memory for responses. Raises `LimitReached` if it gets no memory for a large
+        reply.
+        """
         connection = self._connections.get(address)
         if method.write:
             self.writes[address] += 1
@@ -361,7 +368,7 @@ class RpcPool:
 
 
 class _Stream:
-    """Stream for calls. `reply` is the reply that the current call waits for, or None."""
+    """Yamux stream that carries one call at a time. `reply` is the future for the current call's reply, or None."""
 
     __slots__ = ("parser", "query", "reply", "share")
 
@@ -448,7 +455,10 @@ class ServerConnection(MultiplexedConnection):
         """Whether the server is Consul, or None as long as no call has needed to know that."""
         self.identifying = asyncio.Lock()
         self.subscription_refusal: RpcError | None = None
-        """Error with which the server has shown that it has no subscriptions."""
+        """Error that the server returned because it does not support subscriptions, or None.
+
+        Later subscriptions on this connection fail with this error without calling the server.
+        """
         self.received_bytes = 0
         self.abort_reason = ""
         """Why this agent has ended the connection."""

@@ -46,7 +46,7 @@ async def _attempt(call: Awaitable[T], kind: ErrorKind) -> T | None:
 
 
 async def _require_known_fields(send: Send, request: Document, entry: Document) -> None:
-    """Refuse intentions with a field that the server would drop."""
+    """Raise `InvalidRequest` if the intentions in `entry` use a field that the Consul server may not know, and would ignore."""
     query = {"Datacenter": request["Datacenter"], "Token": request["Token"]}
     for field, kind in consul_intentions.find_newer_fields(entry).items():
         if await _attempt(send("ConfigEntry.List", {**query, "Kind": kind}), ErrorKind.UNKNOWN_ENTRY_KIND) is None:
@@ -176,7 +176,10 @@ async def _read_mesh_configuration(send: Send, request: Document) -> Document:
 
 
 async def _wait_for_change(send: Send, request: Document) -> int:
-    """Run blocking queries for the configuration entries and the intentions. Return the index of the first to reply."""
+    """Wait for a change of the configuration entries or the intentions, with one blocking query for each.
+
+    Return the index in the first reply that arrives.
+    """
     # The slower query runs until its wait time ends, because Consul logs an error for each call that is cancelled.
     entries = start_task(_request_entries(send, request), expected=(Exception,))
     intentions = start_task(_attempt(send("Intention.List", request), ErrorKind.MESH_DISABLED), expected=(Exception,))

@@ -140,7 +140,7 @@ class DatacenterForwarder:
 
 
 class _Leaderless(NoReply):
-    """Call that was not sent, because the server is known to have no leader."""
+    """Error for a call that was not sent, because the server is known to have no leader."""
 
 
 class _Route:
@@ -178,9 +178,10 @@ class _Route:
         await asyncio.gather(self.pool.close(), *probes, return_exceptions=True)
 
     async def call(self, address: str, method: Method[Request, Reply], request: Request, max_silence_seconds: float) -> Reply:
-        """Call a server like `RpcPool.call`, but raise `NoReply` at once if the call is known to fail there.
+        """Call a server like `RpcPool.call`, unless the call is known to fail there.
 
-        A read that is not a blocking query also ends when the server becomes silent.
+        Raises `NoReply` at once if the server is silent, or if it has no leader and this kind of call has already failed for that
+        reason. A read that is not a blocking query also fails if the server becomes silent during the call.
         """
         kind = str(method), getattr(request, "allow_stale", False)
         self._require_response(address, max_silence_seconds)

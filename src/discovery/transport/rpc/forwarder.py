@@ -4,14 +4,18 @@ A client agent has no copy of the cluster's state, so `Forwarder` sends its requ
 `LeaderForwarder` to send requests to the leader. See `datacenters` for requests to other datacenters.
 
 The problem: servers fail and leaders change, and callers should notice this as seldom as possible. But no write may be executed
-twice. The *hold time* is the maximum time for which an agent keeps repeating a request before it returns the error.
+twice.
 
 The rule: a request is sent again only if it is a read, or if it has certainly not been executed. A client agent sends its
 requests to the first server of its `ServerList`, and moves a server that fails to the end of that list.
 
+The *hold time* is the time after which the agent stops retrying and returns the error. It is not a timeout: the agent checks it
+only between attempts, when all servers have been tried or a server reports that it has no leader. So a request can take longer
+than the hold time.
+
 1. A client agent sends a write to server A, which refuses the connection. Nothing was sent, so the agent tries B at once.
-2. B replies "No cluster leader", so it has not executed the write. The agent pauses briefly and tries C. It would continue in
-   this way until the hold time is over.
+2. B replies "No cluster leader", so it has not executed the write. The hold time is not over yet, so the agent pauses briefly and
+   tries C.
 3. C receives the write, but the connection is lost before the reply. The write may have been executed, so the caller gets
    `OutcomeUnknown`. A read would be sent to the next server instead.
 
@@ -111,7 +115,10 @@ class LeaderLookup:
         self._tasks = BackgroundTasks()
 
     def select(self, server: str) -> str:
-        """Return the address of the leader if it is known, else `server`. Ask `server` in the background if a lookup is due."""
+        """Return the address of the leader if it is known, and otherwise `server`.
+
+        If a new lookup is due, also start it in the background, by asking `server` for its leader.
+        """
         now = runtime.monotonic()
         if now >= self._refresh_at and not self._tasks:
             self._refresh_at = now + REFRESH_SECONDS
@@ -186,9 +193,9 @@ class ServerList:
 
 
 def watch_silent_servers(pool: RpcPool, servers: ServerList, datacenter: str, on_given_up: Callable[[str], None]) -> None:
-    """Make `pool` end the writes that wait for a silent server, once another of `servers` names a different leader.
+    """Make `pool` fail the writes that wait for a server that has stopped responding and is not the leader.
 
-    See `silent_servers` for the rule.
+    To find the leader, the other `servers` are asked. See `silent_servers` for the full rule.
     """
     request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
     failures = 0
@@ -446,10 +453,10 @@ class Forwarder(_Sender):
         raise NoServers
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a read once on each server until one replies, without regard to the hold time.
+        """Send a read to one server after another, and return the first reply. Raises `DiscoveryError` if no server replies.
 
-        A server that does not reply soon, for example because its process is suspended, costs only `LOOKUP_ATTEMPT_SECONDS`: the
-        lookup is then sent to the next server as well. Raises `DiscoveryError` if none replies.
+        Each server is tried at most once, and the hold time does not apply. If a server has not replied after
+        `LOOKUP_ATTEMPT_SECONDS`, the read is also sent to the next server, so that a suspended server causes only a short delay.
         """
         request = _set_datacenter(request, self._datacenter)
         untried = self._servers.in_order()
@@ -528,7 +535,7 @@ class LeaderForwarder(_Sender):
 
 
 def _convert_leader_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> DiscoveryError:
-    """Convert the failure of a call to the leader to the caller's error: `NoLeader` if the request may be repeated."""
+    """Return the error for the caller after a call to the leader has failed. It is `NoLeader` if a retry is safe."""
     converted = _convert_failure(error, method)
     if not isinstance(converted, _Retry):
         return converted

@@ -71,13 +71,13 @@ class MultiplexedConnection(Connection):
         """Handle a stream that the peer reset."""
 
     def stream_drained(self, stream_id: int) -> None:
-        """Continue after all queued data of a stream has been written to the transport."""
+        """Handle a stream whose queued data has all been written to the transport."""
 
     def output_written(self) -> None:
-        """React after queued data has been written to the transport."""
+        """Handle the event that queued data has been written to the transport. Subclasses may override this."""
 
     def go_away_received(self, reason: int) -> None:
-        """Open no more streams, because the peer does not accept them."""
+        """Handle the peer's go-away frame, which means that the peer accepts no new streams."""
 
     # --- Output ------------------------------------------------------------------------------------------------------
 

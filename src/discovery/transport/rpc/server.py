@@ -52,7 +52,7 @@ Without a response, the client counts as Consul for the current call.
 """
 
 _SMALL_BUFFER_BYTES: Final = 4096
-"""Size up to which a buffer is not counted, so that usual calls cost nothing."""
+"""Size up to which a buffer is not counted in the memory limits. This saves ordinary calls the cost of the accounting."""
 
 caller: Final[ContextVar[Connection | None]] = ContextVar("caller", default=None)
 """Connection of the call that is being executed, or None if the request is from this agent."""
@@ -135,9 +135,10 @@ class Translation(NamedTuple):
 
 
 class RpcServer:
-    """Creates the protocols of RPC connections, and executes their calls. `is_server` selects the hosts with higher limits.
+    """RPC server, which creates the protocol for each connection and executes its calls.
 
-    `admit` gets the method name and the cluster id of each call before its body is read, and refuses it with `DiscoveryError`.
+    `is_server` returns whether an IP address belongs to a server. Servers have higher limits. `admit` is called with the method
+    name and the cluster ID of each call, before the body is decoded. It may raise `DiscoveryError` to refuse the call.
     """
 
     def __init__(
@@ -176,7 +177,7 @@ class RpcServer:
         """Streams whose current call is a blocking query or a subscription, each with the cluster ID in its request."""
 
     def disconnect_waiting(self, may_stay: Callable[[str], bool]) -> None:
-        """Abort the connections that have a blocking query or a subscription whose cluster ID `may_stay` rejects."""
+        """Abort each connection with a blocking query or subscription for whose cluster ID `may_stay` returns False."""
         for output, cluster_id in list(self.blocking_streams.items()):
             if not may_stay(cluster_id):
                 output.disconnect()
@@ -184,7 +185,8 @@ class RpcServer:
     async def drain(self, timeout: float) -> None:
         """Make the clients use other servers, and wait up to `timeout` seconds until they have their replies and disconnect.
 
-        A client cannot repeat a write whose reply is lost, because it may have been executed.
+        Closing the connections at once would lose the replies to writes. A client cannot retry such a write, because it may have
+        been executed.
         """
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout
@@ -403,9 +405,10 @@ class _CallQueue:
         cancel_task(self._task)
 
     def _update_buffers(self) -> None:
-        """Record the size of the buffers, and limit the time for the rest of an incomplete request.
+        """Report this stream's buffer size to `RpcBuffers`, and start or stop the timeout for an incomplete request.
 
-        While calls are executed, the client may have to wait for its window before it can send the rest.
+        The timeout does not run while a call is being executed, because flow control may then keep the client from sending the
+        rest.
         """
         buffered_bytes = self._queued_bytes + self._parser.occupied_bytes
         if buffered_bytes < _SMALL_BUFFER_BYTES:

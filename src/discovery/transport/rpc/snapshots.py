@@ -59,7 +59,8 @@ _SAVE, _RESTORE = range(2)
 class SnapshotRequest(Record, frozen=True, kw_only=True):
     """Request to save (`op` 0) or restore (`op` 1) the state.
 
-    `wants_keepalive` is not part of Consul's request. It lets the server send nils before its reply, to show that it still works.
+    If `wants_keepalive` is true, the server may send `_KEEPALIVE` bytes before its reply, to show that it is still working.
+    Consul's request does not have this field.
     """
 
     allow_stale: bool = always(bool)
@@ -181,7 +182,7 @@ async def _read_reply(connection: "_ClientConnection", address: str, timeout: fl
 
 
 async def _read_to_end(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
-    """Yield the chunks up to the end of the archive. Raises `RequestFailed` if it is damaged, or if they end before."""
+    """Yield the chunks up to the end of the archive. Raises `RequestFailed` if the archive is damaged or incomplete."""
     end = EndFinder()
     async for chunk in chunks:
         is_last = await asyncio.to_thread(end.is_in, chunk)
@@ -192,7 +193,7 @@ async def _read_to_end(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
 
 
 class _StreamConnection(Connection):
-    """Connection with flow control in both directions, for one task."""
+    """Connection that a single task reads and writes with `await`. It has flow control in both directions."""
 
     def __init__(self) -> None:
         super().__init__(_WRITE_TIMEOUT_SECONDS)
@@ -282,7 +283,10 @@ class _ClientConnection(_StreamConnection):
 
 
 class _ServerConnection(_StreamConnection):
-    """Receives one request and sends the reply. It is the `ArchiveSink` of a request to save."""
+    """Server side of a snapshot connection, which receives one request and sends the reply.
+
+    When a snapshot is saved, this connection is also the `ArchiveSink` to which the archive is written.
+    """
 
     sends_first_message = True
 

@@ -134,7 +134,10 @@ class SubscriptionClient:
 
     @asynccontextmanager
     async def _use_heartbeat(self, address: str) -> AsyncIterator[_Heartbeat]:
-        """Provide the heartbeat of a server after its first reply. Raises `RpcError` and `NoReply`."""
+        """Start or share the heartbeat call to a server for a `with` block. The block begins after the first heartbeat.
+
+        Raises `RpcError` and `NoReply`.
+        """
         connection = await self._pool.get_connection(address)
         if connection.subscription_refusal:
             raise connection.subscription_refusal.copy()

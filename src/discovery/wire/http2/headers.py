@@ -44,9 +44,10 @@ class HeaderDecoder(Generic[Request]):
         self._table = HeaderTable()
         self._has_table_changed = False
         self._cache: dict[tuple[bytes, bytes | None], Request] = {}
-        """Results of `interpret`, by the bytes of the header block before and after the value of `grpc-timeout`.
+        """Cached results of `interpret`.
 
-        For a block without a timeout, the key is the whole block and None.
+        The key is a pair: the bytes of the header block before the value of `grpc-timeout`, and the bytes after that value. For a
+        block without a timeout, the key is the whole block and None.
         """
         self._timeout_name = _TIMEOUT
         """Bytes with which this client encodes the header name `grpc-timeout`."""
@@ -93,7 +94,7 @@ class HeaderDecoder(Generic[Request]):
         return position
 
     def _read_fields(self, block: bytes, position: int) -> tuple[dict[bytes, bytes], tuple[bytes, bytes | None]]:
-        """Return the headers, and the key for the cache."""
+        """Decode the headers in `block` from `position` on. Return them, and the key of this block in `_cache`."""
         headers: dict[bytes, bytes] = {}
         key: tuple[bytes, bytes | None] = (block, None)
         size = 0

@@ -28,7 +28,10 @@ _Request_contra = TypeVar("_Request_contra", contravariant=True)
 
 class ConnectionListener(Protocol[_Request_contra]):
     def stream_opened(self, stream: Stream, request: _Request_contra, timeout: bytes) -> None:
-        """Set the listener of the stream, or end the stream. The arguments come from `HeaderDecoder.decode`."""
+        """Handle a new stream. The implementation must either set the stream's listener or end the stream.
+
+        `request` and `timeout` are the results of `HeaderDecoder.decode`.
+        """
 
     def ping_received(self, payload: bytes) -> None:
         """Acknowledge a ping. It may raise `Http2Error`."""
@@ -47,7 +50,10 @@ class Receiver(Generic[Request]):
         Listeners add their own work. When it reaches a limit, `receive` returns, so that other tasks can run.
         """
         self.overhead_frames = 0
-        """Number of frames that have not advanced any call. The owner may reset it."""
+        """Number of received frames that were of no use to any call, such as SETTINGS.
+
+        The connection resets this number every second, to limit the rate of such frames.
+        """
         self._sender = sender
         self._streams = sender.streams
         self._decoder = decoder

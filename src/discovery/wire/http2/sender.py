@@ -137,7 +137,9 @@ class Sender:
         self.close_stream(stream)
 
     def allow_data(self, stream: Stream, size: int) -> None:
-        """Raise the receive window of the stream to `size` bytes, if at least half of that is used up."""
+        """Refill the stream's receive window to `size` bytes with a WINDOW_UPDATE. Do nothing if more than half of `size` is
+        left.
+        """
         if stream.receive_window <= size // 2:
             self.send_frame(WINDOW_UPDATE, 0, stream.id, (size - stream.receive_window).to_bytes(4))
             stream.receive_window = size
