@@ -137,8 +137,9 @@ class Sender:
         self.close_stream(stream)
 
     def allow_data(self, stream: Stream, size: int) -> None:
-        """Refill the stream's receive window to `size` bytes with a WINDOW_UPDATE. Do nothing if more than half of `size` is
-        left.
+        """Refill the stream's receive window to `size` bytes with a WINDOW_UPDATE.
+
+        Do nothing if more than half of `size` is left.
         """
         if stream.receive_window <= size // 2:
             self.send_frame(WINDOW_UPDATE, 0, stream.id, (size - stream.receive_window).to_bytes(4))
