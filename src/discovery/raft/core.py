@@ -144,7 +144,10 @@ class Raft:
         The ID remains until the end of the rebuild is durable.
         """
         self.rebuilding_voters: set[ServerId] = set()
-        """Servers that have refused their vote because they are being rebuilt, since the last contact with a leader."""
+        """Servers that have refused to vote for this server because they are being rebuilt.
+
+        Only refusals since the last contact with a leader are included.
+        """
         # A snapshot without a term is left when only the log was lost. One at index 0 is only a list of members.
         if self.vote == UNKNOWN_VOTE or (not self.term and (snapshot is None or snapshot.index)):
             self._begin_rebuild()
@@ -213,9 +216,10 @@ class Raft:
 
     @property
     def proven_term(self) -> int:
-        """Term after which this server has certainly never voted, or 0 if it cannot know that.
+        """Highest term in which this server may have voted: its current term.
 
-        A follower sends it with a read, and the leader passes it to `confirm_follower_read`.
+        It is 0 while the server is being rebuilt, because it has forgotten its votes. A follower sends this term with a
+        linearizable read, and the leader passes it to `confirm_follower_read`.
         """
         return 0 if self._rebuild_id else self.term
 
@@ -239,7 +243,10 @@ class Raft:
         return self._log.term_at(index)
 
     def has_committed_in_term(self) -> bool:
-        """Return whether this leader knows all entries that earlier leaders committed."""
+        """Return whether this server is the leader and has committed an entry of its own term.
+
+        Only then does its commit index include all entries that earlier leaders have committed.
+        """
         return self._leader is not None and self._leader.has_committed_in_term()
 
     def has_valid_lease(self, now: float) -> bool:
@@ -247,10 +254,10 @@ class Raft:
         return self._leader is not None and self._leader.has_valid_lease(now)
 
     def describe_snapshot(self, index: int) -> SnapshotMeta:
-        """Return the metadata of a snapshot at `index`, without size and checksum. The index must be applied and not compacted.
+        """Return the metadata for a new snapshot at `index`, without size and checksum.
 
-        Do not call this while a received snapshot is being installed: the state machine does not match `applied_index` then.
-        Raises `InvariantViolated` otherwise.
+        Raises `InvariantViolated` if the entry at `index` is not applied yet or is already compacted. It is also raised while a
+        received snapshot is being installed, because the state machine does not match `applied_index` then.
         """
         term = self._log.term_at(index)
         if term is None or index > self._log.applied or self._installing is not None:
@@ -270,8 +277,9 @@ class Raft:
     def bootstrap(self, configuration: Configuration) -> None:
         """Make `configuration` the first log entry of an uninitialized server.
 
-        All servers that receive the same configuration start with the same log. The caller must know that none of them has
-        passed the first term, because this server votes afterwards. Raise `AlreadyBootstrapped` or `ConfigurationRefused`.
+        All servers that receive the same configuration start with the same log. This server may vote afterwards, without a
+        rebuild. So the caller must make sure that the cluster is really new: none of its servers may have a term above 1. Raise
+        `AlreadyBootstrapped` or `ConfigurationRefused`.
         """
         if self.term or self.last_index:
             raise AlreadyBootstrapped(f"this server already has a Raft log (term {self.term}, last index {self.last_index})")
@@ -311,10 +319,11 @@ class Raft:
         return self._last_token
 
     def confirm_follower_read(self, follower: ServerId, term: int) -> int | None:
-        """Return the index that `follower` must apply for a linearizable read, or None if this needs `read_index`.
+        """Return the index that `follower` must apply before a linearizable read, or None if the caller must use `read_index`.
 
-        `term` is the follower's `proven_term` after the read arrived there. It proves the same as a reply to a heartbeat: the
-        follower had not voted for a later leader. So three servers need no heartbeat round.
+        `term` is the follower's `proven_term` after the read arrived there. If it equals this leader's term, the follower had not
+        voted for a later leader, which is also what a reply to a heartbeat proves. With three voters, the leader and this
+        follower are a majority, so the read needs no heartbeat round.
         """
         return self._leader.confirm_follower_read(follower) if self._leader is not None and term == self.term else None
 
@@ -378,9 +387,9 @@ class Raft:
     def compact(self, meta: SnapshotMeta, trailing: int, max_trailing: int = 0) -> int:
         """Remove the entries covered by the durable snapshot `meta`, except for the last `trailing` ones.
 
-        A leader keeps up to `max_trailing` entries if a follower would otherwise need a snapshot. Call this again later to remove
-        them. Return the index up to which the stored log may be deleted. Raises `InvariantViolated` if the snapshot is beyond the
-        applied index.
+        A leader keeps up to `max_trailing` entries if a follower would otherwise need a snapshot. To remove those extra entries,
+        call this method again when the follower has caught up. Return the index up to which the stored log may be deleted. Raises
+        `InvariantViolated` if the snapshot is beyond the applied index.
         """
         if meta.index > self._log.applied:
             raise InvariantViolated(f"snapshot at {meta.index} is beyond the applied index {self._log.applied}")
@@ -444,9 +453,10 @@ class Raft:
             self._rebuild_id = 0
 
     def tick(self, now: float) -> None:
-        """Send due heartbeats or start a due election.
+        """Send heartbeats or start an election, if it is time to do so.
 
-        A late call does this once, and does not count the delay as silence of other servers.
+        If the call is late, for example because the process was suspended, missed heartbeats are not made up for. The server also
+        does not conclude at once that the other servers were silent, because their messages may not have been read yet.
         """
         self._now = now
         if self._leader is not None:
@@ -456,7 +466,10 @@ class Raft:
             self._start_pre_vote()
 
     def has_ready(self, *, write: bool = True, apply: bool = True) -> bool:
-        """Return whether `ready` may return anything. This is cheaper than `ready`, and a false result is always correct."""
+        """Return whether there may be pending actions. This is cheaper than calling `ready`.
+
+        If the result is false, there are certainly none. If it is true, `ready` may still return None.
+        """
         log = self._log
         return bool(
             self._messages
@@ -646,8 +659,8 @@ class Raft:
     def _can_campaign(self) -> bool:
         """Return whether this server may start an election: only voters may.
 
-        A configuration without this server counts only when it is committed. Until then, the cluster may need this server's log
-        to elect a leader (dissertation, 4.2.2).
+        A voter that was removed may still campaign until its removal is committed. Until then, the cluster may need this server's
+        log to elect a leader (dissertation, 4.2.2).
         """
         if not self._electable or self._installing is not None or self._rebuild_id:
             return False
@@ -664,9 +677,9 @@ class Raft:
         self._count_vote(self.server_id, granted=True)
 
     def _start_election(self, *, transfer: bool) -> None:
-        """Start an election.
+        """Start an election: enter the next term, and vote for this server.
 
-        This server's own vote counts, and vote requests are sent, once the vote and the advertised log are durable.
+        The vote counts, and the vote requests are sent, only when the vote and this server's log are durable.
         """
         self._become_candidate(Role.CANDIDATE)
         self._enter_term(self.term + 1, vote=self.server_id)
@@ -687,9 +700,11 @@ class Raft:
         return [RequestVote(self.server_id, peer, term, last_index, last_term, pre_vote, transfer) for peer in peers]
 
     def _on_request_vote(self, message: RequestVote) -> None:
-        """Grant a vote if the candidate's log is at least as up to date, once per term, and only while no leader is known.
+        """Reply to a request for a vote or a pre-vote.
 
-        Refuse a server outside the known configuration, unless its log is longer: it may contain a newer configuration.
+        A server grants one vote per term, and only while it knows no leader in that term. The candidate's log must be at least as
+        up to date as this server's log. A candidate outside this server's configuration needs a log that is strictly more up to
+        date, because only such a log can have a newer configuration that includes the candidate.
         """
         candidate_log, own_log = (message.last_term, message.last_index), (self._log.last_term, self._log.last_index)
         can_vote = self.vote == message.sender or (not self.vote and self.leader_id is None)

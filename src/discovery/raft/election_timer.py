@@ -9,9 +9,10 @@ from typing import Final
 from .options import Timings
 
 _CAMPAIGN_SPACING: Final = 0.2
-"""Fraction of the election timeout between the campaigns of two servers after the leader's process has died.
+"""Delay between the campaigns of two servers after the leader's process has died, as a fraction of the election timeout.
 
-A request for votes must reach the next server in this time, which is more than half of the longest supported round trip.
+The first server's vote request must reach the next server within this delay, or both would campaign and split the votes. So the
+delay is longer than the one-way latency of the slowest supported network.
 """
 _FIRST_ELECTION_SECONDS: Final = 1.0
 """Minimum wait before a new cluster's first election, so that the other servers can store the first configuration."""
@@ -59,9 +60,9 @@ class ElectionTimer:
     def on_leader_dead(self, now: float, rank: int) -> None:
         """Shorten the wait because the leader's process was reported dead.
 
-        Servers campaign one after another in the order of `rank`, so that votes are not split. Servers refuse their votes for a
-        while after their last contact with the leader, and that contact may have been a little later for the others. So even the
-        first server waits until this time is over for all.
+        Servers campaign one after another in the order of `rank`, so that votes are not split. Each server refuses to vote for a
+        while after its last contact with the leader. Even the first server waits slightly longer than that, because the other
+        servers may have heard from the leader a little later.
         """
         self._support_timeout = self._timings.dead_leader_grace
         first = max(now, self.last_contact + self._support_timeout)

@@ -196,10 +196,10 @@ class Leader:
         self._rounds.add_read(token)
 
     def confirm_follower_read(self, follower: ServerId) -> int | None:
-        """Return the index that `follower` must apply before a linearizable read.
+        """Return the index that `follower` must apply before a linearizable read, or None if the read needs a heartbeat round.
 
-        Return None unless the leader and this follower together are a majority, and the leader has announced a commit in its
-        term.
+        An index is returned only if the leader and this follower together are a majority, and `announced_commit` has reached an
+        entry of the leader's own term.
         """
         voters = self._log.membership.voters
         is_confirmed = len(voters & {self._server_id, follower}) >= majority(len(voters))
@@ -285,7 +285,10 @@ class Leader:
     # --- Heartbeat rounds ---
 
     def start_reads(self, now: float) -> None:
-        """Start one round that confirms leadership for all waiting reads. They wait until an entry of this term is committed."""
+        """Start one heartbeat round that confirms the leadership for all waiting reads.
+
+        Do nothing if no entry of this term is committed yet. The reads then continue to wait.
+        """
         if self._rounds.has_waiting_reads() and self.has_committed_in_term():
             self._begin_round(now)
             self._rounds.attach_reads(self._log.committed)
@@ -476,7 +479,11 @@ class Leader:
         return peer in self.progress and self.progress[peer].is_rebuilding
 
     def _is_rebuilt(self, peer: ServerId) -> bool:
-        """Return whether a follower's rebuild is complete, but the follower has not yet reported that it has ended it."""
+        """Return whether the leader may tell a follower that its rebuild is finished.
+
+        This is true once the rebuild's no-op entry is committed and the follower has stored it. It becomes false again when the
+        follower reports that it has ended the rebuild.
+        """
         progress = self.progress[peer]
         return progress.is_rebuilding and min(progress.match, self._log.committed) >= self._rebuilds[peer].noop_index
 

@@ -30,10 +30,7 @@ from .ready import LogRead
 ENTRY_OVERHEAD = 32
 """Bytes counted for each entry in addition to its data, so that empty entries count towards size limits."""
 _STATE_MACHINE = ""
-"""Name of the log reader that applies entries.
-
-The other readers send entries to followers, and have their server IDs.
-"""
+"""Reader name under which entries are read for the state machine. Reads for a follower use its server ID as the name."""
 
 
 def entry_size(entry: Entry) -> int:
@@ -163,9 +160,11 @@ class RaftLog:
         self._running_reads.clear()
 
     def find_conflict_hint(self, index: int, term: int) -> tuple[int, int]:
-        """Return (index, term) of the last entry at or before `index` with a term not above `term`; term 0 if it is compacted.
+        """Return the (index, term) of the last entry at or before `index` whose term is at most `term`.
 
-        Terms never decrease along a log, so two logs can only agree at or before this entry. One message thus skips a whole term.
+        The returned term is 0 if that entry is compacted. If another log has `term` at `index`, the two logs cannot match after
+        the returned entry, because terms never decrease along a log. So the leader can skip all entries in between, instead of
+        trying them one by one.
         """
         index = min(index, self.last_index)
         if index < self.base_index:
@@ -273,9 +272,9 @@ class RaftLog:
         self.applied = index
 
     def compact(self, index: int) -> None:
-        """Remove the entries up to `index`, which must be applied. Keep the term of the last one.
+        """Remove the entries up to `index`, but remember the term of the entry at `index`.
 
-        Raises `InvariantViolated` otherwise.
+        Raises `InvariantViolated` if that entry has not been applied yet.
         """
         if index > self.applied:
             raise InvariantViolated(f"compaction to {index} beyond applied in {self!r}")

@@ -52,7 +52,10 @@ class Membership:
         raise InvariantViolated(f"the configuration at {index} was discarded, the oldest one is at {self._history[0][0]}")
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add the configurations among `entries`, which replace all entries from the first index on."""
+        """Record the configurations among newly appended `entries`.
+
+        The entries overwrite the log from their first index on, so configurations at or after that index are dropped first.
+        """
         first = entries[0].index
         changed = False
         while self._history[-1][0] >= first:
@@ -66,6 +69,6 @@ class Membership:
             self.voters = self.configuration.voters()
 
     def discard_before(self, index: int) -> None:
-        """Discard the configurations that are not needed for indexes from `index` on."""
+        """Discard the configurations that are older than the one in effect at `index`."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             self._history.pop(0)

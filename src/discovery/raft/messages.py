@@ -94,10 +94,11 @@ class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Report of a follower to the leader about its disk and its state. The Raft core only delivers it.
 
     - `can_lead` is true if the follower has ample disk space, and no other reason to refuse the leadership.
-    - `is_resting` is true if it has recently given up the leadership because of its disk.
-    - Almost all recent writes to its log took between `min_write_seconds` and `max_write_seconds`, which is None if unknown.
-    - `condition` names the reason why its state has not been current since the Unix time `since`. It is empty if the state is
-      current, and in reports of release 0.3.0.
+    - `is_resting` is true if the follower has recently given up the leadership because of its disk.
+    - Almost all recent writes to its log took between `min_write_seconds` and `max_write_seconds`. The maximum is None if it is
+      unknown.
+    - If the follower's state is out of date, `condition` names the reason, and `since` is the Unix time when this began.
+      Otherwise `condition` is empty. Release 0.3.0 always leaves it empty.
     """
 
     can_lead: bool = False
@@ -147,9 +148,8 @@ class AppendReply(Envelope, frozen=True, array_like=True, tag=2):
 class Heartbeat(Envelope, frozen=True, array_like=True, tag=3):
     """Heartbeat of the leader.
 
-    `sequence` is the number of the round; a reply with it confirms leadership when the round was sent.
-
-    `commit_term` is the term of the entry at `commit`, or 0 if the leader no longer has it.
+    `sequence` is the number of the heartbeat round. A reply with this number confirms that the follower knew no newer leader when
+    the round was sent. `commit_term` is the term of the entry at `commit`, or 0 if the leader no longer has that entry.
     `finished_rebuild_id` tells the receiver that its rebuild with this ID is finished.
     """
 
@@ -168,7 +168,11 @@ class HeartbeatReply(Envelope, frozen=True, array_like=True, tag=4):
 
 
 class RequestVote(Envelope, frozen=True, array_like=True, tag=5):
-    """Request for a vote. `transfer` marks a candidate chosen by the leader: voters grant it although they know a live leader."""
+    """Request for a vote.
+
+    `transfer` is true if the leader has chosen the candidate as its successor. Voters may then grant their vote even though they
+    have recently heard from the leader.
+    """
 
     last_index: Number
     last_term: Number

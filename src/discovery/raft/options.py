@@ -51,10 +51,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     raft_multiplier: int = 1
     max_inflight_messages: int = 64
     min_inflight_bytes: int = 512 << 10
-    """Maximum size of the unacknowledged entries of a nearby follower.
+    """Initial limit for the bytes of entries that were sent to a follower and are not acknowledged yet.
 
-    The limit is small because both sides may have to process all these entries at once. For a distant follower, it grows up to
-    `max_inflight_bytes`.
+    The limit is small because both sides may have to process all these entries at once. For a follower with a long round trip,
+    the limit grows up to `max_inflight_bytes`.
     """
     max_inflight_bytes: int = 8 << 20
     """Maximum size of the unacknowledged entries of a follower with a long round trip.
@@ -98,6 +98,9 @@ class Timings(msgspec.Struct, frozen=True, kw_only=True):
     election_timeout: float
     lease_timeout: float
     dead_leader_grace: float
-    """Time after a leader's last message for which followers elect no other, if its process was reported dead."""
+    """Time for which followers refuse to elect a new leader after the old leader's process was reported dead.
+
+    It counts from the old leader's last message.
+    """
     write_timeout: float
     commit_notice_delay: float

@@ -106,7 +106,7 @@ class Progress:
 
     @property
     def counted_match(self) -> int:
-        """Index up to which the follower counts towards a commit."""
+        """Highest index that counts as stored by this follower when the leader decides what to commit."""
         return 0 if self.is_rebuilding else self.match
 
     def is_paused(self) -> bool:
@@ -171,10 +171,11 @@ class Progress:
         return True
 
     def resume(self, last_index: int) -> None:
-        """Allow another append after a reply to a heartbeat, because earlier appends may be lost.
+        """Allow one more append after the follower has replied to a heartbeat, because earlier appends may have been lost.
 
-        A probe may be repeated. A full window allows one more append, which reveals lost ones. A follower that has all
-        entries leaves the PROBE state.
+        In the PROBE state, the probe may be sent again. In the REPLICATE state, one append is allowed even if the window is full:
+        the follower refuses it if earlier appends were lost. A follower that already has all entries changes from PROBE to
+        REPLICATE.
         """
         self._probe_paused = False
         if self.match < last_index:

@@ -65,7 +65,8 @@ def token_topic(accessor: str) -> Topic:
 class AccessControl:
     """All tables of the access control lists.
 
-    `version` is a new object after each change of a policy or role, so that a reader can tell whether its results are current.
+    `version` is replaced by a new object whenever a policy or role changes. A reader that caches results can remember `version`,
+    and compare it later to find out whether its cache is outdated.
     """
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
@@ -255,7 +256,7 @@ class AccessControl:
         return self._topics.read(value, *topics)
 
     def linked(self, ids: Iterable[str], table: Table[str, Linked]) -> list[Linked]:
-        """Return the policies or roles with these ids. Deleted ones are missing."""
+        """Return the policies or roles with these ids. Skip the ids of those that were deleted."""
         return [row for row_id in ids if (row := table.rows.get(row_id)) is not None]
 
     def permissions_topics(self, token: TokenRow | None) -> tuple[Topic, ...]:
@@ -263,9 +264,10 @@ class AccessControl:
         return (TOKENS if token is None else token_topic(token.accessor), POLICIES, ROLES)
 
     def permissions_index(self, token: TokenRow | None) -> int:
-        """Return the state index of the last change to `token`, or to any policy or role.
+        """Return the state index of the last change that may have affected the permissions of a token.
 
-        If `token` is None because it does not exist, the last change to any token counts instead.
+        Changes to the token itself and to any policy or role count. Pass None if the token does not exist. Changes to all tokens
+        then count.
         """
         index = self._topics.latest_index(POLICIES, ROLES)
         return max(index, self._topics.latest_index(TOKENS) if token is None else token.modify_index)
@@ -273,8 +275,8 @@ class AccessControl:
     def find_last_change(self, token: TokenRow) -> int:
         """Return the state index of the last change to a token, its roles or its policies.
 
-        Return 0 if nothing has changed since the token was created. A token that is not stored here has the indexes of another
-        datacenter, so only its roles and policies count.
+        Return 0 if none of them has changed since the token was created. For a token that is not stored here, only the roles and
+        policies are considered, because the token's own indexes come from another datacenter.
         """
         roles = self.linked(token.roles, self.roles)
         policy_ids = [*token.policies, *(link.id for role in roles for link in role.policies or ())]
@@ -355,7 +357,7 @@ def _links(ids: Sequence[str], rows: Table[str, Any]) -> list[AclLink] | None:
 
 
 def with_hash(row: Linked) -> Linked:
-    """Return a policy or role with its hash."""
+    """Return a copy of a policy or role whose field `hash` is computed from its content."""
     return replace(row, hash=content_hash(row))
 
 

@@ -52,7 +52,10 @@ SERVICES: Final = ("services",)
 CHECKS: Final = ("checks",)
 
 _STANDARD_STATUSES: Final = frozenset({PASSING, WARNING, CRITICAL})
-"""Check statuses whose topics always exist. A status can be any text, and another status loses its topic with its last check."""
+"""Check statuses whose topics exist even if no check has that status.
+
+A client may use any other text as a status. The topic of such a status is deleted when no check has the status any more.
+"""
 
 MIN_ID_PREFIX: Final = 2
 """Minimum length of an id prefix that can be used to look up a node."""
@@ -105,7 +108,10 @@ class Catalog:
         """
         self.virtual_ips = VirtualIpTable(changes, topics)
         self.health_cache: dict[str, list[CheckServiceNode]] = {}
-        """Health of all instances of a service, by folded name. An entry is removed when its service's topic changes."""
+        """Cache of each service's instances with their health. The key is the service name in lower case.
+
+        An entry is removed when its service's topic changes.
+        """
         self.summaries = ServiceSummaries(self.nodes, self.services, self.checks)
         self.node_rows = NodeRowsCache(self.nodes, self.services, self.checks, self.status_times)
         self._changes = changes
@@ -297,7 +303,7 @@ class Catalog:
         self._touch_changed_service(key[0], self.services.rows[key])
 
     def _touch_changed_service(self, node: str, *versions: NodeService) -> None:
-        """Touch the topics of an instance that was added, changed or removed. `versions` has its old and new rows."""
+        """Mark the topics of an added, updated or removed instance as changed. `versions` has its old and new rows."""
         self._topics.touch(SERVICES, node_topic(node))
         for version in versions:
             name, connect = fold(version.service), connect_name(version)
@@ -342,11 +348,17 @@ class Catalog:
         return check
 
     def pass_session_checks(self, session: Session) -> Steps[None]:
-        """Set the node's checks of type `session` to passing if their `SessionName` is that of this new session."""
+        """Set the checks that monitor a new session to passing.
+
+        These are the checks of type `session` on the session's node whose `SessionName` is the session's name.
+        """
         return self._update_session_checks(session, PASSING, f"Session '{session.id}' in force")
 
     def fail_session_checks(self, session: Session) -> Steps[None]:
-        """Set the node's checks of type `session` to critical if their `SessionName` is that of this destroyed session."""
+        """Set the checks that monitor a destroyed session to critical.
+
+        These are the checks of type `session` on the session's node whose `SessionName` is the session's name.
+        """
         return self._update_session_checks(session, CRITICAL, f"Session '{session.id}' is invalid")
 
     def _update_session_checks(self, session: Session, status: str, output: str) -> Steps[None]:
@@ -410,7 +422,10 @@ class Catalog:
             self._touch_instance(key)
 
     def _touch_instance(self, key: Key) -> None:
-        """Touch the topics of an instance whose node or checks changed, because reads return them together."""
+        """Mark the service of an instance as changed, because the instance's node or one of its checks has changed.
+
+        Health reads return an instance together with its node and checks, so the watches on the service must fire.
+        """
         service = self.services.rows.get(key)
         if service is None:
             return
@@ -435,7 +450,7 @@ class Catalog:
             self.services.load({(node, fold(service.id)): with_shared_index(self._intern_service(service, None))})
 
     def load_checks(self, checks: Iterable[HealthCheck]) -> None:
-        """Load checks. Raises `ValueError` if a node is missing."""
+        """Load the checks of a snapshot. Raises `ValueError` if the node of a check is not in the catalog."""
         for check in checks:
             node = self.require_node(check.node).node
             service = self.find_service(node, check.service_id) if check.service_id else None

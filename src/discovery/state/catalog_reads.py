@@ -83,7 +83,7 @@ class CatalogReads:
         return self._topics.read(sort_in_chunks(self._nodes.rows, matches), NODES)
 
     def _scan(self, list_items: Callable[[NodeRows], list[T]], *topics: Topic) -> QueryResult[Chunks[T]]:
-        """Return one list, in chunks, that joins the results of `list_items` for every node in the catalog."""
+        """Call `list_items` for each node in the catalog, and return each node's items as one chunk of a long list."""
         return self._topics.read(map(list_items, self._catalog.node_rows.view().rows()), *topics)
 
     def _show_rows(self, rows: NodeRows) -> NodeRows:
@@ -137,8 +137,8 @@ class CatalogReads:
     def services(self) -> QueryResult[dict[str, list[str]]]:
         """Return all service names with their tags.
 
-        The index rises with every change of any instance, even if this list stays the same. Some clients rely on that to read the
-        instances again.
+        The result's index rises whenever any instance changes, even if the names and tags stay the same. Some clients depend on
+        this: they watch only this list, and read the instances again when its index rises.
         """
         return self._topics.read(self._catalog.summaries.read_tags(), SERVICES)
 
@@ -170,7 +170,11 @@ class CatalogReads:
         ingress: bool = False,
         meta_filters: MetaFilters = None,
     ) -> QueryResult[list[ServiceNode]]:
-        """Return the instances of a service. `connect` ignores `tags`, because a proxy need not have the tags of its service."""
+        """Return the instances of a service.
+
+        If `connect` is true, return the instances that accept mesh connections for the service, such as its proxies. `tags` is
+        then ignored, because a proxy need not have the tags of its service.
+        """
         keys, topics = self._select_instances(name, connect=connect, ingress=ingress)
         wanted = set(map(fold, () if connect else tags))
         rows = (
@@ -314,7 +318,7 @@ class CatalogReads:
     def gateways(self, kind: str) -> QueryResult[list[CheckServiceNode]]:
         """Return all gateway instances of one kind with their health.
 
-        Unlike with `service_dump`, a change to the checks of other services does not raise the index.
+        The result's index does not rise when a check of another service changes. The index of `service_dump` does.
         """
         found = self._build_health(self._services.by_gateway_kind[kind])
         return self._topics.read(found, SERVICES, *map(service_topic, sorted({fold(row.service.service) for row in found})))

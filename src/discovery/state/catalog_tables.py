@@ -18,7 +18,7 @@ Key = tuple[str, str]
 
 
 class NodeTable(Table[str, Node]):
-    """Nodes by folded name, with an ordered index by folded id."""
+    """Table of nodes. The key is the node's name in lower case. A sorted index finds nodes by their id in lower case."""
 
     def __init__(self, changes: Changes) -> None:
         self._names_by_id: OrderedMap[tuple[str, ...]] = OrderedMap()
@@ -59,7 +59,7 @@ class ServiceTable(Table[Key, NodeService]):
         self.by_name: SortedIndex[str, Key, NodeService] = SortedIndex(lambda _key, service: (fold(service.service),))
         self.by_connect_name: Index[str, Key, NodeService] = Index(_connect_names)
         self.by_upstream: Index[str, Key, NodeService] = Index(_upstream_names)
-        """Proxies by the folded names of their upstreams."""
+        """Index that finds the proxies with a given upstream. The key is the upstream's name in lower case."""
         self.by_gateway_kind: Index[str, Key, NodeService] = Index(
             lambda _key, service: (service.kind,) if service.kind in GATEWAYS else ()
         )
@@ -80,7 +80,7 @@ class ServiceTable(Table[Key, NodeService]):
             self._update_counts(old.service, {None, *old.tags}, -1)
 
     def any_instance(self, name: str) -> NodeService | None:
-        """Return an arbitrary instance of a service. `name` is folded."""
+        """Return an arbitrary instance of a service. `name` must be in lower case."""
         keys = self.by_name[name]
         return self.rows[keys[0]] if keys else None
 
@@ -133,7 +133,10 @@ class CheckTable(Table[Key, HealthCheck]):
 
 
 def with_status_time(check: HealthCheck, time: str | None) -> HealthCheck:
-    """Return `check` with the time at which it got its status, for our own endpoints and for snapshots."""
+    """Return `check` with its field `status_changed_at` set to `time`. If `time` is empty, return `check` unchanged.
+
+    Consul has no such field, so only snapshots and the endpoints that Consul lacks use this function.
+    """
     return check if not time else replace(check, status_changed_at=time)
 
 

@@ -27,13 +27,17 @@ _FREE_BYTES: Final = 4096
 Settings of a usual size can therefore be read for any number of instances.
 """
 _OVERRIDE_BYTES: Final = 16
-"""Bytes that each upstream override counts towards `MAX_REPEATED_BYTES`. It takes time to search, even if it does not apply."""
+"""Bytes that are charged against the limit `MAX_REPEATED_BYTES` for each upstream override in service-defaults.
+
+An override is charged even if it does not apply to the proxy, because searching through the overrides takes time.
+"""
 
 
 class CentralSettings:
-    """Merger of `proxy-defaults` and `service-defaults` into the result of one read.
+    """Helper that merges `proxy-defaults` and `service-defaults` into the proxies and gateways that one read returns.
 
-    The merged result also depends on the config entries that were used, so its index and its topics include theirs.
+    The merged result gets the topics of these config entries too, and the highest of all their indexes. So a blocking query also
+    returns when one of the config entries changes.
     """
 
     def __init__(self, entries: ConfigEntries) -> None:

@@ -103,7 +103,7 @@ class _Part:
     leaves: int = 0
     size: int = 0
     targets: dict[Target, int] = field(default_factory=dict)
-    """Number of targets of each resolver."""
+    """Number of targets for each resolver: its own target plus its failover targets. The key is its own target."""
     target_bytes: dict[Target, int] = field(default_factory=dict)
 
     def add_resolvers(self, other: "_Part") -> None:
@@ -116,7 +116,7 @@ class _Splitter:
     direct: _Part = field(default_factory=_Part)
     """Measurements of the splits that lead directly to a resolver."""
     children: dict[str, tuple[int, int]] = field(default_factory=dict)
-    """Number and bytes of the splits that lead to each further splitter."""
+    """Number and total bytes of the splits that lead to another splitter. The key is that splitter's service."""
     repeated: list[ConfigEntry] = field(default_factory=list)
     """Splits to check again when another chain uses this splitter, because they may be invalid there.
 
@@ -163,7 +163,10 @@ class ChainChecker:
             self._steps_by_id = checker.steps
 
     def measure(self, service: str, protocol: str = "") -> Size:
-        """Return the size of a chain. `protocol` overrides its own. Raises `InvalidRequest` if the chain is invalid."""
+        """Return the size of a service's discovery chain. Raises `InvalidRequest` if the chain is invalid.
+
+        If `protocol` is given, it overrides the protocol from the config entries.
+        """
         self._service, self._protocol, self._visited, self._is_at_target = service, "", {}, False
         self.steps += _STEPS_PER_CHAIN
         if not service:
@@ -198,7 +201,7 @@ class ChainChecker:
         return {FAILOVER: max(counts, default=1) - 1, _TARGETS: sum(counts), _BYTES: size}
 
     def _count(self, item: ConfigEntry) -> int:
-        """Count the visit of a route or split, and return its size."""
+        """Return the size in bytes of a route or split, and add the work of visiting it to `steps`."""
         size = PART_BYTES + measure_bytes(item)
         self.steps += 1 + size // _BYTES_PER_STEP
         return size
@@ -243,7 +246,11 @@ class ChainChecker:
             splitter.repeated.append(split)
 
     def _sum_splitter(self, service: str, path: list[str], sums: dict[str, tuple[int, int]]) -> tuple[int, int]:
-        """Return number and bytes of the splits after nested splitters are merged. Refuse a cycle."""
+        """Return how many splits a service's splitter has once its nested splitters are flattened, and their total bytes.
+
+        Raises `InvalidRequest` if the splitters form a cycle. `path` has the splitters that lead here, and `sums` caches the
+        results.
+        """
         if service not in sums:
             node = f"splitter:{service}.{SCOPE}"
             refuse_cycle(node, path)
@@ -268,9 +275,9 @@ class ChainChecker:
             part.target_bytes[end.target] = (1 + count) * end.size + size
 
     def _visit_failover(self, end: _End) -> tuple[int, int]:
-        """Check the failover of a resolver.
+        """Validate the failover of a resolver. Return the number of failover targets, and their size in bytes.
 
-        Return the number of its targets, and the bytes that they need in addition to `end.size`.
+        The size does not include the resolver's own target, which is counted in `end.size`.
         """
         failovers = end.entry.get("Failover") or {}
         label = end.target.subset if failovers.get(end.target.subset) else "*"
@@ -312,7 +319,10 @@ class ChainChecker:
         return end
 
     def _find_end(self, target: Target) -> _End | None:
-        """Check the protocol of a target. Return the final target of its redirects, or None if that is not known yet."""
+        """Return the cached final target to which `target` is redirected, or None if its redirects were not followed yet.
+
+        Raises `InvalidRequest` if the target's protocol differs from the chain's protocol.
+        """
         self._has_dots |= "." in target.service or "." in target.subset or "." in target.datacenter or "." in target.peer
         if target.peer:
             return _End(target, {}, PART_BYTES + len(target.service) + len(target.peer))
@@ -340,9 +350,11 @@ class ChainChecker:
 class _CheckerById(ChainChecker):
     """Checker for one chain that overlooks the same errors as the compiler, so that all servers accept the same commands.
 
-    Names with dots can give two targets the same ID, and the compiler checks failover and external SNI only for the first of
-    them. To find such targets takes a step for each failover target of each resolver. After too many steps, this checker raises
-    `error`. Only a leader of release 0.3.0 writes a command that needs this checker.
+    If names contain dots, two different targets can get the same ID. The compiler validates failover and external SNI only for
+    the first target with each ID, so it overlooks errors in the second. This checker therefore tracks the IDs too.
+
+    That is slow: it takes one step for each failover target of each resolver. After `_MAX_STEPS_BY_ID` steps, this checker gives
+    up and raises `error`. Only a leader of release 0.3.0 writes a command that needs this checker.
     """
 
     def __init__(self, find: FindEntry, datacenter: str, steps: int, error: InvalidRequest) -> None:

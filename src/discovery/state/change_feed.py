@@ -137,7 +137,11 @@ _KeyRecord = tuple[int, str]
 
 
 class ChangeBatch(msgspec.Struct, frozen=True):
-    """Changes in order. `index` is the index for the next request; `complete` is false if earlier changes are missing."""
+    """Changes that one request to the feed returns, oldest first.
+
+    `index` is the state index that the client passes in its next request. `complete` is false if the feed has already dropped
+    some of the requested changes.
+    """
 
     changes: list[Change]
     index: int
@@ -152,7 +156,10 @@ class Restore(msgspec.Struct, frozen=True):
 
 
 class ChangeFeed:
-    """Latest changes after `index`. The feed is not replicated: it is empty after a start or a restore."""
+    """In-memory buffer of the latest changes on this server. It records changes after the state index `index`.
+
+    The feed is not replicated: it is empty after a start or a restore.
+    """
 
     def __init__(self, index: int) -> None:
         self._records: deque[ChangeRecord | _KeyRecord] = deque(maxlen=CAPACITY)
@@ -164,11 +171,11 @@ class ChangeFeed:
         self.time = ""
         """Time (RFC 3339) that is recorded for commands that carry no time. The server sets it. It is empty if unknown."""
         self._key_times: deque[tuple[int, str]] = deque(maxlen=CAPACITY)
-        """Times at which keys changed, each with the index of the first change."""
+        """Times of KV changes, as (state index, time) pairs. A time applies to all changes until the index of the next pair."""
         self._objects: deque[ObjectChange] = deque(maxlen=_MAX_OBJECT_CHANGES)
         self._objects_after = index
         self._transfers: dict[str, int] = {}
-        """State index at which keys were last moved to or from another Raft group, by the prefix of these keys."""
+        """State index at which the keys under a prefix last moved to or from another Raft group. The dict's key is the prefix."""
         self.restore: Restore | None = None
         """Restore that last emptied the feed, or None if a start or a snapshot from the leader emptied it."""
 
@@ -328,8 +335,9 @@ class ChangeFeed:
     def list_former_names(self, index: int, changes: Sequence[Change]) -> list[Change]:
         """Return deletion records for the items in `changes` whose node name or service name has changed after `index`.
 
-        Such an item gets one deletion for each of its names. The ACL filter needs them: a token that could read the item only
-        under an old name must still learn that the item is gone.
+        Such an item gets one deletion record for each of its old and new names. The ACL filter needs these records. For example,
+        an instance of `web` is registered again as `api`. A token that may read only `web` must then learn that the instance is
+        gone.
         """
         changes = [change for change in changes if change.kind != KEY]
         nodes: defaultdict[str, set[str]] = defaultdict(set)
@@ -366,7 +374,10 @@ class ChangeFeed:
         return list(islice(reversed(self._records), count))
 
     def list_key_times(self) -> list[tuple[int, str]]:
-        """Return the times at which keys changed, oldest first, each with the index of its first change."""
+        """Return the times of KV changes as (state index, time) pairs, oldest first.
+
+        A pair's time applies to all changes from its index until the index of the next pair.
+        """
         return list(self._key_times)
 
     def find_key_time(self, index: int) -> str:
@@ -452,7 +463,10 @@ def watched_topics(request: ChangesRequest) -> tuple[Topic, ...]:
 
 
 def to_change(record: ChangeRecord, kv: KVStore, catalog: Catalog) -> Change:
-    """Return a change with the current content of the item. A deleted item has only names."""
+    """Convert a record of the feed to the `Change` that clients get, by adding the item's current content.
+
+    If the item no longer exists, the `Change` is marked as deleted, and only names the item.
+    """
     index, item = record.index, record.item
     kind = item[0]
     former_service = next(iter(record.services), "")

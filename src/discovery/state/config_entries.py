@@ -54,7 +54,10 @@ def name_entry(key: tuple[str, str], entry: ConfigEntry) -> list[tuple[NamedObje
 
 
 def has_expected_index(request: ConfigEntryRequest, existing: ConfigEntry | None) -> bool:
-    """Return False if the index of a `cas` operation does not match. Raises `InvalidRequest` for an unknown operation."""
+    """Return whether the check-and-set index of `request` matches the stored entry `existing`.
+
+    The result is always true for a plain write or delete. Raises `InvalidRequest` for an unknown operation.
+    """
     if request.op in ("upsert", "delete"):
         return True
     if request.op not in ("upsert-cas", "delete-cas"):
@@ -73,7 +76,7 @@ def _list_related(key: tuple[str, str], entry: ConfigEntry) -> set[str]:
 
 
 class ConfigEntries:
-    """Config entries by kind and folded name."""
+    """Table of config entries. The key is the entry's kind and its name in lower case."""
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
         self._by_related: Index[str, tuple[str, str], ConfigEntry] = Index(_list_related)
@@ -85,9 +88,9 @@ class ConfigEntries:
         self._changes = changes
         self._topics = topics
         self.views: dict[str, Callable[[str], QueryResult[ConfigEntry | None]]] = {}
-        """Functions that build a config entry from its name, by kind.
+        """Functions that `get` calls with an entry's name, instead of returning the stored entry. The key is the entry's kind.
 
-        They exist for the kinds of entries that clients see combined with rows of other tables.
+        A kind has such a function if clients see its entries combined with rows of other tables.
         """
 
     def apply(self, request: ConfigEntryRequest) -> bool:

@@ -18,7 +18,7 @@ def coordinate_topic(node: str) -> Topic:
 
 
 class Coordinates:
-    """Coordinates by folded node name and segment."""
+    """Table of network coordinates. The key is the node name in lower case and the network segment."""
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
         self._by_node: Index[str, tuple[str, str], NodeCoordinate] = Index(lambda key, _row: [key[0]], by_key=True)
@@ -26,7 +26,10 @@ class Coordinates:
         self._topics = topics
 
     def update(self, updates: Iterable[tuple[str, str, Coordinate]], nodes: Container[str]) -> None:
-        """Store the coordinates of registered nodes and ignore all others. `nodes` has the folded names of registered nodes."""
+        """Store coordinates, but skip those of nodes that are not in the catalog.
+
+        `nodes` has the names of the nodes in the catalog, in lower case.
+        """
         for node, segment, coordinate in updates:
             key = (fold(node), segment)
             row = NodeCoordinate(node=node, segment=segment, coord=coordinate)
@@ -35,7 +38,7 @@ class Coordinates:
                 self._topics.touch(COORDINATES, coordinate_topic(key[0]))
 
     def remove_node(self, node: str) -> None:
-        """Remove the coordinates of a removed node. `node` is folded."""
+        """Remove the coordinates of a node that has left the catalog. `node` is its name in lower case."""
         keys = sorted(self._by_node[node])
         for key in keys:
             self.table.remove(key)

@@ -125,7 +125,10 @@ class Database:
         return self.feature(import_state(self.schema.owners[part]))
 
     def sections(self) -> dict[str, Section]:
-        """Return the core's tables whose rows a snapshot stores unchanged, by section name. `capture` adds the other sections."""
+        """Return the tables whose rows a snapshot stores unchanged. The key is the name of the table's snapshot section.
+
+        `capture` adds the other sections, such as the keys, the instances and the tables of features.
+        """
         return {
             "nodes": Section(self.catalog.nodes, self.catalog.load_nodes),
             "sessions": table_section(self.sessions.table, lambda row: row.id),
@@ -275,7 +278,7 @@ class SnapshotVerifier(SnapshotLoader):
     def __init__(self, schema: Schema) -> None:
         super().__init__(schema, Changes())
         self._last_names: dict[str, list[str]] = {}
-        """Name of the last row of each ordered section."""
+        """Last key that was seen in each section whose rows must be sorted. The next batch of rows must continue after it."""
 
     def _make_section_loaders(self) -> Mapping[str, Callable[[list[Any]], None]]:
         return {

@@ -106,9 +106,10 @@ def find_protocol(find: FindEntry, service: str) -> str:
 
 
 def with_protocol(find: FindEntry, entry: ConfigEntry) -> ConfigEntry:
-    """Return a config entry to send to Consul, with an inherited protocol written into service-defaults.
+    """Return a config entry in the form in which it is sent to Consul.
 
-    Up to 1.16, Consul's service-defaults never inherit their protocol from proxy-defaults.
+    If a service-defaults entry inherits its protocol from proxy-defaults, the result names that protocol explicitly. Consul up to
+    1.16 does not inherit the protocol, and would use TCP instead.
     """
     if entry["Kind"] != "service-defaults" or entry.get("Protocol"):
         return entry
@@ -136,7 +137,10 @@ class Target(msgspec.Struct, frozen=True):
         return f"{_join(self.subset, self.service)}.{self.scope}.{location}"
 
     def with_changes(self, changes: ConfigEntry) -> "Target":
-        """Return the target of a redirect or a failover. If the service changes, the old subset is dropped."""
+        """Return the target that results when the redirect or failover `changes` is applied to this target.
+
+        If `changes` names a different service, the result does not inherit this target's subset.
+        """
         service = changes.get("Service") or self.service
         if changes.get("Peer"):
             return Target(service, "", "", self.scope, changes["Peer"])
@@ -335,7 +339,7 @@ class _Compiler:
         )
 
     def _mesh_gateway(self, target: Target, *, external: bool) -> MeshGateway:
-        """Return the gateway mode. External services have none."""
+        """Return the mesh gateway mode of a target. The mode is empty for an external service."""
         if external:
             return MeshGateway()
         mode = ""
@@ -432,7 +436,10 @@ class _Compiler:
 
 
 def _merge_header_changes(*splits: ConfigEntry) -> dict[str, Any]:
-    """Return the header changes of nested splits. Later splits take precedence."""
+    """Merge the changes to HTTP request and response headers that nested splits make.
+
+    If several splits set the same header, the last of these splits wins.
+    """
     merged: dict[str, Any] = {}
     for field in ("RequestHeaders", "ResponseHeaders"):
         for split in splits:
@@ -443,7 +450,10 @@ def _merge_header_changes(*splits: ConfigEntry) -> dict[str, Any]:
 
 
 def list_failover_changes(failover: ConfigEntry) -> list[ConfigEntry]:
-    """Return the argument of `Target.with_changes` for each target of a failover."""
+    """Return one dict for each target of a failover, with the fields that differ from the resolver's own target.
+
+    Pass each dict to `Target.with_changes` to get the failover target.
+    """
     return failover.get("Targets") or [{**failover, "Datacenter": name} for name in failover.get("Datacenters") or [""]]
 
 
@@ -479,7 +489,10 @@ def require_subset(target: Target, entry: ConfigEntry) -> None:
 
 
 def validate_external_service(service: str, entry: ConfigEntry) -> None:
-    """Refuse the settings of a resolver that a service with an external SNI cannot have. Raises `InvalidRequest`."""
+    """Raise `InvalidRequest` if the resolver `entry` has a redirect, subsets or a failover.
+
+    Call this for a service with an external SNI, which may have none of these settings.
+    """
     for setting, what in (("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")):
         if entry.get(setting):
             raise InvalidRequest(f'service "{service}" has an external SNI set; cannot define {what} for external services')

@@ -24,7 +24,7 @@ class Section(NamedTuple):
     load: Callable[[list[Any]], None]
 
     def capture(self) -> Rows:
-        """Copy the current rows, and return a function that yields the copy sorted by key, in any thread."""
+        """Copy the current rows, and return a function that yields the copied rows, sorted by key. Any thread may call it."""
         rows = dict(self.table.rows)
         return lambda: (rows[key] for key in iterate_sorted(rows))
 
@@ -35,7 +35,7 @@ def table_section(table: Table[Any, Any], key: Callable[[Any], object]) -> Secti
 
 
 class CoreTables(NamedTuple):
-    """The parts of the core on which the tables of a feature may build."""
+    """Tables of the core state, such as the KV store and the catalog, that the state of a feature may use."""
 
     changes: Changes
     topics: Topics
@@ -74,9 +74,9 @@ class FeatureState:
         self.sections()[section].load(rows)
 
     def verify(self, section: str, rows: list[Any]) -> None:
-        """Raise `ValueError` if `load` would refuse these rows.
+        """Raise `ValueError` if `load` would refuse these rows. This method may run in another thread.
 
-        An override need not store the rows. It may run in another thread.
+        By default, it just loads the rows. A subclass can override it to check the rows without storing them, which saves memory.
         """
         self.load(section, rows)
 

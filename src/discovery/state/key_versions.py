@@ -101,7 +101,10 @@ class _Buffer:
 
 
 class KeyVersions:
-    """Changes of the value, the flags or the existence of keys."""
+    """Buffers with the latest versions of KV keys.
+
+    A key gets a new version when it is created or deleted, or when its value or flags change.
+    """
 
     def __init__(self, index: int) -> None:
         self._followed_since: dict[str, int] = {}
@@ -157,5 +160,8 @@ class KeyVersions:
         return index >= max(self._followed.complete_after, self._others.complete_after if needs_others else 0)
 
     def iterate_after(self, index: int, prefixes: tuple[str, ...]) -> Iterator[KeyChange]:
-        """Iterate over the versions after `index` under `prefixes`, oldest first. A command may have several of one key."""
+        """Iterate over the versions after `index` of the keys under `prefixes`, oldest first.
+
+        One key can have several versions with the same index, if one command has changed the key several times.
+        """
         return merge(self._others.iterate_after(index, prefixes), self._followed.iterate_after(index, prefixes), key=_index)

@@ -46,7 +46,10 @@ class KeyOwner(Protocol):
         """Raise an error if this store may not serve a read of `key`, or with `is_tree` of all keys with that prefix."""
 
     def check_write(self, verb: str, key: str, value: bytes | None) -> None:
-        """Raise an error if this store may not execute an operation on `key`. `verb` is that of a KV command or a transaction."""
+        """Raise an error if this store may not execute an operation on `key`.
+
+        `verb` names the operation of a KV command or a transaction, such as `set`.
+        """
 
     def find_excluded(self, prefix: str, *, can_move: bool) -> list[str]:
         """Return the prefixes that a read under `prefix` omits, because other Raft groups serve them.
@@ -316,7 +319,7 @@ class KVStore:
         self._prefixes.update(key, index)
 
     def revert(self, key: str | None, row: Any) -> None:
-        """Restore the entry of `key`. If `key` is None, restore `latest_index`."""
+        """Undo a change: set the entry of `key` back to `row`. If `key` is None, set `latest_index` back to `row` instead."""
         self._prefixes.clear()
         if key is None:
             self.latest_index = row
@@ -405,7 +408,7 @@ class KVStore:
     def _check_tree(self, prefix: str, is_part: bool) -> None:
         """Raise `Moved` if other Raft groups serve keys under `prefix`.
 
-        With `is_part`, the caller accepts a partial list instead.
+        Do nothing if `is_part` is true, which means that the caller wants only the keys that this store serves.
         """
         if self.owner is not None and not is_part:
             self.owner.check_read(prefix, is_tree=True)

@@ -39,7 +39,7 @@ class LargeDict(MutableMapping[K, R]):
         return self.parts[hash(key) >> HASH_SHIFT].get(key, default)
 
     def get_all(self, keys: Iterable[K]) -> list[R | None]:
-        """Return the row of each key, or None."""
+        """Return a list with the row of each key. The list has None for a key that does not exist."""
         names = tuple(keys)
         # This is twice as fast as a loop.
         parts = map(self.parts.__getitem__, map(rshift, map(hash, names), repeat(HASH_SHIFT)))

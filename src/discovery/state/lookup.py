@@ -15,7 +15,7 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9
 
 
 def require_uuid(text: str, noun: str) -> None:
-    """Refuse a text that does not have the length of a UUID, with the error of Consul's tables. Raises `InvalidRequest`."""
+    """Raise `InvalidRequest` if `text` does not have the length of a UUID. The error has the same text as Consul's."""
     if len(text) != _UUID_LENGTH:
         raise InvalidRequest(f"failed {noun} lookup: index error: UUID must be 36 characters")
 
@@ -47,7 +47,7 @@ def has_meta(meta: Mapping[str, str] | None, wanted: Mapping[str, str] | None) -
 
 
 def has_tags(tags: Sequence[str], wanted: Set[str]) -> bool:
-    """Return whether `tags` contains every tag of `wanted`, ignoring case. `wanted` is folded."""
+    """Return whether `tags` contains every tag of `wanted`, ignoring case. `wanted` must be in lower case."""
     return not wanted or wanted <= {fold(tag) for tag in tags}
 
 

@@ -54,7 +54,10 @@ class NodeRowsCache:
         self._outdated[name] = None
 
     def build_outdated(self) -> Steps[None]:
-        """Build the outdated records, and yield after each, so that the caller can pause. `view` then has little left to do."""
+        """Rebuild the outdated records, and yield after each, so that the caller can pause.
+
+        Run this before `view`, which would otherwise rebuild them all without a pause.
+        """
         for name in list(self._outdated):
             if name in self._outdated:
                 self._build(name)

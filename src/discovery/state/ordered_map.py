@@ -56,7 +56,7 @@ class View(Generic[R]):
         return chain.from_iterable(self.chunks())
 
     def chunks(self) -> Iterator[list[R]]:
-        """Yield the rows in lists of moderate length."""
+        """Yield the rows in key order, in lists that are short enough to process without a pause."""
         for run in self._runs:
             # The map may change in another thread. It saves a row before it changes it, so the rows must be read first.
             rows = self._rows.get_all(run)
@@ -76,7 +76,7 @@ class View(Generic[R]):
         yield from release_dict(self.saved)
 
     def key_chunks(self) -> Iterator[list[str]]:
-        """Yield the keys in lists of moderate length."""
+        """Yield the keys in order, in lists that are short enough to process without a pause."""
         return map(list, self._runs)
 
     def first_key_from(self, start: str) -> str | None:
@@ -85,7 +85,10 @@ class View(Generic[R]):
 
 
 class OrderedMap(Generic[R]):
-    """Map ordered by the UTF-8 bytes of its keys, as Consul's. Python's order of text, by code point, is the same."""
+    """Map whose keys are sorted by their UTF-8 bytes, as in Consul.
+
+    The keys need not be encoded for this, because Python compares strings by code point, which gives the same order.
+    """
 
     __slots__ = ("_last_keys", "_runs", "_views", "rows")
 

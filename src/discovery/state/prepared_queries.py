@@ -111,7 +111,10 @@ class PreparedQueries:
         return self._topics.read(found, QUERIES)
 
     def resolve(self, id_or_name: str, segment: str = "") -> QueryResult[PreparedQuery | None]:
-        """Find a query by id, by name, or by the longest matching template prefix. Render it if it is a template."""
+        """Find a query by id or by name, or else the template with the longest prefix of the name.
+
+        A template is rendered: its variables, such as `${name.full}`, are replaced by their values.
+        """
         found = self.find(id_or_name)
         return self._topics.read(render(found, id_or_name, segment) if found and is_template(found) else found, QUERIES)
 
@@ -125,7 +128,7 @@ class PreparedQueries:
         return self._find_by_name(fold(id_or_name)) if id_or_name else None
 
     def _find_by_name(self, name: str) -> PreparedQuery | None:
-        """Find a query by its folded name, or the template with the longest prefix of `name`."""
+        """Find the query named `name` (in lower case), or else the template with the longest prefix of `name`."""
         exact_matches = self._by_name[name]
         if exact_matches:
             return self.table.rows[min(exact_matches)]

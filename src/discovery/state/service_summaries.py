@@ -72,7 +72,10 @@ class ServiceSummaries:
             self._count_check(key[0], new, 1)
 
     def _count_check(self, node: str, check: HealthCheck, change: int) -> None:
-        """Add `change` to the counts of each instance that a check applies to."""
+        """Add `change` (1 or -1) to the number of checks with this check's status, for each service that the check affects.
+
+        A node check counts once for each instance on the node.
+        """
         rows = self._services.rows
         if check.service_id:
             service = rows.get((node, fold(check.service_id)))
@@ -103,14 +106,20 @@ class ServiceSummaries:
     # --- Reads --------------------------------------------------------------------------------------------------------
 
     def build_outdated(self) -> Steps[None]:
-        """Build the missing summaries, and yield after each. `read_all` then has little left to do."""
+        """Build the missing summaries, and yield after each.
+
+        Run this before `read_all`, which would otherwise build them all without a pause.
+        """
         for name in list(self._services.tag_counts.keys() - self._built.keys()):
             if name in self._services.tag_counts:
                 self._build(name)
                 yield
 
     def build_tags(self) -> Steps[None]:
-        """Build the missing lists of tags, and yield after each. `read_tags` then has little left to do."""
+        """Build the missing lists of tags, and yield after each.
+
+        Run this before `read_tags`, which would otherwise build them all without a pause.
+        """
         for name in list(self._services.tag_counts.keys() - self._tags.keys()):
             if name in self._services.tag_counts:
                 self._sort_tags(name)

@@ -23,7 +23,7 @@ from .tables import Changes, Index, Steps, Table, Topics
 SESSIONS: Final = ("sessions",)
 
 CheckKey = tuple[str, str]
-"""Folded node name and folded check id."""
+"""Node name and check id, both in lower case."""
 
 
 def session_topic(session_id: str) -> Topic:
@@ -105,8 +105,8 @@ class Sessions:
     def create(self, session: Session, catalog: CatalogLookup) -> str:
         """Create a session, and return its id.
 
-        Raises `RequestFailed` (status 500) if the node or a check is missing, or if a check is critical. This is not a mistake of
-        the client: it happens after each start of an agent, and clients retry only after status 500.
+        Raises `RequestFailed` (status 500) if the node or a check is missing, or if a check is critical. The status is not 400,
+        because this situation is normal just after an agent has started, and clients retry only after status 500.
         """
         if not session.id:
             raise InvalidRequest("Missing session ID")
@@ -137,7 +137,7 @@ class Sessions:
         yield
 
     def destroy_on_node(self, node: str) -> Steps[None]:
-        """Destroy all sessions of a removed node. `node` is folded."""
+        """Destroy all sessions of a removed node. `node` is its name in lower case."""
         for session_id in sorted(self.table.by_node[node]):
             yield from self.destroy(session_id)
         self._topics.allow_reaping(node_sessions_topic(node))

@@ -197,7 +197,7 @@ class _ChunkStream:
         return bool(self._pending)
 
     def take(self, size: int) -> Iterator[bytes]:
-        """Yield the next `size` bytes in pieces, or fewer at the end."""
+        """Yield the next `size` bytes of the stream in pieces. Stop early if the stream ends."""
         while size and self.has_more():
             piece, self._pending = bytes(self._pending[:size]), self._pending[size:]
             size -= len(piece)

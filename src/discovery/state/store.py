@@ -76,7 +76,7 @@ ReadChunk = Callable[[], bytes]
 LONG_LIST: Final = 4096
 """Minimum number of rows for which a list counts as long, and is read in chunks."""
 _LONG_LIST_WITH_TIMES: Final = 1024
-"""Replaces `LONG_LIST` for instances that are read with status times, because each check is then copied."""
+"""Lower value of `LONG_LIST` for reads that add status times to checks. They are slower, because they copy each check."""
 _KV_STEP_MASK: Final = 0x7F
 """Bit mask that lets a block pause after every 128th state index, while it applies commands without a journal.
 
@@ -86,7 +86,10 @@ _MAX_CHECKS: Final = 100
 """Maximum number of checks in a registration that is applied without a pause."""
 _NO_TOPICS: Final = ()
 _WITHOUT_OBJECTS: Final = frozenset({c.Register, c.RegisterMany, c.Deregister, c.Txn, c.CoordinateBatch, c.SessionChange})
-"""Frequent commands that cannot change config entries, intentions or ACL objects. The feed skips its search for these."""
+"""Frequent commands that cannot change config entries, intentions or ACL objects.
+
+After one of these commands, the change feed need not search the journal for changes to such objects.
+"""
 
 
 def restore_scope(target: Database, source: Database, scope: ScopeRow, index: int) -> Steps[None]:
@@ -169,7 +172,7 @@ class StateStore:
         self.drops = 0
         """Number of times that the state was dropped to load a snapshot.
 
-        A reader that took a view before a drop keeps the old state in memory.
+        A long read checks this number and gives up if it has changed, because its view would keep the old state in memory.
         """
         self.watches = Watches()
         self._changes = Changes()
@@ -396,7 +399,7 @@ class StateStore:
         return QueryResult(index, None, topics)
 
     def is_unchanged(self, topics: Iterable[Topic], index: int) -> bool:
-        """Return whether the data of all topics exists and is as it was at `index`."""
+        """Return whether all `topics` exist, and none of them has changed after the state index `index`."""
         indexes = self._database.topics.indexes
         return self.feed.started_at <= index and all(0 < indexes.get(topic, 0) <= index for topic in topics)
 
@@ -510,7 +513,7 @@ class StateStore:
         yield from dropped.release()
 
     def _replace_database(self, database: Database, restore: Restore | None = None) -> Steps[None]:
-        """Replace the database at once. The returned steps notify the blocking queries and release the old one."""
+        """Switch to `database` immediately, and return steps that notify the blocking queries and free the old database."""
         replaced = self._database
         self._set_database(database)
         self.feed.reset(self.index, restore)

@@ -76,7 +76,10 @@ class KeyChange(Struct, frozen=True, gc=False):
 
 
 class Changes:
-    """Record of recent changes. Those of the current command allow an undo, and those of the current block fire the watches."""
+    """Record of what the current command and the current block of commands have changed.
+
+    The store uses it to undo a command that fails, and to fire the watches at the end of the block.
+    """
 
     __slots__ = (
         "_savepoint", "author", "ended_sessions", "index", "journal", "key_indexes", "keys", "recording", "released_locks",
@@ -87,7 +90,7 @@ class Changes:
         self.index = 0
         """State index of the current command."""
         self.time = ""
-        """Time of the current command, which the leader has chosen. Empty if it does not change checks."""
+        """Time of the current command, which the leader has chosen. It is empty for a command that does not change checks."""
         self.author: Author | None = None
         self.journal: list[tuple[Undoable, Any, Any]] = []
         """Changes of the current command: table, key, and previous row (None if there was none)."""
@@ -415,9 +418,9 @@ class Topics:
         self.tombstones[topic] = changes.index
 
     def allow_reaping(self, topic: Topic) -> None:
-        """Turn the index of `topic` into a tombstone that can be removed later, because its node no longer exists.
+        """Turn `topic` into a tombstone with the same index, so that `reap` can remove it later. No watch fires.
 
-        No watch fires.
+        Call this for the topics of a node that no longer exists.
         """
         index = self.indexes.pop(topic, None)
         if index is not None:

@@ -63,7 +63,7 @@ def validate_template(query: PreparedQuery) -> None:
 
 
 def describe_template_excess(query: PreparedQuery) -> str:
-    """Return which limit a template exceeds, or an empty text."""
+    """Return an error text that names the limit that a template exceeds, or an empty text if it exceeds none."""
     encoded = msgspec.json.encode(query.service)
     if len(encoded) > _MAX_SERVICE_BYTES:
         return f"Service has {len(encoded)} bytes as JSON, and the limit for a template is {_MAX_SERVICE_BYTES}"
@@ -114,7 +114,11 @@ def _iterate_texts(path: str, value: Any) -> Iterator[tuple[str, str]]:
 
 
 def require_render_limits(query: PreparedQuery, name: str) -> None:
-    """Raise `InvalidRequest` for a long name, and `RequestFailed` for a large template that an earlier release has stored."""
+    """Check that rendering the template `query` for `name` is not too much work.
+
+    Raise `InvalidRequest` if the name is too long. Raise `RequestFailed` if the template is too large, which is possible only if
+    an earlier release has stored it.
+    """
     if len(name) > _MAX_NAME_LENGTH:
         raise InvalidRequest(
             f"the name of the query has {len(name)} characters, and the limit for a template is {_MAX_NAME_LENGTH}"

@@ -91,7 +91,10 @@ class Txn(msgspec.Struct, frozen=True):
         return TxnOutcome(errors, iter(()) if errors else chain.from_iterable(parts))
 
     def read(self, ops: Sequence[TxnOp]) -> TxnOutcome:
-        """Execute all operations, and refuse those that write. Raises `Moved`."""
+        """Execute a read-only transaction. An operation that writes gets an error in the outcome.
+
+        Raises `Moved` if another Raft group serves one of the keys.
+        """
         if (owner := self.kv.owner) is not None:
             for key_op in (op.kv for op in ops if op.kv is not None):
                 owner.check_read(key_op.dir_ent.key, is_tree=key_op.verb in TREE_VERBS)
@@ -263,7 +266,10 @@ def _execute_catalog_verb(
     put: Callable[[R], R],
     remove: Callable[[], None],
 ) -> list[R]:
-    """Execute a verb that writes a node, service or check. `problem` is the second half of the error if the index differs."""
+    """Execute `set`, `cas`, `delete` or `delete-cas` on a node, service or check.
+
+    If the index of a check-and-set does not match, the error is "failed to set" or "failed to delete", followed by `problem`.
+    """
     index = existing.modify_index if existing is not None else 0
     if verb == "set":
         return [put(given)]

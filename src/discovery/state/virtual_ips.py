@@ -19,7 +19,7 @@ from .tables import Changes, Index, Table, Topics
 VIRTUAL_IPS: Final = ("virtual-ips",)
 """Topic of the addresses of all services."""
 VIRTUAL_TAGS: Final = ("virtual-tags",)
-"""Topic of the tagged addresses that reads add to instances. The change feed does not have their changes."""
+"""Topic of the virtual IPs that reads add to instances as tagged addresses. The change feed does not report their changes."""
 
 
 def virtual_ip_topic(name: str) -> Topic:
@@ -31,7 +31,7 @@ def may_have_virtual_ips(service: NodeService) -> bool:
 
 
 class VirtualIpTable(Table[str, VirtualIp]):
-    """Virtual IPs by the folded name of their service."""
+    """Table of virtual IPs. The key is the service name in lower case."""
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
         self.by_address: Index[str, str, VirtualIp] = Index(lambda _name, row: (row.address, *row.manual))
@@ -49,7 +49,7 @@ class VirtualIpTable(Table[str, VirtualIp]):
     def show(self, service: NodeService) -> NodeService:
         """Return an instance with its virtual IPs added as tagged addresses.
 
-        Stored copies, which a migration may leave, are replaced.
+        An instance that was migrated from Consul may already have virtual IPs among its tagged addresses. These are replaced.
         """
         if not may_have_virtual_ips(service):
             return service

@@ -177,7 +177,7 @@ class _PrefixSignals(_Signals):
         self._lengths.remove(str(name))
 
     def prefixes_of(self, keys: Sequence[str]) -> Sequence[str | Topic]:
-        """Return the watched prefixes of `keys`. The result may contain prefixes that are not watched."""
+        """Return prefixes of `keys`. The result includes all those that are watched, and possibly some that are not."""
         if len(keys) <= _MAX_KEYS_TO_CUT + len(self):
             return list({prefix: None for key in keys for prefix in self._lengths.possible_prefixes(key)})
         sorted_keys = sorted(keys)
@@ -228,7 +228,8 @@ class Watches:
     def fire(self, topics: Sequence[Topic], keys: Sequence[str]) -> Iterable[None]:
         """Fire the watches on `topics`, on the KV `keys` and on prefixes of these keys.
 
-        The callbacks run in the steps of the returned iterator. All watches have fired before the first one.
+        The caller must iterate over the result, which runs the callbacks in steps. All these watches are marked as fired before
+        the first callback runs.
         """
         if len(keys) > _KEYS_PER_STEP:
             return self._fire_in_steps(topics, keys)
@@ -253,7 +254,10 @@ class Watches:
         yield from _notify(fired)
 
     def fire_tree(self, prefix: str) -> Iterator[None]:
-        """Fire the watches on all keys under `prefix`, and on all prefixes that have keys in common with it."""
+        """Fire the watches on all keys and prefixes that start with `prefix`, and on the shorter prefixes of `prefix`.
+
+        For `a/b/`, this includes watches on the key `a/b/c` and on the prefix `a/`.
+        """
         fired: list[_Signal] = []
         self._keys.fire([key for key in self._keys.names() if str(key).startswith(prefix)], fired)
         watched = map(str, self._prefixes.names())

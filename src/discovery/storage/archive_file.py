@@ -9,9 +9,10 @@ from .files import LargeFile
 
 _RESERVE_BYTES: Final = 256 << 20
 _RESERVE_FRACTION: Final = 0.1
-"""Maximum fraction of a file system that archives must leave free. It applies if that is less than `_RESERVE_BYTES`.
+"""Fraction of a small file system that archives must leave free.
 
-Both reserves are larger than the free space below which a server refuses writes, so an archive cannot cause that refusal.
+Archives must leave this fraction or `_RESERVE_BYTES` free, whichever is less. A server refuses writes only when even less space
+is free, so an archive alone cannot make it refuse writes.
 """
 
 

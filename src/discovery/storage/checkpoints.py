@@ -35,7 +35,10 @@ class Checkpointer:
         self._thread: threading.Thread | None = None
 
     def record_write(self, size: int) -> None:
-        """Count `size` written bytes. Start a background checkpoint if `THRESHOLD_BYTES` are reached or a further pass is due."""
+        """Record that `size` bytes were written, and start a background checkpoint if one is due.
+
+        One is due after `THRESHOLD_BYTES`, or if the current series of `PASSES` checkpoints is not complete yet.
+        """
         self._written += size
         if (self._passes or self._written >= THRESHOLD_BYTES) and self._thread is None:
             self._written = self._written if self._passes else 0

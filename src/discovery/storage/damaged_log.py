@@ -282,10 +282,10 @@ def _read_file(path: Path) -> bytes:
 
 
 def _read_frames(data: bytes) -> tuple[list[tuple[int, bytes]], bool]:
-    """Parse a write-ahead log. Return its (page number, page) pairs up to the last commit, and whether no page number is lost.
+    """Parse a write-ahead log. Return its (page number, page) pairs up to the last commit, and a flag.
 
-    A frame with a different salt after the last commit is left over from earlier use of the file, and is ignored. Before the last
-    commit, a different salt means that the frame's header is damaged, so the frame could belong to any page.
+    The flag is false if one of these frames has a different salt. That frame's header is then damaged, so its page number cannot
+    be trusted. Frames after the last commit are ignored, including those left over from earlier use of the file.
     """
     size = FRAME_HEADER_SIZE + PAGE_SIZE
     frames = [data[start : start + size] for start in range(HEADER_SIZE, len(data) - size + 1, size)]

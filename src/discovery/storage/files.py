@@ -90,7 +90,11 @@ def remove_large_file(path: Path) -> None:
 
 
 def _release(descriptor: int) -> None:
-    """Shorten a deleted file in steps, and close it. If it is still in use or a step fails, the last close frees the rest."""
+    """Free the space of a deleted file by truncating it in steps, and close it.
+
+    If the file is still open elsewhere or a step fails, stop truncating. The system then frees the remaining space when the
+    file's last descriptor is closed.
+    """
     with contextlib.suppress(OSError), open(descriptor, "wb", buffering=0):
         status = os.fstat(descriptor)
         if sys.platform != "linux" or status.st_nlink:
@@ -193,5 +197,8 @@ def atomic_write(
 
 
 def read_surviving_text(path: Path) -> str:
-    """Return the stripped text of a file, up to the zero bytes that a power loss may leave. Raise `OSError`."""
+    """Return the text of a file before its first zero byte, without surrounding whitespace. Raise `OSError`.
+
+    After a power loss, a file may contain zero bytes in place of data that had not reached the disk.
+    """
     return path.read_bytes().partition(b"\0")[0].decode(errors="replace").strip()

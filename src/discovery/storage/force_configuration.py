@@ -46,14 +46,19 @@ def can_vote(recovered: RecoveredState) -> bool:
 
 
 def is_forced(entry: Entry, previous_term: int) -> bool:
-    """Return whether `force_configuration` has written an entry. A leader never begins its term with a configuration."""
+    """Return whether `force_configuration` has written `entry`. `previous_term` is the term of the entry before it.
+
+    A forced entry is a configuration whose term is `TERM_GAP` above the previous term. A leader cannot write such an entry,
+    because the first entry of its term is always a no-op entry.
+    """
     return entry.kind is EntryKind.CONFIGURATION and entry.term == previous_term + TERM_GAP
 
 
 def force_configuration(log: LogStore, recovered: RecoveredState, configuration: Configuration) -> None:
     """Append `configuration` to the log, unless it is already the last entry. Raise `ConfigurationRefused` or `StorageFailed`.
 
-    The cluster id stays the same. A server that was being rebuilt votes again: the operator has accepted the loss.
+    The cluster id stays the same. If the server was waiting for a leader to rebuild its lost log, it may now vote again. By
+    forcing a configuration, the operator accepts that entries may be lost.
     """
     check_configuration(configuration)
     configuration = Configuration(configuration.servers, latest_configuration(recovered).cluster_id)

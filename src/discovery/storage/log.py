@@ -525,9 +525,9 @@ class LogStore:
         self.unused_bytes = self._measure_pages("freelist_count")
 
     def _read_appended(self) -> None:
-        """Find the entries appended after the state row was written.
+        """Find the entries that were appended after the state row was written, and update the last index and write number.
 
-        Each of them must belong to the same write as its predecessor, or to the next one.
+        Raise `CorruptLog` if their indexes or their write numbers have a gap.
         """
         rows = self._database.execute("SELECT idx, write FROM entries WHERE idx > ? ORDER BY idx", (self._last_index,))
         for index, write in rows:

@@ -24,10 +24,12 @@ class RecoveredState(msgspec.Struct, frozen=True):
 
 
 def recover(log: LogStore, snapshots: SnapshotStore, load: Load = read_all, recent_bytes: int = RECENT_BYTES) -> RecoveredState:
-    """Load and verify the stored state. `load` receives the state in the newest snapshot. If it refuses it, try an older one.
+    """Load and verify the stored snapshot and log.
 
-    If a received snapshot is ahead of the log, reset the log: the server crashed after storing the snapshot and before resetting
-    the log. If the log starts after the end of the snapshot, entries are missing: raise `CorruptLog`.
+    `load` is called with the content of the newest snapshot. If `load` refuses that snapshot, the next older one is tried.
+
+    If the snapshot is ahead of the log, the log is reset: the server has crashed after it stored a snapshot from the leader, and
+    before it could reset the log. Raise `CorruptLog` if entries are missing between the snapshot and the start of the log.
     """
     snapshot = snapshots.newest(load)
     stored = log.load(recent_bytes)

@@ -39,8 +39,9 @@ _FILES: Final = (LOG_FILE, f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", f"{LOG_FILE}-jo
 def set_aside(directory: Path, server_id: ServerId, reason: str = DAMAGED) -> Path:
     """Move the log and the snapshots to the folder `<reason>-<number>` in `directory`, and return that folder.
 
-    The server gets an empty log with `UNKNOWN_VOTE`. So it founds no cluster, and votes only when a leader has rebuilt it.
-    At most one earlier folder with this reason remains, and only if it has later entries than the new one.
+    The server gets an empty log with `UNKNOWN_VOTE`. So it does not bootstrap a new cluster, and votes only after a leader has
+    rebuilt it. Earlier folders with the same `reason` are deleted, except for the one with the latest log entry, if the new
+    folder does not have that entry.
     """
 
     def create_empty_log(new: Path) -> None:
@@ -66,12 +67,13 @@ def repair_alone(directory: Path, server_id: ServerId) -> Path | None:
 
 
 def trust_without_count(directory: Path, server_id: ServerId, *, can_rebuild: bool) -> bool:
-    """Give a log a new count of acknowledged writes if that cannot harm another server. Return whether it has one now.
+    """Accept a log whose count of acknowledged writes is missing, if that is safe. Return whether it was accepted.
 
-    This holds in two cases:
+    An accepted log gets a new count. Such a log may have lost its newest writes, which cannot harm another server in two cases:
 
-    * The server is the only one of its cluster, and no snapshot shows a loss. No leader could rebuild it.
-    * The log has no term, and `can_rebuild`. The server then starts like one without a log, and may still found a cluster.
+    - The server is the only one in its cluster, and no snapshot is ahead of the log. There is no leader that could rebuild it.
+    - The log has no term, and `can_rebuild` is true. The server then starts like a server without a log, and may still bootstrap
+      a new cluster.
     """
     with _locked(directory):
         remains = Remains(directory)
@@ -84,7 +86,10 @@ def trust_without_count(directory: Path, server_id: ServerId, *, can_rebuild: bo
 
 
 def estimate_repair_bytes(directory: Path) -> int:
-    """Return the free space that is enough for a repair: a snapshot, and the entries in a database and its write-ahead log."""
+    """Return how many bytes of free space a repair needs at most.
+
+    A repair writes one snapshot and two copies of the entries: one in the new database, and one in its write-ahead log.
+    """
     snapshot = max((path.stat().st_size for path in directory.glob(f"{SNAPSHOTS}/*")), default=0)
     return snapshot + 2 * sum(path.stat().st_size for path in directory.glob(f"{LOG_FILE}*")) + _EMPTY_LOG_BYTES
 

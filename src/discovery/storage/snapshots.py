@@ -56,9 +56,9 @@ class SnapshotStore:
             leftover.unlink()
 
     def save(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> SnapshotMeta:
-        """Store the state at `meta.index` durably. Return the metadata with size and checksum.
+        """Store the state at `meta.index` durably as a snapshot. Return `meta` with the size and checksum filled in.
 
-        Raise `OSError`. Older snapshots then remain unchanged.
+        Raise `OSError` if the snapshot cannot be written. The older snapshots are kept in that case.
         """
         file = _SnapshotFile(self._temporary(meta))
         try:
