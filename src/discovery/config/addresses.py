@@ -67,7 +67,11 @@ class AddressResolver:
         return tuple(dict.fromkeys(found))
 
     def resolve_hosts(self, key: str) -> tuple[str, ...]:
-        """Return a list of hosts. Only the result of a template is split, because other entries may contain spaces."""
+        """Return the hosts in the list `key`, with templates expanded.
+
+        The result of a template is split at spaces. Other entries are kept whole, because a cloud auto-join entry contains
+        spaces.
+        """
         value = self._settings[key].value if key in self._settings else []
         assert isinstance(value, list)
         hosts: list[str] = []

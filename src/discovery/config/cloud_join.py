@@ -19,7 +19,7 @@ _PARAMETERS: Final = {
     "k8s": {"provider", "kubeconfig", "namespace", "label_selector", "field_selector", "host_network"},
 }
 _CHOICES: Final = {"addr_type": ("private_v4", "public_v4", "public_v6"), "service": ("ec2", "ecs")}
-"""Valid values of the parameters that have a fixed set. Like Consul, the agent uses the default instead of any other value."""
+"""Valid values of each parameter that allows only certain values. As in Consul, an invalid value selects the default."""
 _PUBLIC: Final = (_PARAMETERS["aws"] | _PARAMETERS["k8s"] | {"zone_pattern"}) - _AWS_HIDDEN
 """Parameters whose values may appear in logs. All others are hidden, because each provider names its credentials differently."""
 

@@ -22,7 +22,10 @@ from .definitions import SHAPES, Nested, Repetition
 from .tree import ConfigError, Document, Position, to_python
 
 _TYPO_SIMILARITY, _WEAK_SIMILARITY = 0.8, 0.6
-"""Minimum similarity, as `difflib` measures it, for suggesting a key as a likely typing error and as a last resort."""
+"""Minimum `difflib` similarities for suggesting a known key in place of an unknown one.
+
+The first is for likely typing errors. The second applies only if nothing better was found.
+"""
 _MIN_PREFIX_LENGTH: Final = 3
 
 
@@ -31,7 +34,7 @@ class Setting(msgspec.Struct, frozen=True):
     location: str
     """Place where the key was set: `file:line:column`, or the flag."""
     alias: str = ""
-    """Path under which the key was set, if it is one of `schema.KEY_ALIASES` or a key of etcd's file."""
+    """Alternative name that the operator used for this key (from `schema.KEY_ALIASES` or etcd's file), or an empty string."""
     items: tuple[Position, ...] = ()
     """Position of each item, if the value is a list of blocks."""
 
@@ -302,7 +305,10 @@ class _Decoder:
     def _store_field(
         self, found: dict[str, object], offsets: dict[str, int], name: str, value: object, entry: Entry, label: str
     ) -> None:
-        """Add a field to `found`. `offsets` contains the first position of each field."""
+        """Add a decoded field to `found`, or report an error if the field is set twice and may not be repeated.
+
+        `offsets` records where each field first appeared in the source, for the error message.
+        """
         if name == "Check" and name in found:
             name, value = "Checks", [value]
         first = offsets.setdefault(name, entry.offset)

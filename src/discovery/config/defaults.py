@@ -88,7 +88,10 @@ def apply_defaults(
 
 
 def _is_connect_enabled(raw: Options, settings: Settings) -> bool:
-    """Return whether Connect is on. It is on by default, and always with `auto_encrypt.allow_tls`, which needs its authority."""
+    """Return whether Connect is enabled, which is the default.
+
+    `auto_encrypt.allow_tls` enables it regardless of `connect.enabled`, because it needs Connect's certificate authority.
+    """
     return raw.auto_encrypt.allow_tls or raw.connect.enabled or "connect.enabled" not in settings
 
 
@@ -114,9 +117,13 @@ def _find_bootstrap_expect(raw: Options, *, is_dev_server: bool) -> int:
 def _find_min_quorum(raw: Options, settings: Settings) -> int:
     """Return how many voters must remain when autopilot removes dead servers.
 
-    By default, a dead server is removed only after its replacement has become a voter. Suppose that one of three servers were
-    removed earlier, and a second server failed before the first had rejoined. Then two of three servers would be healthy, but
-    could not elect a leader. With redundancy zones, there are fewer voters than servers, and standby servers replace dead voters.
+    With three or more servers, the default is `bootstrap_expect`. A dead server is then removed only after its replacement has
+    become a voter.
+
+    Without this default, removing server A of three would leave B and C as voters. If B failed before A had rejoined, A and C
+    would both be healthy, but could not elect a leader.
+
+    The default does not apply with redundancy zones, where standby servers replace dead voters.
     """
     is_default = "autopilot.min_quorum" not in settings
     if is_default and raw.bootstrap_expect > _MAX_SERVERS_WITHOUT_TOLERANCE and not raw.autopilot.redundancy_zone_tag:
@@ -218,7 +225,7 @@ def _find_candidates(interfaces: list[InterfaceAddress], version: int) -> list[s
 
 
 def _build_tagged_addresses(options: Options, errors: ErrorCollector) -> dict[str, str]:
-    """Return the configured addresses together with `lan`, `wan` and their variants for each known address family."""
+    """Return the configured `tagged_addresses` plus the advertised addresses, tagged `lan`, `wan`, `lan_ipv4` and so on."""
     tagged = dict(options.tagged_addresses)
     for tag, key in _ADVERTISED_TAGS:
         address = getattr(options, key)

@@ -24,7 +24,10 @@ class Repetition(StrEnum):
 
 
 class Nested(msgspec.Struct, frozen=True):
-    """Type of a field that contains nested objects. Their shape, such as `check`, names the set of fields that they may have."""
+    """Type of a field that contains nested objects.
+
+    `shape` is the kind of object, such as `check`. It determines which fields the objects may have.
+    """
 
     shape: str
     repetition: Repetition = Repetition.ONE
@@ -142,7 +145,7 @@ API_NAMES: Final[Mapping[tuple[str, str], str]] = {
     ("service_check", "id"): "CheckID",
     ("access_logs", "json_format"): "JSONFormat",
 }
-"""Names in the API that cannot be derived from the field's name, by the kind of object and the field."""
+"""Names in the HTTP API that cannot be derived from a field's name. The key is (kind of object, name of the field)."""
 
 NO_EFFECT_YET: Final[Mapping[str, frozenset[str]]] = dict.fromkeys(
     ("service", "check", "service_check"), frozenset({"namespace", "partition"})

@@ -17,7 +17,10 @@ class ErrorCollector:
         """First error for each key that is set. The text includes the key's location, and no secrets."""
 
     def add(self, text: str, *keys: str) -> None:
-        """Add an error, in Consul's words if Consul has this error. Its location is that of the first of `keys` that was set."""
+        """Add the error `text`, followed by the location of the first of `keys` that was set.
+
+        If Consul has the same error, callers should use Consul's wording.
+        """
         self._texts.append(text + self.describe_location(*keys))
         if key := next((key for key in keys if key in self._settings), ""):
             self.by_key.setdefault(key, Redactor(find_secrets(self._settings))(self._texts[-1]))
@@ -37,7 +40,7 @@ class ErrorCollector:
     def raise_if_any(self) -> None:
         """Raise a `ConfigError` if there are errors.
 
-        A single error has no heading, because Consul stops at the first one.
+        Several errors are listed under a heading. A single error is shown without a heading, as in Consul.
         """
         if self._texts:
             texts = list(dict.fromkeys(map(Redactor(find_secrets(self._settings)), self._texts)))

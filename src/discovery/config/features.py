@@ -55,7 +55,7 @@ def _describe_missing(name: str) -> str:
 def check_missing_features(
     features: Sequence[Feature], options: Options, settings: Settings, errors: ErrorCollector
 ) -> Iterator[str]:
-    """Yield a warning for each key that is set but needs a feature which this program lacks.
+    """Yield a warning for each configured key that needs a feature which is missing from this program.
 
     If the key turns on a security measure, add an error to `errors` instead.
     """

@@ -53,7 +53,10 @@ class Sources(msgspec.Struct, frozen=True, kw_only=True):
     etcd_file: str = ""
     """Value of `-etcd-config`. All other files and flags override it."""
     etcd_flags: tuple[tuple[str, str, str], ...] | None = None
-    """Name, value and location of each flag and environment variable of the command `etcd`. `etcd_file` disables them all."""
+    """Name, value and location of each flag and environment variable of the command `etcd`.
+
+    All of them are ignored if `etcd_file` is set.
+    """
     format: str = ""
     """Value of `-config-format`: `hcl`, `json`, or empty to use the extension of each file."""
     fragments: tuple[str, ...] = ()
@@ -81,7 +84,10 @@ class LoadedConfig(msgspec.Struct, frozen=True):
     secrets: frozenset[str] = frozenset()
     """Configured tokens, keys and passwords. They must not appear in responses, logs and messages."""
     file_versions: FileVersions = msgspec.field(default_factory=dict)
-    """Versions of the files that `auto_reload_config` watches, from before they were read, so that no later change is missed."""
+    """Versions (inode, size and change time) of the files that `auto_reload_config` watches.
+
+    They are taken before the files are read, so that a change during the reading is noticed too.
+    """
     items: Mapping[str, Sequence[Position]] = msgspec.field(default_factory=dict)
     """Where each block of a list was written, such as each service."""
 
@@ -175,7 +181,10 @@ def _decode_all(sources: list[SourceText]) -> list[Decoded]:
 
 
 def _select_cloud_joins(options: Options) -> Options:
-    """Remove unusable cloud entries. Move those of `start_join` to `retry_join`, as Consul 1.15 and later do."""
+    """Remove unusable cloud auto-join entries from the lists of join addresses.
+
+    Usable cloud entries in `start_join` are moved to `retry_join`, as Consul 1.15 and later do.
+    """
     hosts = {key: tuple(host for host in getattr(options, key) if not is_cloud_join(host)) for key in JOIN_KEYS}
     for key in JOIN_KEYS:
         hosts[key.replace("start_", "retry_")] += tuple(filter(is_usable, getattr(options, key)))
@@ -219,9 +228,9 @@ _DERIVED_FROM: Final[Mapping[str, tuple[str, ...]]] = {
     "skip_leave_on_interrupt": ("server",),
     "tagged_addresses": ("bind_addr", *(key for key in known_keys() if key.startswith("advertise_addr"))),
 }
-"""Keys whose default depends on other keys, with those keys.
+"""Map from each key with a computed default to the keys from which that default is computed.
 
-If a value changes only because of them, a reload names only the other keys.
+For example, changing `client_addr` also changes `addresses.dns`. A reload then reports only `client_addr` as needing a restart.
 """
 
 

@@ -174,7 +174,8 @@ class AclTokens(Section, frozen=True, kw_only=True):
     agent_master: Secret = ""
     """Recovery token, with which an operator can use this agent's own endpoints even if no server can be reached."""
     master: Secret = ""
-    """Secret of a management token that the leader creates, unless it was revoked."""
+    """Secret of the initial management token. The leader creates this token, but does not create it again after it was revoked.
+    """
     replication: Secret = ""
     config_file_service_registration: Secret = ""
     dns: Secret = ""
@@ -226,10 +227,10 @@ class Autopilot(Section, frozen=True, kw_only=True):
     """
     server_stabilization_time: Seconds = 10.0
     redundancy_zone_tag: str = ""
-    """Key in `node_meta` that contains a server's zone. Empty: no zones."""
+    """Key in `node_meta` that contains a server's zone. If it is empty, redundancy zones are not used."""
     disable_upgrade_migration: bool = False
     upgrade_version_tag: str = ""
-    """Key in `node_meta` that contains a server's version. Empty: the version of the program."""
+    """Key in `node_meta` that contains a server's version. If it is empty, the version of the program is used."""
 
 
 class Audit(Section, frozen=True, kw_only=True):
@@ -243,7 +244,7 @@ class Backup(Section, frozen=True, kw_only=True):
     """Scheduled backups of a server."""
 
     directory: Annotated[str, Needs("backups")] = ""
-    """Directory for the files. Empty: no backups."""
+    """Directory for the backup files. If it is empty, no backups are made."""
     interval: Seconds = 3600.0
     """Time between two backups."""
     retain: int = 30
@@ -258,7 +259,7 @@ class Pod(Section, frozen=True, kw_only=True):
     """Settings of an agent in a pod of Kubernetes. Consul does not have this block."""
 
     probe_port: Annotated[int, Needs("pods")] = -1
-    """Port of the readiness probe on `bind_addr`. 0 or less: the agent does not run in a pod."""
+    """Port of the readiness probe on `bind_addr`. A value of 0 or less means that the agent does not run in a pod."""
     stop_timeout: Seconds = 50.0
     """Maximum time for which a server keeps running after SIGTERM while the cluster would lose its quorum without it."""
 
@@ -288,7 +289,7 @@ class KubernetesSync(Section, frozen=True, kw_only=True):
     service_prefix: str = ""
     add_namespace_suffix: bool = True
     shared_names: tuple[str, ...] = ()
-    """Patterns of the names that several namespaces and other nodes may use together."""
+    """Patterns of service names that may be shared. Any other name belongs either to one namespace or to other nodes."""
     node_port_address: str = "ExternalFirst"
     load_balancer_endpoints: bool = False
 
@@ -439,13 +440,19 @@ class Derived(msgspec.Struct, frozen=True, kw_only=True):
     This field and the three above it apply to the server port and to connections to servers (`transport.tls.TlsOptions`).
     """
     exchanges_gossip_keys: bool = False
-    """Whether a LAN pool without a key starts with a random one. The feature exchanges it with the other servers."""
+    """Whether a server without a configured gossip key starts its LAN pool with a random key.
+
+    The feature that sets this option then exchanges keys with the other servers.
+    """
     allows_any_node_name: bool = False
-    """Whether a node name that DNS cannot serve causes no warning while the DNS port is closed."""
+    """Whether to omit the warning about a node name that is invalid in DNS. This applies only while the DNS port is disabled."""
     lan_tags: dict[str, str] = {}
     """Further gossip tags of a server in the LAN pool."""
     tls: dict[str, FeatureTls] = {}
-    """TLS settings of features, by the name of their configuration block. A reload reads their files with those of the core."""
+    """TLS settings of features. The key is the name of the feature's configuration block.
+
+    A reload reads these certificate files again, together with the agent's own.
+    """
 
 
 class Options(Section, frozen=True, kw_only=True):
@@ -487,17 +494,17 @@ class Options(Section, frozen=True, kw_only=True):
     advertise_addr_wan_ipv4: Address = ""
     advertise_addr_wan_ipv6: Address = ""
     serf_lan: Address = ""
-    """Listen address of LAN gossip. Default of `serf_lan` and `serf_wan`: `bind_addr`."""
+    """Listen address of LAN gossip. Both `serf_lan` and `serf_wan` default to `bind_addr`."""
     serf_wan: Address = ""
     serf_lan_allowed_cidrs: tuple[str, ...] = ()
-    """Networks from which LAN gossip is accepted. Empty: all."""
+    """Networks from which LAN gossip is accepted. If the list is empty, all networks are accepted."""
     serf_wan_allowed_cidrs: tuple[str, ...] = ()
     client_addr: Addresses = ("127.0.0.1",)
     addresses: ListenAddresses = ListenAddresses()
     unix_sockets: UnixSockets = UnixSockets()
     ports: Ports = Ports()
     tagged_addresses: dict[str, str] = {}
-    """The configured addresses, and `lan` and `wan` with their variants for each address family."""
+    """Addresses of this node by tag. Loading adds the advertised addresses under the tags `lan`, `wan`, `lan_ipv4` and so on."""
     translate_wan_addrs: bool = False
 
     retry_join: Hosts = ()
@@ -539,7 +546,10 @@ class Options(Section, frozen=True, kw_only=True):
     verify_outgoing: bool = False
     verify_server_hostname: bool = False
     verify_raft_hostname: bool = True
-    """Whether `verify_incoming` requires server certificates for Raft. Consul does not have this option."""
+    """Whether Raft connections need a certificate for `server.<datacenter>.<domain>` if `verify_incoming` is set.
+
+    Consul does not have this option.
+    """
     server_name: str = ""
     tls_min_version: str = "tls12"
     tls_cipher_suites: str = ""

@@ -31,9 +31,10 @@ class SourceText(msgspec.Struct, frozen=True):
 
 
 def read_files(paths: tuple[Path, ...], chosen_format: str, skipped: list[str]) -> Iterator[SourceText]:
-    """Yield the files, and the contents of directories in the bytewise order of their names. Raise `ConfigError`.
+    """Read the configuration files in `paths`. Raise `ConfigError`.
 
-    Without `chosen_format`, files with other extensions are not read, and a warning for each is added to `skipped`.
+    The files of a directory are read in the bytewise order of their names. Unless `chosen_format` is set, files that do not end
+    in `.hcl` or `.json` are skipped, and a warning for each is added to `skipped`.
     """
     for path in _list_files(paths):
         if file_format := _find_format(path, chosen_format):
@@ -57,7 +58,7 @@ def read_config_versions(paths: tuple[Path, ...], chosen_format: str) -> FileVer
 
 
 def read_file_versions(paths: Iterable[str]) -> FileVersions:
-    """Return inode, size and time of the last change of each file or its permissions. A missing file has the version None."""
+    """Return the version of each file: its inode, its size and its change time (ctime). A missing file has the version None."""
     versions: dict[str, tuple[int, int, int] | None] = {}
     for path in paths:
         try:

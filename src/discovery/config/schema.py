@@ -143,10 +143,10 @@ _FIXED: Final[Mapping[ValueType, str]] = {
     """,
     ValueType.OBJECT: "snapshot_agent",
 }
-"""Keys with the effect `FIXED`. `segment` is included because `validate` refuses it with Consul's message, and
-`http_config.api_version` because it has a warning of its own.
+"""Keys that are accepted without the warning that they have no effect (`Effect.FIXED`), grouped by type.
 
-`tls.https.verify_outgoing` concerns requests of `watches`, which do not leave the process.
+`segment` and `http_config.api_version` are listed because they have their own error or warning. `tls.https.verify_outgoing` is
+listed because it only concerns the requests of `watches`, which never leave the process.
 """
 
 KEY_ALIASES: Final[Mapping[str, str]] = {

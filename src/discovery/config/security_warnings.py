@@ -23,9 +23,9 @@ _SWITCHES: Final = {
     "auto_encrypt.tls": ("auto_encrypt.dns_san", "auto_encrypt.ip_san"),
     "enable_external_checks": ("external_checks_allow_local",),
 }
-"""Switches that are off by default, each with the keys that have no effect without it.
+"""Map from each boolean key that is false by default to the keys that have no effect unless it is true.
 
-A switch that is explicitly set to false causes no warning, because that is deliberate.
+If the operator has explicitly set the boolean key to false, there is no warning, because that choice is deliberate.
 """
 
 

@@ -99,7 +99,7 @@ def _format_cidr(interface: InterfaceAddress) -> str:
 
 
 def _get_usable(interface: InterfaceAddress, end: int) -> object:
-    """Return the first (`end` 0) or last (-1) address that a host of the network can have."""
+    """Return a usable host address of the interface's network: the first if `end` is 0, and the last if `end` is -1."""
     network = _get_network(interface)
     return network[end] + (1 + 2 * end if network.version == 4 and network.num_addresses > 2 else 0)
 
@@ -231,7 +231,10 @@ def _test_type(names: str) -> _Test:
 
 
 def _test_flags(text: str) -> _Test:
-    """Return a test of whether an interface has all the flags that `text` names, or its address has any named property."""
+    """Return a predicate for the `|`-separated names in `text`, which are interface flags or properties of addresses.
+
+    An interface matches if it has all of the named flags, or if its address has any of the named properties.
+    """
     names = text.lower().split("|")
     tests = [_choose(_PROPERTIES, name, "flag") for name in names]
     flags = set(names) & set(_INTERFACE_FLAGS)

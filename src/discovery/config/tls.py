@@ -23,7 +23,7 @@ _AUTHORITIES: Final = ("ca_file", "ca_path")
 
 
 def complete_tls(options: Options, settings: Settings) -> Options:
-    """Return `options` with the TLS settings of each interface complete."""
+    """Return `options` with the unset TLS settings of each interface filled in from the defaults."""
     version = options.tls_min_version
     defaults = msgspec.structs.replace(options, tls_min_version=_VERSION_ALIASES.get(version, version))
     rpc, https = options.tls.internal_rpc, options.tls.https
@@ -57,9 +57,10 @@ def _complete_grpc(defaults: Options, settings: Settings) -> GrpcTls:
 
 
 def protect_grpc_port(options: Options, settings: Settings) -> Options:
-    """Turn `ports.grpc` into the TLS port if it is the only one and the settings ask for TLS.
+    """Use `ports.grpc` as the TLS port of gRPC, if `ports.grpc_tls` is not configured and the settings ask for TLS.
 
-    Files from before Consul 1.14 have no `ports.grpc_tls`. Their only gRPC port uses TLS with `tls.grpc`, or together with HTTPS.
+    This supports files from before Consul 1.14, which have no `ports.grpc_tls`. There, `ports.grpc` uses TLS if `tls.grpc` has
+    settings or HTTPS is enabled.
     """
     ports, addresses, grpc = options.ports, options.addresses, options.tls.grpc
     has_own_settings = any(key.startswith("tls.grpc.") and setting.value for key, setting in settings.items())

@@ -33,7 +33,7 @@ _DEPLOYMENT_TABLE: Final = "See https://www.consul.io/docs/internals/consensus.h
 _REMOVED_KEY: Final = "acl_enforce_version_8"
 
 EXPECTED_SERVERS_NOTICE: Final = "bootstrap_expect > 0:"
-"""Start of a warning that correctly configured servers also print, as in Consul."""
+"""First words of the warning about `bootstrap_expect`. As in Consul, it is printed even if the configuration is correct."""
 LAN_KEYRING: Final = "serf/local.keyring"
 """File in `data_dir` with the keys of the LAN pool. If it exists, `encrypt` is ignored."""
 
@@ -150,7 +150,10 @@ def _check_client_interfaces(options: Options) -> Iterator[str]:
 
 
 def _check_server_address(options: Options) -> Iterator[str]:
-    """Warn if a server gossips on an address at which its server port is closed. Opening it there could expose the port."""
+    """Warn if a server advertises an address on which gossip listens, but the server port does not.
+
+    The agent does not open the server port on that address by itself, because that could expose the port to an untrusted network.
+    """
     if not options.server or ipaddress.ip_address(options.bind_addr).is_unspecified:
         return
     pools = [("advertise_addr", options.advertise_addr, options.serf_lan, "other agents")]

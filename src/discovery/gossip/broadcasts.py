@@ -18,7 +18,7 @@ class _Entry(msgspec.Struct, order=True):
     transmissions: int
     _negative_size: int
     _negative_sequence: int
-    """Negated sequence number. It is unique, so that comparing two messages never reaches the later fields."""
+    """Negated sequence number, so that newer messages sort first. It is unique, so sorting never compares the fields below."""
     message: bytes
     name: str | None
     on_finished: Callable[[float], None] | None

@@ -37,7 +37,7 @@ Serf's state needs the most: one map for each recent user event.
 """
 
 UNPACK_ERRORS: Final = (ValueError, TypeError, OverflowError, RecursionError, msgpack.UnpackException)
-"""Exceptions of the library for invalid msgpack."""
+"""Exceptions that the msgpack library raises for invalid data."""
 
 _LZW: Final = 0
 _MAX_PARTS: Final = 255
@@ -49,7 +49,7 @@ class MalformedMessage(ValueError):
 
 
 def encode(message: Message) -> bytes:
-    """Return a message with its type byte."""
+    """Encode a message as its type byte followed by its msgpack map."""
     return bytes((KINDS[type(message)],)) + pack(message)
 
 
@@ -268,7 +268,10 @@ def add_crc(data: bytes) -> bytes:
 
 
 def check_crc(body: bytes) -> bytes:
-    """Return the data after a checksum, given without its type byte. Raises `MalformedMessage` if it does not match."""
+    """Verify the checksum at the start of `body`, and return the data after it. Raises `MalformedMessage` on a mismatch.
+
+    `body` is a checksum message without its type byte.
+    """
     if len(body) < 4:
         raise MalformedMessage("checksum is truncated")
     expected, actual = int.from_bytes(body[:4], "big"), crc32(body[4:])

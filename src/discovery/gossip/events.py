@@ -62,7 +62,7 @@ class MemberUpdated(msgspec.Struct, frozen=True):
 
 
 class MemberMoved(msgspec.Struct, frozen=True):
-    """A member has a new address, and had `previous` before. `MemberJoined` or `MemberUpdated` follows."""
+    """A member has a new address. `previous` is its old address. A `MemberJoined` or `MemberUpdated` event follows."""
 
     member: Member
     previous: Address
@@ -91,9 +91,10 @@ class NameConflict(msgspec.Struct, frozen=True):
 
 
 class ClaimRefuted(msgspec.Struct, frozen=True):
-    """Another node reported this live member as failed or left, or with wrong tags. Some members may have believed it.
+    """This node has refuted a wrong report that it has failed, has left or has different tags.
 
-    The report is outdated if it is about an earlier state, as after a restart.
+    Some members may have believed the report. `outdated` is true if the report was about an earlier state of this node, such as
+    its state before a restart.
     """
 
     outdated: bool

@@ -108,9 +108,10 @@ def to_node_record(alive: Alive) -> NodeRecord:
 
 
 def find_incompatibility(local_node: Node, other: NodeRecord) -> str | None:
-    """Return why two live nodes cannot be in one cluster, or None if each supports the other's memberlist and Serf protocol.
+    """Return why the protocol versions of `other` and the local node are incompatible, or None if they are compatible.
 
-    Only pairs with the local node count. Otherwise one member with odd versions would keep all other nodes from joining.
+    A node that is not alive is not checked. Remote nodes are never compared with each other, because one member with unusual
+    versions would then keep all other nodes from joining.
     """
     if other.state != NodeState.ALIVE or len(other.vsn) != VSN_SIZE:
         return None
@@ -145,8 +146,8 @@ def evaluate_alive(node: Node, alive: Alive, *, is_local: bool, can_reclaim_name
 
     `can_reclaim_name` is true if a node at another address may take over the name.
 
-    The local node refutes every message about itself that differs from its own state. A restarted node thus gets past the
-    incarnation that its peers remember.
+    The local node refutes an alive message about itself that differs from its own state, unless the message is older. After a
+    restart, this raises the node's incarnation above the one that its peers remember.
     """
     if (format_ip(alive.addr), alive.port) != node.address:
         if can_reclaim_name and not is_local:

@@ -204,7 +204,7 @@ class Queries:
             pending.on_finished(pending.responses)
 
     def relay(self, body: bytes) -> None:
-        """Forward a response to the sender of a query. Relays make it less likely that the response is lost."""
+        """Relay another node's response to the sender of the query, in case the direct response is lost."""
         header, message = unpack_leading(body, RelayHeader)
         self._context.send(message, (format_ip(header.dest_addr.ip), header.dest_addr.port), header.dest_name)
 

@@ -34,7 +34,7 @@ class CannotDecrypt(ValueError):
 
 
 class KeyRefused(ValueError):
-    """Invalid change of the keyring. The text is memberlist's."""
+    """Error for an invalid change of the keyring. It uses the same error texts as memberlist."""
 
 
 def check_key(key: bytes) -> None:

@@ -100,11 +100,11 @@ _RECONNECT_INTERVAL: Final = 30.0
 _INTENT_LIFETIME: Final = 300.0
 _MAX_INTENTS: Final = 4096
 _DENIAL_INTERVAL: Final = 1.0
-"""Minimum time between two join intents with which this node denies its death."""
+"""Minimum seconds between two join intents that this node sends to correct reports that it has failed or left."""
 _MIN_STATE_ITEMS: Final = 16_384
-"""Maximum number of members in the state that another node sends, unless this pool is large enough to need more.
+"""Lower bound for the limit on the number of members in a received push/pull. In a large pool, the limit is higher.
 
-The state also includes the members that left within the last day.
+The bound is generous because a push/pull also lists the members that left within the last day.
 """
 
 
@@ -113,7 +113,7 @@ class RefusedMerge(Exception):
 
 
 class UserEventTooLarge(ValueError):
-    """The user event exceeds the size limit. The text is Serf's."""
+    """The user event exceeds the size limit. The error text is the same as in HashiCorp's Serf."""
 
 
 class UnknownMember(ValueError):
@@ -214,9 +214,9 @@ class Serf:
         self._ack_payload: bytes | None = None
         self._members: dict[str, _MemberState] = {}
         self._identities: dict[str, str] = {}
-        """Names of the members by the value of their `identity_tag`."""
+        """Map from each value of the identity tag (`SerfOptions.identity_tag`) to the name of the member that has this value."""
         self._clusters: dict[str, str] = {}
-        """`CLUSTER_TAG` of the live members that have one, by name."""
+        """Map from the name of each live member that has a `CLUSTER_TAG` to the value of that tag."""
         self._next_denial_at = now
         self._denial: Timer | None = None
         self._recent_intents: dict[str, _RecentIntent] = {}
@@ -355,8 +355,8 @@ class Serf:
     def reconnect(self, name: str, address: Address) -> None:
         """Try to reconnect to a missing member.
 
-        A node of another cluster may have the member's address by now. So the name is checked first if this node is in a known
-        cluster or has its own addresses for joining.
+        A node of another cluster may have the member's address by now. To avoid joining that node, a ping first checks the name
+        at the address. The ping is skipped if this node is in no known cluster and `has_join_addresses` is false.
         """
         self.swim.reconnect(address, name if self._options.has_join_addresses or self._find_cluster() else "")
 
@@ -500,7 +500,10 @@ class Serf:
             self._emit(NameConflict(member.export(), other))
 
     def on_claim_refuted(self, now: float, *, outdated: bool) -> None:
-        """Announce this node again, which overrides a leave intent that came with the dead message."""
+        """Broadcast a join intent after SWIM has refuted a wrong message about this node, and emit `ClaimRefuted`.
+
+        The wrong message may have come with a leave intent, which only a newer join intent overrides.
+        """
         self._deny_leave(now)
         self._emit(ClaimRefuted(outdated))
 
@@ -531,9 +534,9 @@ class Serf:
         return None
 
     def _find_twin(self, newcomer: Member, now: float) -> Member | None:
-        """Return the other member that has the same identity tag as `newcomer`, or None.
+        """Return the other live member whose identity tag has the same value as that of `newcomer`, or None.
 
-        A member that has failed or left still counts as alive until it has had time to refute that.
+        A member that was just reported as failed or left still counts as live, until it has had time to refute the report.
         """
         name = self._identities.get(newcomer.tags.get(self._options.identity_tag, ""), "")
         twin = self._members.get(name)
@@ -717,10 +720,10 @@ class Serf:
     # --- Delegate of SWIM: push/pull ---
 
     def local_state(self, nodes: Sequence[Node]) -> bytes:
-        """Return Serf's part of a push/pull: the state of `nodes`, and of all members that left.
+        """Return Serf's part of a push/pull: the state of `nodes`, and of all members that have left.
 
-        SWIM considers some of the members that left as failed. Members that are still leaving are omitted, because the receiver
-        would treat their status times as those of joins, and then ignore their leave intents.
+        Members that are still leaving are omitted. The receiver would take their status times for the times of join intents, and
+        would then ignore their leave intents as outdated.
         """
         names = {node.name for node in nodes}
         members = [
@@ -740,9 +743,10 @@ class Serf:
         return serf_messages.encode(push_pull_state)
 
     def merge_state(self, data: bytes, now: float, *, skip_events: bool) -> None:
-        """Merge the state of another node.
+        """Merge Serf's part of a received push/pull into the state of this node.
 
-        Members that left come first. Otherwise the status times of the others would make these leaves look outdated.
+        A member in `left_members` is processed as a leave intent, and every other member as a join intent. With `skip_events`,
+        user events and queries from before this push/pull are ignored.
         """
         if data[:1] != bytes((SerfKind.PUSH_PULL,)):
             raise MalformedMessage(f"unexpected type {data[:1].hex()} of the user state in a push/pull")
@@ -791,7 +795,10 @@ class Serf:
     # --- Interface for queries ---
 
     def sample_relays(self, count: int) -> list[Member]:
-        """Return random other live members that support relayed responses, or none if the cluster is too small."""
+        """Return up to `count` random live members that can relay a query response, excluding this node.
+
+        Return an empty list if the cluster has no more than `count` members.
+        """
         candidates = [
             member
             for member in self._members.values()

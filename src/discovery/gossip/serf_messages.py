@@ -12,7 +12,7 @@ from .codec import MalformedMessage, pack, pack_value, unpack_value
 from .messages import U8, U16, U32, WireStruct
 
 LTime = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-"""Lamport time. The limit is half of the range on the wire, so that no peer can exhaust a clock."""
+"""Lamport time. Only the lower half of the 64-bit range is accepted, so that a peer cannot make a clock overflow."""
 Nanoseconds = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 MAX_META_BYTES: Final = 512

@@ -21,7 +21,7 @@ def retransmit_limit(mult: int, nodes: int) -> int:
 
 
 class Awareness:
-    """Local health score: 0 is healthy, and each point extends the probe interval by its original length.
+    """Lifeguard's local health score. 0 is healthy, and the probe interval is multiplied by the score plus one.
 
     An unhealthy node therefore waits longer before it suspects others.
     """
@@ -38,10 +38,10 @@ class Awareness:
 
 
 class Suspicion:
-    """Suspicion timer of one node.
+    """Timer that limits how long a suspect node has to refute the suspicion.
 
-    The time to refute starts at `longest`. Each independent confirmation reduces it, down to `shortest` after `expected` of
-    them.
+    The timeout starts at `longest`. Each further node that confirms the suspicion shortens it. After `expected` confirmations,
+    the timeout is `shortest`.
     """
 
     def __init__(self, from_node: str, expected: int, shortest: float, longest: float, now: float) -> None:
@@ -74,6 +74,9 @@ class Suspicion:
 
 
 def expected_confirmations(mult: int, nodes: int) -> int:
-    """Return how many confirmations reduce the timeout; 0 if the cluster is too small to provide them."""
+    """Return how many nodes must confirm a suspicion to reduce its timeout to the minimum.
+
+    Return 0 if the cluster has too few nodes for that many confirmations.
+    """
     expected = mult - 2
     return expected if nodes - 2 >= expected else 0

@@ -106,13 +106,16 @@ _NACK_DELAY_FRACTION: Final = 0.8
 After the whole timeout, the nack would be too late for the requester (Lifeguard, section IV.A).
 """
 _MIN_PROBE_ROUND_TRIPS: Final = 4
-"""Minimum duration of a probe, in round trips to its node. After a lost packet, the indirect pings and TCP each take two."""
+"""Minimum time before a probe fails, as a multiple of the round-trip time to the probed node.
+
+If the first ping is lost, an indirect ping or a TCP ping needs two round trips to get an ack.
+"""
 _FAST_PROBE_FACTOR: Final = 10
 _FAST_PROBE_INTERVALS: Final = 3
-"""Factor by which probes speed up after a node became suspect, and for how many probe intervals they do so."""
+"""After a node becomes suspect, probes are `_FAST_PROBE_FACTOR` times as frequent for this number of probe intervals."""
 _MAX_CONCURRENT_PROBES: Final = 8
 _MIN_PUSH_PULL_NODES: Final = 10
-"""Minimum number of nodes in a periodic push/pull. In a smaller cluster, it contains all nodes."""
+"""Minimum number of nodes whose state a periodic push/pull contains. If the cluster has fewer nodes, it contains them all."""
 _RECENT_PUSH_PULLS: Final = 2
 """Number of push/pull intervals for which a change counts as recent. All recent changes are part of every push/pull."""
 _MAX_RELAYED_PINGS: Final = 1024
@@ -160,7 +163,7 @@ class Delegate(Protocol):
         """Return messages to gossip. With `overhead` bytes for each, they fit into `available` bytes."""
 
     def local_state(self, nodes: Sequence[Node]) -> bytes:
-        """Return the user state for a push/pull that contains these nodes."""
+        """Return the upper layer's own data (memberlist's "user state") for a push/pull that contains `nodes`."""
 
     def merge_state(self, data: bytes, now: float, *, skip_events: bool) -> None:
         """Merge the user state of a push/pull. Raises `MalformedMessage`."""
@@ -229,7 +232,7 @@ class OutboundStream:
         self.is_finished = False
         self.error: str | None = None
         self.repeat_after: float | None = None
-        """Seconds after which a failed join is likely to succeed."""
+        """Seconds to wait before repeating this join if it has failed, or None if no retry is suggested."""
         self.parser = StreamParser(protection, limits)
         self._on_response = on_response
 
@@ -299,9 +302,10 @@ class InboundStream:
 
 
 class _Probe(msgspec.Struct):
-    """Ping without an ack so far.
+    """Probe that is still waiting for an ack.
 
-    `is_indirect` is set once other nodes were asked to ping the node, `has_successor` once the next probe started in parallel.
+    `is_indirect` is true once other nodes have been asked to ping the node. `has_successor` is true once the next probe has
+    started in parallel.
     """
 
     node: Node
@@ -355,7 +359,7 @@ class Swim:
         self._rng = rng
         self._queue = self.create_queue()
         self._gossip_phase: float | None = None
-        """Time of the gossip round that found nothing to send and paused the rounds, or None if they are not paused."""
+        """Time at which periodic gossip was paused because there was nothing to send, or None if it is running."""
         self._packets: list[Packet] = []
         self._streams: list[OutboundStream] = []
         self._warnings: list[GossipWarning] = []
@@ -369,7 +373,10 @@ class Swim:
         self._moving: set[str] = set()
         """Names of the nodes that are being pinged at their old and their new address, to find out whether they have moved."""
         self._address_pings: dict[int, bool] = {}
-        """Whether each ping that checks a node's change of address has been acknowledged, by sequence number."""
+        """Pings that check whether a node has changed its address.
+
+        The key is the ping's sequence number. The value is True once its ack has arrived.
+        """
 
     def start(self, now: float) -> None:
         """Start probes, gossip and push/pulls. Random delays spread the load of nodes that start together."""
@@ -519,7 +526,7 @@ class Swim:
             on_finished(now)
 
     def create_queue(self) -> BroadcastQueue:
-        """Return a new queue for broadcasts. A message that is added to it starts the rounds of gossip."""
+        """Return a new queue for broadcasts. Adding a message to the queue resumes periodic gossip if that is paused."""
         return BroadcastQueue(self.retransmit_limit, self._resume_gossip)
 
     def retransmit_limit(self) -> int:
@@ -528,13 +535,16 @@ class Swim:
     # --- Sending ---
 
     def _send(self, message: Message, destination: Address, now: float) -> None:
-        """Send a protocol message, and fill the rest of the packet with gossip."""
+        """Send a protocol message, and piggyback queued broadcasts in the rest of the packet."""
         data = encode(message)
         available = self._codec.capacity - len(data) - COMPOUND_OVERHEAD
         self._packets.append(Packet(self._codec.encode([data, *self._take_gossip(available, now)], crc=False), destination))
 
     def _send_alone(self, message: Message, destination: Address) -> None:
-        """Send a message without gossip, because the receiver may not be a member."""
+        """Send a message in a packet of its own, without piggybacked broadcasts.
+
+        Use this if the receiver may be outside the cluster, because the cluster's broadcasts must not go to such a node.
+        """
         self._packets.append(Packet(self._codec.encode([encode(message)], crc=False), destination))
 
     def _take_gossip(self, available: int, now: float) -> list[bytes]:
@@ -567,7 +577,7 @@ class Swim:
             self._packets.append(Packet(data, node.address))
 
     def _resume_gossip(self, now: float) -> None:
-        """End a pause of the rounds. The next round is at the time at which it would have been without the pause."""
+        """Resume periodic gossip if it was paused. The rounds keep the schedule that they had before the pause."""
         if self._gossip_phase is not None:
             self._call_later((self._gossip_phase - now) % self._timing.gossip_interval, self._gossip, now)
             self._gossip_phase = None
@@ -670,7 +680,10 @@ class Swim:
         self._next_probe = self._timers.call_at(when, self._probe_next)
 
     def _is_probing_fast(self, now: float) -> bool:
-        """Return whether a suspicion is recent and this node is healthy, so that it probes faster."""
+        """Return whether this node probes faster than usual.
+
+        It does if a node has recently become suspect and local health is good.
+        """
         return now < self._fast_probing_until and not self.awareness.score
 
     def _current_probe_interval(self, now: float) -> float:
@@ -739,10 +752,10 @@ class Swim:
         self._send(Ping(seq_no, request.node, *self._source_fields()), target, now)
 
     def _rebroadcast_dead(self, name: str, address: Address, now: float) -> None:
-        """Gossip again that a node is dead or has left, because another node has just asked this one to ping it.
+        """Broadcast again that the node `name` is dead or has left. Call this when another node requests an indirect ping of it.
 
-        The requester has evidently missed that message, and gets it with our response. Nothing happens unless the node has this
-        `address`.
+        The requester has evidently missed the dead message, and gets it piggybacked on our response. Do nothing unless this node
+        knows `name` as dead or left at `address`.
         """
         node = self.members.get(name)
         if node is not None and node.is_dead_or_left and node.address == address and name not in self._queue:
@@ -958,7 +971,10 @@ class Swim:
         return False
 
     def _refute_outdated(self, incarnation: int, now: float) -> None:
-        """Repeat the alive message of this node, because the sender of an outdated message has missed it."""
+        """Broadcast this node's alive message again, in response to an outdated suspect or dead message about this node.
+
+        The sender of the outdated message has evidently missed the alive message.
+        """
         if incarnation > self.local_node.incarnation:
             # Implementations that compare plain numbers only accept a higher one. Our own nodes ignore it.
             alive = msgspec.structs.replace(self.local_node.to_alive_message(), incarnation=next_incarnation(incarnation))

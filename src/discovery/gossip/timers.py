@@ -15,7 +15,7 @@ class Timer(msgspec.Struct, order=True):
 
     when: float
     _order: int
-    """Unique number, so that comparing two timers never reaches `action`."""
+    """Unique number that orders timers with the same deadline, so that sorting never has to compare their `action`."""
     action: Action | None
 
     def cancel(self) -> None:

@@ -11,7 +11,10 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
     gossip_nodes: int = 3
     probe_interval: float = 1.0
     probe_timeout: float = 0.5
-    """Time to wait for an ack. It should exceed the 99th percentile of round trips. Local health does not scale it."""
+    """Time to wait for an ack before asking other nodes to ping the target.
+
+    It should exceed the 99th percentile of round-trip times. Unlike `probe_interval`, it does not grow with poor local health.
+    """
     suspicion_mult: int = 4
     retransmit_mult: int = 4
 
@@ -27,7 +30,10 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def refutation_time(self) -> float:
-        """Time in which a live node refutes a message that it has failed or left. Until then, no node may take its place."""
+        """Time that a live node needs to refute a wrong message that it has failed or left.
+
+        No other node may take the node's place before this time has passed.
+        """
         return 2 * self.probe_timeout
 
 

@@ -31,7 +31,10 @@ _PACING: Final = Pacing(max_retry_seconds=2.0)
 
 
 class _Key(NamedTuple):
-    """Key of one watch: a configuration entry's name, and the registration's fields that select the token for reading it."""
+    """Key that identifies the watch of one configuration entry.
+
+    `name` names the entry. `token` and `is_from_file` come from the proxy's registration, and decide which token reads the entry.
+    """
 
     name: EntryName
     token: str

@@ -103,7 +103,7 @@ def create_node_service(spec: ServiceSpec) -> NodeService:
 
 
 def _build_meta(spec: ServiceSpec) -> dict[str, str] | None:
-    """Return the metadata of a service, which includes its panic threshold."""
+    """Return the `meta` of a service definition. If `panic_threshold` is set, add it as a further entry."""
     return {**(spec.meta or {}), META_KEY: str(spec.panic_threshold)} if spec.panic_threshold else spec.meta or None
 
 
@@ -178,7 +178,10 @@ def assign_check_id(spec: CheckSpec) -> CheckSpec:
 
 
 def validate_checks(checks: list[CheckSpec], source: str) -> None:
-    """Validate the checks of a service. Raises `InvalidRequest`. Files may contain any `status`."""
+    """Validate the checks of a service. Raises `InvalidRequest`.
+
+    An unknown `status` is an error in a request to the API, but is accepted in a configuration file.
+    """
     for check in checks:
         if problem := find_check_error(check):
             raise InvalidRequest(_INVALID_CHECK[source] + problem)

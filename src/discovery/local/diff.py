@@ -124,13 +124,20 @@ def _is_same_node(identity: NodeIdentity, node: Node | None) -> bool:
 
 
 def hides_failure(local: HealthCheck, remote: HealthCheck | None) -> bool:
-    """Return whether the catalog may show a better status than the agent. `remote` is None if it is missing or unknown."""
+    """Return whether a check may have a better status in the catalog (`remote`) than on this agent (`local`).
+
+    `remote` is None if the catalog lacks the check or its content is unknown. That counts as passing.
+    """
     status = remote.status if remote is not None and fold(remote.service_id) == fold(local.service_id) else PASSING
     return local.status not in (PASSING, status) and status in (PASSING, WARNING)
 
 
 def is_recovery(local: HealthCheck, remote: HealthCheck | None) -> bool:
-    """Return whether the update of a check may bring instances into lookups. DNS includes those with a warning."""
+    """Return whether sending the check `local` to the catalog may make instances appear in lookups.
+
+    That is so if the check is passing. It is also so if the check changes from critical to warning, because DNS returns instances
+    that have a warning.
+    """
     return local.status == PASSING or (local.status == WARNING and remote is not None and remote.status == CRITICAL)
 
 
@@ -173,7 +180,10 @@ def normalize_service(service: NodeService) -> NodeService:
 
 
 def normalize_check(check: HealthCheck) -> HealthCheck:
-    """Return `check` with defaults instead of missing values, and without definition, which checks of agents do not have."""
+    """Return `check` in a form that can be compared with `==`.
+
+    Missing values get their defaults. The Raft indexes and `definition` are cleared, because the agent's own checks lack them.
+    """
     return msgspec.structs.replace(
         check, service_tags=check.service_tags or [], definition=CheckDefinition(), create_index=0, modify_index=0
     )

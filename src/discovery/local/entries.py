@@ -12,7 +12,7 @@ from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
 FILE: Final = "file"
 REMOTE: Final = "remote"
 LOCAL: Final = "local"
-"""Sources of definitions: a configuration file, the API, or the agent itself."""
+"""Values for the source of a definition: a configuration file (`FILE`), the API (`REMOTE`), or the agent itself (`LOCAL`)."""
 
 
 class Runner(Protocol):

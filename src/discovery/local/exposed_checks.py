@@ -49,15 +49,15 @@ class ExposedChecks:
     """
 
     def __init__(self, registry: Registry, folder: Folder[SavedPort], settings: Callable[[], Settings]) -> None:
-        """Reserve the stored ports until `finish_start`. Raises `OSError`."""
+        """Load the ports that checks had before the restart, and keep them reserved until `finish_start`. Raises `OSError`."""
         self._registry = registry
         self._folder = folder
         self._settings = settings
         self._ports = {saved.check_id: saved.port for saved in folder.load_all()}
         self._destinations: FoldedDict[str] = FoldedDict()
-        """ID of the service behind each proxy that has `Expose.Checks`, by the proxy's ID."""
+        """Map from the ID of each proxy that has `Expose.Checks` to the ID of the service behind that proxy."""
         self._proxy_ids: FoldedDict[set[str]] = FoldedDict()
-        """IDs of the proxies that have `Expose.Checks`, by the ID of the service behind them."""
+        """Map from a service's ID to the IDs of its proxies that have `Expose.Checks`."""
         self._routes: FoldedDict[dict[str, _Route]] = FoldedDict()
         """Route (proxy, host and listener) of each exposed check, by service ID and then by check ID."""
         self._waiting: FoldedDict[None] = FoldedDict()

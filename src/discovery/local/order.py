@@ -54,7 +54,8 @@ _BATCH_SIZE: Final = 32
 _MAX_REJECTED_SYNCS: Final = 5
 """Number of consecutive full syncs with failed writes after which a failed registration stops delaying other updates.
 
-Until then, the node's checks do not recover while the catalog may have an outdated copy of the service that failed to register.
+After a service's registration has failed, the catalog may have an outdated copy of that service. The agent then holds back the
+recovery of the node's checks, which could make the copy look healthy. This limit keeps it from doing so forever.
 """
 
 
@@ -143,9 +144,9 @@ class SyncOrder:
         self.add_unreadable()
 
     def add_unreadable(self) -> None:
-        """Add the services and checks that this agent has registered to the view, as unknown, if the view lacks them.
+        """Add to the view the services and checks that this agent has registered, but that the last read did not return.
 
-        They may be in the catalog although a read did not return them, because the agent's token may not be allowed to read them.
+        They may still be in the catalog, hidden because the agent's token may not read them. Their content is marked as unknown.
         """
         for service_id in self.tokens_of_services:
             self.view.services.setdefault(service_id, None)
@@ -198,7 +199,10 @@ class SyncOrder:
             del self._observers[id(outcomes)]
 
     def _may_be_outage(self, outcomes: list[Outcome]) -> bool:
-        """Return whether a retry may succeed, so that it is too early to withdraw an instance."""
+        """Return whether `outcomes` include an error that may be temporary.
+
+        If so, the update should be retried before an instance is withdrawn.
+        """
         return Outcome.UNKNOWN in outcomes and not self.rejected_syncs
 
     # --- A push: these three methods, in this order ------------------------------------------------------------------
@@ -261,10 +265,12 @@ class SyncOrder:
         return all(results)
 
     def _release_moved_check(self, check_id: str) -> Steps[None]:
-        """Deregister a check from its previous owner, a service or the node. The check's new token may not be allowed to move it.
+        """Deregister a check from its previous service or node, so that it can be registered with its new one.
 
-        First deregister the instances that would wrongly look healthy without the check. If the agent still has them, they are
-        registered again later in the push.
+        A single update might be refused, because the check's new token may lack permission for the previous service or node.
+
+        Instances that would wrongly look healthy without the check are deregistered first. If the agent still has these
+        instances, they are registered again later in the push.
         """
         remote = self.view.checks.get(check_id)
         if remote is None:
@@ -275,10 +281,10 @@ class SyncOrder:
             yield from self._remove_check(check_id)
 
     def _update_node_check(self, check_id: str, *, as_critical: bool = False) -> Steps[bool]:
-        """Send a node-level check to the catalog, with its own token and, if a failure is not accepted, with the agent's token.
+        """Send a check of the node to the catalog, using the check's own token.
 
-        Return False if the check is failing and neither attempt was accepted, so that the catalog may show the node as too
-        healthy.
+        If the check is failing and the servers do not accept the update, try again with the agent's token. Return False if that
+        fails too, which means that the catalog may show the node as healthier than it is.
         """
         entry = self._checks.get(check_id)
         if entry is None or entry.check.service_id:
@@ -417,7 +423,11 @@ class SyncOrder:
         return entry is not None and remote is not None and fold(remote.service_id) != fold(entry.check.service_id)
 
     def _may_deregister(self, service_id: str) -> bool:
-        """Return whether a service of the catalog is obsolete, or was registered by this agent."""
+        """Return whether the agent may deregister a service from the catalog.
+
+        It may if it has registered the service itself, or if it has no local service with this ID. The service `consul` always
+        stays.
+        """
         return (service_id in self.tokens_of_services or service_id not in self._services) and fold(service_id) != CONSUL_SERVICE
 
     def _may_remove_check(self, check_id: str) -> bool:
@@ -432,7 +442,7 @@ class SyncOrder:
         return remote is None or not self._hides_failure(remote.service_id)
 
     def _hides_failure(self, service_id: str) -> bool:
-        """Return whether the catalog may show a check of the service with a better status than the agent."""
+        """Return whether any check of the service may have a better status in the catalog than it has on this agent."""
         checks = self.view.checks
         return any(diff.hides_failure(entry.check, checks.get(entry.check.check_id)) for entry in self._list_entries(service_id))
 

@@ -43,7 +43,7 @@ class SavedService(Record, frozen=True, kw_only=True):
     check_ids: list[str] | None = None
     """IDs of the service's checks when this file was written.
 
-    If a check's file is damaged, they show which service it belonged to.
+    If a check's own file is damaged, this list tells the agent which service the check belonged to.
     """
     refused: bool = False
     """Whether the servers have refused this service and never accepted its ID.
@@ -90,7 +90,10 @@ class SavedDrain(Record, frozen=True, kw_only=True):
 
 
 class SavedTags(Record, frozen=True, kw_only=True):
-    """Tags of a service with `enable_tag_override`: those that its owner has `defined`, and the `current` ones."""
+    """Tags of a service that has set `enable_tag_override`.
+
+    `defined` are the tags in the service's registration. `current` are the tags in use, which another program may have set.
+    """
 
     service_id: str = always(str)
     defined: list[str] = always(list)
@@ -100,7 +103,7 @@ class SavedTags(Record, frozen=True, kw_only=True):
 
 
 class SavedDefaults(Record, frozen=True, kw_only=True):
-    """Configuration entry that applies to a proxy. Empty if it does not exist."""
+    """Stored copy of a configuration entry that applies to a proxy. The copy is empty if the servers have no such entry."""
 
     entry: dict[str, Any] = always(new_dict)
 

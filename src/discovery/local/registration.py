@@ -31,7 +31,10 @@ from .sidecar import create_sidecar, sidecar_id
 _log = logging.getLogger(__name__)
 
 DUPLICATE_PREFIX: Final = "duplicate:"
-"""Prefix for the ID of a check from a file or the data directory, if another check has that ID."""
+"""Prefix that is added to a check's ID if another check already has that ID.
+
+This applies to checks from configuration files and from the data directory.
+"""
 
 
 class PreparedService(msgspec.Struct, frozen=True):
@@ -121,7 +124,7 @@ def _build_conflict(noun: str, given: str) -> InvalidRequest:
 
 
 def _is_taken(spec: CheckSpec, checks: Mapping[str, CheckEntry]) -> bool:
-    """Return whether a check with a different owner (service or node) has an ID that differs from that of `spec` only in case."""
+    """Return whether `spec` would replace a check of another service or of the node, because their IDs differ only in case."""
     entry = checks.get(spec.check_id)
     return entry is not None and entry.check.check_id != spec.check_id and fold(entry.check.service_id) != fold(spec.service_id)
 

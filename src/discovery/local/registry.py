@@ -117,7 +117,7 @@ class Registry:
         self._notify(previous.service_id, Change(previous.check_id, output_only=had_result and previous.status == status))
 
     def set_exposed_port(self, check_id: str, port: int) -> None:
-        """Set the `ExposedPort` of a check. Ignore an unknown one."""
+        """Set the `ExposedPort` of a check. Do nothing if the check does not exist."""
         entry = self.checks.get(check_id)
         if entry is not None and entry.check.exposed_port != port:
             entry.check = msgspec.structs.replace(entry.check, exposed_port=port)
@@ -135,7 +135,10 @@ class Registry:
     # --- Notification ------------------------------------------------------------------------------------------------
 
     def watch(self, service_id: str, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when the service, its checks or the checks of the node change. Return a function that ends this."""
+        """Call `callback` whenever the service, its checks or the node's checks change.
+
+        Return a function that stops the calls.
+        """
         self._watchers.setdefault(service_id, []).append(callback)
         return lambda: self._unwatch(service_id, callback)
 

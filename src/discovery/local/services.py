@@ -81,11 +81,14 @@ _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log, burst=10)
 
 REAP_INTERVAL_SECONDS: Final = 5.0
-"""Interval at which services are deregistered whose checks have been critical for too long."""
+"""Seconds between two searches for services to deregister because one of their checks has been critical for too long."""
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
 _MAX_LOGGED_OUTPUT: Final = 256
 _ZERO_DURATION: Final = "0s"
-"""Interval or timeout that Consul shows for a check without one. If the check is part of a service definition, it is empty."""
+"""Text that Consul shows for a standalone check's missing interval or timeout.
+
+For a check that is part of a service definition, Consul shows an empty string instead.
+"""
 _MAINTENANCE_TYPE: Final = "maintenance"
 _LOST_CHECK_OUTPUT: Final = "This critical check replaces one whose file was damaged. Register that again or deregister this."
 
@@ -116,7 +119,10 @@ class LocalState:
         self._drains = DrainTimers(self._store.drains, self, wall_clock)
         self.tag_overrides = TagOverrides(self._store.tags)
         self.switches: FoldedDict[tuple[bool, str]] = FoldedDict()
-        """Changes of maintenance mode that the catalog lacks, by check ID: whether the mode was enabled, and by whom."""
+        """Changes of maintenance mode that have not reached the catalog yet.
+
+        The key is the ID of the maintenance check. The value says whether the mode was enabled, and who made the change.
+        """
         self._registered_at: FoldedDict[float] = FoldedDict()
         self._refused: FoldedDict[None] = FoldedDict()
         self._wall = wall_clock
@@ -197,7 +203,7 @@ class LocalState:
         return self._registered_at.get(service_id, 0.0)
 
     def registration(self, service_id: str) -> NodeService | None:
-        """Return a service without the central configuration, or None if it does not exist."""
+        """Return a service as it was registered, before configuration entries were merged in, or None if it is unknown."""
         entry = self._registry.services.get(service_id)
         return None if entry is None else entry.as_registered.service
 
@@ -344,11 +350,14 @@ class LocalState:
         return [entry.service, *self.list_sidecars(entry.service.id)] if entry is not None and entry.sidecar else []
 
     def is_refused(self, service_id: str) -> bool:
-        """Return whether the servers have refused a service and have never accepted its ID. The answer survives a restart."""
+        """Return whether the servers have refused to register this service, and have never accepted a registration with its ID.
+
+        The answer is stored on disk, so it survives a restart.
+        """
         return service_id in self._refused
 
     def set_refused(self, service_id: str, is_refused: bool) -> None:
-        """Record whether the servers have refused a service and have never accepted its ID. Ignore an unknown service."""
+        """Store the value that `is_refused` returns for a service. Do nothing if the service is unknown."""
         entry = self._registry.services.get(service_id)
         if entry is None or is_refused == self.is_refused(service_id):
             return
@@ -362,7 +371,11 @@ class LocalState:
             _log.warning("result of a sync not stored", extra=fields(service=service_id, error=error.text))
 
     def adopt_tags(self, service_id: str, tags: list[str]) -> None:
-        """Replace the tags of a service with `enable_tag_override` by those of the catalog."""
+        """Replace a local service's tags with `tags`, which were read from the catalog.
+
+        Call this only for a service that has set `enable_tag_override`. That option lets other programs change the service's tags
+        in the catalog.
+        """
         entry = self._registry.services[service_id].as_registered
         self.tag_overrides.record_synced(entry.service, tags)
         self._put_service(msgspec.structs.replace(entry, service=msgspec.structs.replace(entry.service, tags=tags)))
@@ -697,9 +710,8 @@ class LocalState:
     def _restore_default_checks(self, sidecar: ServiceEntry) -> None:
         """Add the default checks to a sidecar that was restored from disk.
 
-        Without them, it would be healthy while its service fails. Newer releases of Consul add these checks at each start and do
-        not store them. Other agents do store them, so a sidecar that such an agent has stored is left unchanged if it has any
-        check.
+        Without these checks, the sidecar would be healthy while its service fails. Consul 1.13 and later do not store them, so
+        they are always added to a sidecar that such a release has stored. Any other sidecar gets them only if it has no checks.
         """
         has_checks = not all(map(is_reserved, self._registry.check_ids_of(sidecar.service.id)))
         if has_checks and not self._store.is_from_newer_consul(sidecar.service.id):
@@ -710,7 +722,10 @@ class LocalState:
         self._save_service(sidecar)
 
     def _substitute_check(self, name: str, saved_services: Sequence[SavedService]) -> tuple[str, SavedCheck]:
-        """Return the ID and a critical check for the damaged file `name`. It belongs to the node if its service is unknown."""
+        """Create a critical check that replaces the damaged check file `name`. Return the check's ID and the check.
+
+        If the lost check's service cannot be determined, the replacement becomes a check of the node.
+        """
         owners = dict.fromkeys([NODE_MAINTENANCE, *self._registry.checks], "")
         owners |= {prefix + key: key for key in self._registry.services for prefix in ("service:", SERVICE_MAINTENANCE_PREFIX)}
         owners |= {check_id: saved.service.id for saved in saved_services for check_id in saved.check_ids or ()}
@@ -786,9 +801,11 @@ class LocalState:
 
 
 def _find_initial_result(spec: CheckSpec, previous: CheckEntry | None, restored: bool) -> tuple[str, str]:
-    """Return the first status and output of a check: its last result for the same service, or the status in its definition.
+    """Return the status and output with which a newly registered check starts.
 
-    The status is empty if nothing is known about the check, which is then critical until its first result.
+    If the check replaces `previous` in the same service, it normally keeps that check's result. Otherwise it gets the status from
+    its definition, unless it was `restored` from disk. An empty status means that nothing is known, so the check is critical
+    until its first result.
     """
     if previous is not None and fold(previous.check.service_id) == fold(spec.service_id) and not _has_new_target(spec, previous):
         is_default = previous.check.status == CRITICAL and not (previous.has_result or previous.is_result_restored or spec.status)
@@ -802,13 +819,16 @@ def _has_new_target(spec: CheckSpec, previous: CheckEntry) -> bool:
 
 
 def _is_of_other_service(entry: CheckEntry, service_id: str) -> bool:
-    """Return whether the check `entry` belongs to a service other than `service_id`. False if either side means the node."""
+    """Return whether the check `entry` belongs to a service other than `service_id`.
+
+    Return False if `entry` is a check of the node, or if `service_id` is empty.
+    """
     return bool(service_id) and fold(entry.check.service_id) not in ("", fold(service_id))
 
 
 @contextmanager
 def _refusing_unstorable() -> Iterator[None]:
-    """Refuse a registration that cannot be stored: it would be lost at the next restart."""
+    """Turn an `OSError` into `RequestFailed`, because a registration that is not on disk would be lost at the next restart."""
     try:
         yield
     except OSError as error:

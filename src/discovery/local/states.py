@@ -55,9 +55,9 @@ class CheckStates:
         return (result.status, result.output) if is_valid else None
 
     def save_ttl(self, check: HealthCheck, status: str, output: str, ttl: float) -> None:
-        """Store the result of a TTL check. Raises `OSError`, so that the service that reports the result learns of it.
+        """Store the result of a TTL check. Raises `OSError`, so that the reporting service learns that the write has failed.
 
-        A full disk is only logged: otherwise all services with such checks would become critical.
+        A full disk is only logged, because an error would make all services with TTL checks critical.
         """
         check_id = check.check_id
         self._saved_statuses.pop(check_id, None)

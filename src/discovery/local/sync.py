@@ -74,17 +74,24 @@ _FULL_SYNC_SECONDS: Final = 60.0
 """Minimum interval between periodic full syncs. A random delay is added, as it is to the pauses before retries."""
 _MAX_RETRY_SECONDS: Final = 15.0
 _FIRST_RETRY_SECONDS: Final = 0.5
-"""Pause after the first failure. It is short because a cluster that is starting soon has a leader. It doubles each time."""
+"""Seconds before a failed sync is first retried. The pause doubles with each further failure.
+
+It starts short because the usual cause, a new cluster that has no leader yet, does not last long.
+"""
 _LATE_UPDATE_SECONDS: Final = 300.0
-"""Time after a failed update in which full syncs are as frequent as retries. A suspended server or a slow link may still
-deliver the update, which then overwrites newer ones."""
+"""Seconds after a failed update during which full syncs run at the short interval of retries.
+
+A suspended server or a slow link may still apply the failed update, and so overwrite newer data. Frequent full syncs repair that
+quickly.
+"""
 _JOIN_STAGGER_SECONDS: Final = 3.0
 """Longest delay of the full sync after a server has joined."""
 _CONFIRMATION_SECONDS: Final = 5.0
 _CONFIRMATION_INTERVAL: Final = 0.5
-"""Interval between full syncs during the `_CONFIRMATION_SECONDS` after other agents had wrong information about this agent.
+"""Seconds between the extra full syncs that `Syncer.confirm_registration` runs for `_CONFIRMATION_SECONDS`.
 
-For example, they considered it failed. The servers may then be about to deregister it, which the agent must undo quickly.
+They run after other agents have wrongly considered this agent failed, for example. The servers may then be about to deregister
+it, which the agent must undo quickly.
 """
 _FIRST_SYNC_SECONDS: Final = 3.0
 _MAX_WAIT_SECONDS: Final = 1.0
@@ -103,7 +110,10 @@ _Update = TypeVar("_Update", RegisterRequest, DeregisterRequest)
 
 
 def scale_factor(nodes: int) -> int:
-    """Return the factor by which random delays grow with the cluster, so that the load on the servers does not."""
+    """Return the factor for the random delays of syncs in a cluster of `nodes` agents.
+
+    Larger clusters get longer delays, which limits the load on the servers.
+    """
     return math.ceil(math.log2(nodes) - math.log2(_SCALE_FROM_NODES)) + 1 if nodes > _SCALE_FROM_NODES else 1
 
 
@@ -142,7 +152,7 @@ class Syncer:
         self._wall = wall_clock
         self._on_synced_while_failed = on_synced_while_failed
         self._refused: dict[tuple[str, ...], Update] = {}
-        """Updates that ACLs have denied since the last full sync, by subject and token."""
+        """Updates that ACLs have denied since the last full sync. The key identifies the updated record and the token."""
         self._errors: list[DiscoveryError] = []
         """Errors of the running push, except refusals by ACLs."""
         self._deferrals: FoldedDict[asyncio.TimerHandle] = FoldedDict()
@@ -438,7 +448,10 @@ class Syncer:
         return reply.entries or ()
 
     async def _read_catalog(self, *, allow_stale: bool) -> tuple[CatalogView, int]:
-        """Return the records of this node, and the index at which it was marked as failed, or 0 if it is not."""
+        """Read this node's services and checks from the catalog.
+
+        Also return the Raft index at which the servers marked the node as failed, or 0 if it is not marked as failed.
+        """
         request = self._create_read(allow_stale=allow_stale)
         services = await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, request)
         checks = await self._delegate.call(methods.HEALTH_NODE_CHECKS, request)
@@ -460,10 +473,12 @@ class Syncer:
         )
 
     async def _adopt_tags(self, service_ids: Iterable[str]) -> bool:
-        """Copy the catalog's tags to the services with `enable_tag_override`, so that registering them does not undo an override.
+        """Copy tags from the catalog to the local services that have set `enable_tag_override`.
 
-        Do nothing unless `service_ids` has such a service. Return whether the caller must compute its plan again. The tags are
-        read from the leader, because the view may lack an override, and a follower may lack the owner's last change.
+        Otherwise, registering these services would undo the tags that another program has set in the catalog. Do nothing unless
+        `service_ids` includes such a service. Return whether the caller must compute its plan again.
+
+        The tags are read from the leader, because the view and the followers may both have outdated tags.
         """
         entries, overrides = self._local.service_entries, self._local.tag_overrides
         if not any(entries[key].service.enable_tag_override and not overrides.is_pending(key) for key in service_ids):
@@ -560,7 +575,10 @@ class Syncer:
         return "Node", update.node, self._metrics.acl_blocked_node_registration
 
     def _add_author(self, request: _Update) -> _Update:
-        """Return `request` with the identity of the caller who changed maintenance mode, if it begins or ends that mode."""
+        """If `request` begins or ends maintenance mode, return a copy that names who asked for that.
+
+        Return any other request unchanged.
+        """
         if isinstance(request, RegisterRequest):
             begins, check_ids = True, [check.check_id for check in list_checks(request)]
         else:

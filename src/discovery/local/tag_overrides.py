@@ -1,10 +1,10 @@
-"""Tags of services with `enable_tag_override`, which both the service's owner and other programs may set.
+"""Tags of services that have set `enable_tag_override`. Both the service's owner and other programs may change these tags.
 
 The *owner* is the client or file that registers the service at this agent. Other programs write tags directly to the catalog.
-When the owner changes the tags in its definition, these tags win until they have reached the catalog. After that, the catalog's
-tags win, even if the owner registers the same definition again.
 
-The owner's last tags are stored on disk, because a configuration file may change while the agent is stopped.
+When the owner changes the tags in its definition, these tags win until they have reached the catalog. After that, the catalog's
+tags win, even if the owner registers the same definition again. The owner's last tags are stored on disk, because a configuration
+file may change while the agent is stopped.
 """
 
 import logging
@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 class TagOverrides:
-    """Record of the owner's tags and the current tags of each service with `enable_tag_override`.
+    """For each service that has set `enable_tag_override`: the tags that its owner has defined, and its current tags.
 
     A service may have no record after an upgrade, or after the loss of the data directory.
     """
@@ -45,9 +45,10 @@ class TagOverrides:
             self.remove(service_id)
 
     def define(self, service: NodeService, present: NodeService | None) -> NodeService:
-        """Record the owner's new definition `service`, which replaces `present`. Return the service with the tags that apply.
+        """Record that the owner has registered `service` in place of `present`. Return `service` with the tags that it must get.
 
-        If the owner has not changed its tags, these are the current tags, which another program may have overridden.
+        If the owner has changed the tags in its definition, the service gets these new tags. Otherwise it keeps its current tags,
+        which another program may have set.
         """
         saved = self._records.get(service.id)
         if not service.enable_tag_override:
@@ -76,10 +77,10 @@ class TagOverrides:
         return None if saved is None else saved.defined
 
     def record_unconfirmed(self, service: NodeService, defined: list[str] | None) -> None:
-        """Record a catalog registration that got no reply, and so may still take effect later. `defined` are the owner's tags.
+        """Record that `service` was sent to the catalog without a reply. `defined` are the owner's tags at that time.
 
-        If its tags appear in the catalog after the owner has changed them, they are outdated, and must not be adopted as an
-        override.
+        The registration may still take effect after the owner has changed the tags again. This record lets `may_adopt` recognize
+        the late tags as outdated, instead of taking them for another program's override.
         """
         self._unconfirmed[fold(service.id), tuple(service.tags)] = defined
 

@@ -13,7 +13,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 _log = RateLimitedLog(logging.getLogger(__name__))
 
 _CACHE_SIZE: Final = 4096
-"""Number of addresses whose result is cached, so that a packet costs one lookup."""
+"""Maximum number of IP addresses for which the decision is cached, so that most packets need no search of the networks."""
 
 
 class AllowedNetworks:

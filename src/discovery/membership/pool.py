@@ -103,9 +103,9 @@ _WARNINGS_PER_INTERVAL: Final = 20
 
 
 class PoolMetrics:
-    """Periodic transfer of the counters of one pool to the agent's metrics.
+    """Copier of one pool's counters to the agent's metrics, which runs periodically.
 
-    The pools of an agent share the metrics that have no labels.
+    Metrics without labels are shared by all pools of the agent.
     """
 
     def __init__(self, core: Serf, metrics: Metrics) -> None:
@@ -331,7 +331,8 @@ class GossipPool:
     async def join(self, addresses: Sequence[str]) -> int:
         """Join the cluster at `host`, `host:port` or `[v6]:port`. Return the number of contacted nodes. Raises `JoinFailed`.
 
-        The addresses are contacted in their order, so that the first one decides if they belong to different clusters.
+        The addresses are contacted in the given order. If they belong to different clusters, this node therefore joins the
+        cluster that responds at the earliest address.
         """
         joins: list[asyncio.Task[str]] = []
         async with asyncio.TaskGroup() as group:
@@ -446,9 +447,10 @@ class GossipPool:
         return self._require_core().stats()
 
     def counters(self) -> dict[str, int]:
-        """Return counters of received messages and problems, by name, such as "bad packets", "failed probes" or "stalls".
+        """Return counters of received messages and of problems. The keys are names such as "bad packets" or "failed probes".
 
-        Packets are dropped if the send buffer of the system is full or their destination is not reachable.
+        "dropped packets" counts the packets that were not sent, because the system's send buffer was full or the destination was
+        unreachable.
         """
         dropped = self._udp_socket.dropped if self._udp_socket is not None else 0
         return {**self._require_core().swim.counters, "dropped packets": dropped}
@@ -505,7 +507,10 @@ class GossipPool:
 
     @property
     def keyring(self) -> Keyring:
-        """Keys of this member, if gossip is encrypted. A change is neither sent to other members nor stored."""
+        """Keyring of this member. Use it only if gossip is encrypted.
+
+        Changes to this object are neither sent to other members nor stored on disk.
+        """
         assert self._keyring is not None
         return self._keyring
 

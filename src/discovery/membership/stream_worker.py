@@ -1,7 +1,8 @@
 """Processing of large compressed streams outside of the event loop.
 
 Decompression in Python takes about half a second per megabyte. A thread does it in short steps with pauses, so that it uses at
-most a third of the interpreter's time. One stream is processed at a time, and one of each address may wait.
+most a third of the interpreter's time. The thread processes one stream at a time. Each remote host may have only one stream that
+is waiting or being processed.
 """
 
 import asyncio

@@ -21,7 +21,7 @@ from discovery.tasks import RESTART_SECONDS, Pacing, cancel_task, follow
 from .result import Publish, Result, Spawn, critical, critical_on_failure, passing
 
 _REFRESH_SECONDS: Final = 60.0
-"""Duration of a blocking query."""
+"""Maximum time in seconds for which a blocking query of an alias check waits for a change."""
 _PACING: Final = Pacing(max_retry_seconds=60.0)
 _SEVERITY: Final = {PASSING: 0, WARNING: 1, CRITICAL: 2}
 
@@ -34,11 +34,17 @@ class Checks(Protocol):
         """Return the checks of the service and those of the node."""
 
     def watch(self, service_id: str, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when `relevant_checks` or `has_service` may return a new result. Return a function that ends this."""
+        """Call `callback` whenever `relevant_checks` or `has_service` may return a new result.
+
+        Return a function that stops the calls.
+        """
 
 
 def aggregate_status(service_id: str, node: str, has_service: bool, checks: Iterable[HealthCheck], own_id: str) -> Result:
-    """Return the worst result of the checks of the service and of its node. `own_id` is the ID of the alias, which is ignored."""
+    """Return the worst result among the checks of the service and of its node.
+
+    `own_id` is the ID of the alias check itself, whose result is not counted.
+    """
     relevant = [check for check in checks if fold(check.service_id) in ("", fold(service_id)) and check.check_id != own_id]
     failing = [check for check in relevant if check.status != PASSING]
     if failing:

@@ -15,10 +15,13 @@ from .result import Result
 
 
 class Thresholds(msgspec.Struct):
-    """Number of equal results in a row that change the status. Passing and warning count as success, critical as failure.
+    """Numbers of consecutive successes or failures that are needed to change a check's status.
 
-    A new check without a status publishes its first result, as in Consul. A status that was given or restored changes only as the
-    thresholds say. Consul publishes the first result then too, so that one failure overrides `failures_before_critical`.
+    Passing and warning results count as successes, critical results as failures. A new check without a status publishes its first
+    result at once, as in Consul.
+
+    If the check starts with a status from its definition or from disk, the thresholds apply to the first result too. Here Consul
+    differs: its first failure makes the check critical regardless of `failures_before_critical`.
     """
 
     before_passing: int
@@ -92,7 +95,10 @@ class HoldDown:
 
 
 class Damping:
-    """All filters of one check. `clock` returns seconds. `status` is the one that was given or restored, if any."""
+    """All filters of one check.
+
+    `clock` returns seconds. `status` is the check's initial status from its definition or from disk, or empty if it has none.
+    """
 
     def __init__(self, spec: CheckSpec, clock: Callable[[], float], status: str = "") -> None:
         self._grace = Grace(spec.startup_grace.seconds, clock)

@@ -29,7 +29,10 @@ from .tls import TlsContexts
 from .ttl import TtlCheck
 
 _SIDECAR_PAUSES: Final = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0)
-"""Seconds between the first runs of a sidecar's default check. The sidecar gets no connections until it passes."""
+"""Seconds between the first runs of a sidecar's default check.
+
+The pauses are short because the sidecar gets no connections until this check passes.
+"""
 _LIBRARY_MODULES: Final = {
     "http": f"{__package__}.http",
     "docker": f"{__package__}.docker",
@@ -109,7 +112,10 @@ class _LateProbe:
 
 
 async def _load_early(module: str) -> None:
-    """Import a module during the random delay of the first run. If that fails, the probe tries again and reports the error."""
+    """Import a probe's module while the check waits for its first run.
+
+    Ignore a failure: the probe repeats the import when it runs, and reports the error then.
+    """
     with contextlib.suppress(ImportError, OSError):
         await load_module(module)
 

@@ -149,7 +149,7 @@ class HttpConnection(asyncio.Protocol):
                 return
 
     def close(self, deadline: float) -> None:
-        """Close the connection. The server may read the rest of the request until `deadline`, a time of the event loop."""
+        """Close the connection. If a part of the request is still unsent, keep sending it until `deadline` (event loop time)."""
         if self._transport is not None:
             if self._transport.get_write_buffer_size():
                 self._abort = self._loop.call_at(deadline, self._transport.abort)

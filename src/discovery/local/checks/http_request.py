@@ -21,7 +21,7 @@ class Request(msgspec.Struct, frozen=True, dict=True):
     method: str
     url: Url
     headers: CIMultiDict[str]
-    """Configured headers. `all_headers` adds the others."""
+    """Headers from the check's definition. `all_headers` adds automatic ones, such as `Host` and `Content-Length`."""
     body: bytes
     referer: str = ""
 
@@ -48,7 +48,7 @@ class Request(msgspec.Struct, frozen=True, dict=True):
         return self.encode(None)
 
     def encode(self, proxy: Url | None) -> bytes:
-        """Return the bytes to send to the target, or to a `proxy` that reads the request. Raises `HttpError` and `ValueError`."""
+        """Encode the request for the target or, if `proxy` is given, for that HTTP proxy. Raises `HttpError` and `ValueError`."""
         headers, target = self.all_headers(), self.url.target
         if self.method == "CONNECT":
             target = join_host_port(self.url.host, self.url.port)

@@ -1,4 +1,7 @@
-"""Responses of HTTP checks. Only the headers that a check uses are parsed, so that the others cannot make it fail."""
+"""Parsing of the responses to HTTP checks.
+
+Only the headers that a check uses are parsed, so that an invalid value in another header cannot make the check fail.
+"""
 
 import re
 import zlib
@@ -19,7 +22,7 @@ _CONTROL: Final = re.compile(rb"[\x00-\x1f\x7f]")
 _LENGTH: Final = re.compile(rb"\+?0*[0-9]{1,18}")
 _USED_HEADERS: Final = (b"content-length", b"transfer-encoding", b"content-encoding", b"location")
 _CHUNKED_HEAD: Final = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
-"""Head that makes httptools expect chunks, and no further response after them."""
+"""Artificial response headers that prepare the httptools parser for a single chunked body."""
 _GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
 _MAX_INFLATED_BYTES: Final = 256 * 1024
 """Maximum number of bytes that one step of decompression produces. Compressed data can grow a thousandfold."""

@@ -32,9 +32,9 @@ class Schedule(msgspec.Struct, frozen=True):
     interval: float
     delay: float = 0.0
     early_pauses: tuple[float, ...] = ()
-    """Pauses in seconds before extra runs right after the start.
+    """Pauses in seconds before each of the extra runs that follow the check's start, so that a new check can pass sooner.
 
-    The extra runs stop at the first success; failures are ignored.
+    The extra runs stop at the first success. Their failures are ignored.
     """
 
 

@@ -14,7 +14,10 @@ from .result import Tail
 
 _KILL_TIMEOUT_SECONDS: Final = 1.0
 _LATE_OUTPUT_SECONDS: Final = 0.1
-"""Longest wait for the end of the output after the program has ended. A background job of the program may keep it open."""
+"""Maximum time to wait for a program's output pipe to close after the program has exited.
+
+The limit is needed because a background process that the program has started may keep the pipe open.
+"""
 
 
 class ProgramTimeout(Exception):
@@ -30,11 +33,11 @@ async def run_program(
 ) -> tuple[int | None, Tail]:
     """Run a program. Return its exit code and the last `limit` bytes of its standard output and error.
 
-    The exit code is negative if a signal ended the program. The run ends shortly after the program. Children that share its
-    output may continue until the timeout, and what they write is dropped.
+    The exit code is negative if a signal ended the program. This function returns shortly after the program exits. Child
+    processes that still have the output pipe open may run until the timeout, but their later output is dropped.
 
-    Raises `ProgramTimeout` after `timeout` seconds, and `OSError` or `ValueError` if the program cannot be started.
-    `stdin` is a file descriptor. Without `environment`, the program inherits that of the agent.
+    Raises `ProgramTimeout` after `timeout` seconds, and `OSError` or `ValueError` if the program cannot be started. `stdin` is a
+    file descriptor. Without `environment`, the program inherits the agent's environment variables.
     """
     transport, program = await _start(args, limit, stdin, environment)
     deadline = None if timeout is None else asyncio.get_running_loop().time() + timeout

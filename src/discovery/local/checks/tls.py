@@ -22,7 +22,7 @@ class AgentTls(msgspec.Struct, frozen=True):
 
 
 class TlsContexts:
-    """Contexts that all checks share, because each one contains all trusted authorities and needs much memory."""
+    """TLS contexts that all checks share, because a context holds all trusted CA certificates and needs much memory."""
 
     def __init__(self, agent: AgentTls | None = None) -> None:
         """Use the certificates in `agent`. If it is None, trust the system's authorities and present no client certificate."""
@@ -40,7 +40,10 @@ class TlsContexts:
         return self._contexts[key]
 
     def create_all(self) -> list[ssl.SSLContext]:
-        """Create and return all contexts, so that all use the same version of the files. Raises `RequestFailed`."""
+        """Create and return all TLS contexts. Raises `RequestFailed`.
+
+        Creating them together ensures that they all use the same version of the certificate files.
+        """
         return [self.context(CheckSpec(tls_skip_verify=skip), http2=http2) for skip in (False, True) for http2 in (False, True)]
 
     @property
