@@ -115,7 +115,10 @@ class _Names:
         self.folded: _Names | None = None
 
     def add_folded(self, rules: Mapping[Match, dict[str, Access]]) -> None:
-        """Add a lower-case copy of `rules` that must allow each access too. Skip it if it could never reduce the access."""
+        """Store a copy of `rules` with lower-case names in `folded`. An access must then be allowed by both sets of rules.
+
+        No copy is stored if it could never refuse an access that the original rules allow.
+        """
         levels = {access for names in rules.values() for name, access in names.items() if name}
         if len(levels) <= 1 and all(access >= self.default for access in levels):
             return
@@ -146,7 +149,7 @@ class _Names:
         return next((access for pattern, access in self.patterns if matches_pattern(name, pattern)), self.default)
 
     def all_levels(self) -> set[Access]:
-        """Return the levels of access that apply to some name."""
+        """Return the set of access levels in all rules for this resource, including the default."""
         return {self.default, *self.exact.values(), *self.prefixes.values(), *(access for _, access in self.patterns)}
 
     def below(self, prefix: str) -> Iterator[Access]:
@@ -181,7 +184,10 @@ class _Resources(dict[str, _Names]):
         return names
 
     def _create_intentions(self, stated: Mapping[Match, dict[str, Access]]) -> _Names:
-        """Compile the rules for intentions. They follow from the service rules, unless `stated` has an explicit access."""
+        """Compile the rules for intentions from the rules for services (see `implied_intentions`).
+
+        `stated` has the access that service rules set explicitly with `intentions`. It overrides the implied access.
+        """
         services = self[SERVICE]
         rules = {Match.EXACT: services.exact, Match.PREFIX: services.prefixes, Match.PATTERN: dict(services.patterns)}
         implied = {
@@ -211,14 +217,15 @@ class Authorizer:
 
     @property
     def actual(self) -> "Authorizer":
-        """Authorizer that enforces the rules.
+        """Authorizer that gives the real decisions of the rules, which is normally this object.
 
-        In report mode, which allows requests without permission, this is the wrapped authorizer.
+        In report mode, a wrapper allows requests even if they lack a permission. That wrapper returns the authorizer that it
+        wraps.
         """
         return self
 
     def allows(self, resource: str, access: Access, name: str = "") -> bool:
-        """Return whether the rules grant `access` to `name`. For sessions and agents, this is the name of their node."""
+        """Return whether the rules grant `access` to the object `name`. For sessions and agents, `name` is a node name."""
         names = self._resources[resource]
         granted = names.exact.get(name)
         if granted is None:
@@ -245,11 +252,14 @@ class Authorizer:
         return min(self._resources[resource].all_levels()) >= access
 
     def allows_any(self, access: Access, resources: Iterable[str] = RESOURCES) -> bool:
-        """Return whether the rules grant `access` to anything of `resources`."""
+        """Return whether the rules grant `access` to at least one name of at least one of `resources`."""
         return any(max(self._resources[resource].all_levels()) >= access for resource in resources)
 
     def allows_part_of_tree(self, access: Access, prefix: str) -> bool:
-        """Return whether the rules may grant `access` to some key below `prefix`. Every pattern counts as a match."""
+        """Return whether the rules may grant `access` to some key that begins with `prefix`.
+
+        Every pattern rule is assumed to match such a key, so the result can be true although no key is accessible.
+        """
         keys = self._resources[KEY]
         return max(keys.find_match(prefix), *keys.below(prefix), *(level for _, level in keys.patterns), Access.DENY) >= access
 
@@ -283,13 +293,16 @@ def _add(names: dict[str, Access], name: str, access: Access) -> None:
 
 
 def _pattern_order(item: tuple[str, Access]) -> tuple[int, bool, int]:
-    """Sort patterns by precedence. If two are equally specific, the stronger access applies."""
+    """Return the sort key of a pattern rule. More specific patterns come first, and among equals the stronger access."""
     pattern, access = item
     return -count_fixed_characters(pattern), access is not Access.DENY, -access
 
 
 def _create_names(resource: str, default: Access, rules: _Merged) -> _Names:
-    """Compile the rules for one resource. A single rule for all names, which most tokens have for nodes, gets a shared object."""
+    """Compile the rules for one resource.
+
+    If the only rule covers all names, such as `node_prefix ""`, return an object that all such tokens share, to save memory.
+    """
     if rules.keys() == {Match.PREFIX} and rules[Match.PREFIX].keys() == {""}:
         return _WHOLE[rules[Match.PREFIX][""]]
     # The default policy never gives access to tokens and policies.

@@ -22,7 +22,7 @@ _MAX_NEEDS: Final = 2000
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """Missing permission of a token, and how often requests lacked it. `time` is that of the last one, in seconds since 1970."""
+    """Permission that a token lacks. `count` requests lacked it, the latest at `time` (seconds since 1970)."""
 
     accessor_id: str
     permission: Permission
@@ -67,10 +67,10 @@ class DecisionLog:
 
 
 class ReportingAuthorizer(Authorizer):
-    """Authorizer for report mode: it allows requests without permission, and records the needed and the missing permissions.
+    """Authorizer for report mode: it allows requests that lack a permission, and records the needed and missing permissions.
 
-    It still enforces the resource `acl`, which also protects snapshots. Token secrets that leaked would remain valid after report
-    mode ends.
+    Permissions for the resource `acl`, which also protects snapshots, are still enforced. Otherwise anyone could read token
+    secrets, and use them after report mode has ended.
     """
 
     __slots__ = ("_accessor_id", "_actual", "_log")

@@ -12,7 +12,7 @@ from .permissions import Permission
 
 
 def report(log: DecisionLog, accessor_id: str) -> AccessDecisions:
-    """Return the refusals of an agent, and the permissions that requests with a token have needed."""
+    """Return the ACL refusals in `log`, and the permissions that requests with the token `accessor_id` have needed."""
     refused = [
         RefusedPermission(**_to_fields(item.permission), accessor_id=item.accessor_id, count=item.count, time=int(item.time))
         for item in log.refusals()

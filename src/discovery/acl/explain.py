@@ -128,7 +128,10 @@ def _find_strongest(candidates: Iterable[_Sourced]) -> _Sourced | None:
 
 
 def _decide_for_all_services(candidates: Iterable[_Sourced], access: Access) -> _Sourced | None:
-    """Return the rule that decides about an intention for all services (`*`). Reading it needs only one readable service."""
+    """Return the rule that decides about access to an intention for all services (`*`).
+
+    Reading is allowed if the token may read the intentions of any service. Writing needs that access for every service.
+    """
     names: dict[str, list[_Sourced]] = {}
     for candidate in candidates:
         names.setdefault(candidate.rule.header, []).append(candidate)

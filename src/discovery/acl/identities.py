@@ -57,7 +57,7 @@ def check_identities(holder: IdentityHolder, kind: str, *, is_local: bool = Fals
 
 
 def check_templated_policy(policy: TemplatedPolicy) -> None:
-    """Raise `InvalidRequest` if the template is unknown, or lacks a valid name."""
+    """Raise `InvalidRequest` if the template is unknown, or if the variable `name` that it needs is missing or invalid."""
     template, name = TEMPLATES.get(policy.template_name), _get_variable(policy)
     if template is None:
         known = ", ".join(TEMPLATES)
@@ -157,9 +157,9 @@ def agent_recovery_rules(node: str) -> str:
 
 
 def identity_rules(holder: IdentityHolder, datacenter: str) -> Iterator[tuple[str, str]]:
-    """Yield the identities and templated policies that a token or role has in this datacenter, each with its rules.
+    """Yield a label and the text of the rules for each identity and templated policy of a token or role.
 
-    The first text names the identity, for example `service identity "web"`.
+    Only those that apply in `datacenter` are included. An example of a label is `service identity "web"`.
     """
     for service in holder.service_identities or ():
         if _applies(service, datacenter):
@@ -202,7 +202,7 @@ def _nomad_server_rules(_: str) -> str:
 def _nomad_client_rules(name: str) -> str:
     """Return the rules for the Nomad client on the node `name`.
 
-    Without a name, they fit any node, and also allow reading all keys.
+    If `name` is empty, return rules for a Nomad client on any node. These rules also allow reading all keys.
     """
     write_services = Rule(SERVICE, "", Access.WRITE, Match.PREFIX)
     if not name:

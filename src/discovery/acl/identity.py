@@ -14,11 +14,14 @@ from .permissions import ACL, AGENT, KEYRING, SESSION, Access, Permission
 from .rules import granting_rule, quote
 
 ANONYMOUS_ACCESSOR: Final = "00000000-0000-0000-0000-000000000002"
-"""Accessor of the token that applies to requests without one."""
+"""Accessor ID of the anonymous token, which applies to requests that send no token."""
 
 
 class PermissionDenied(DiscoveryError):
-    """Refusal of a request whose token is valid, but lacks a permission. Clients match the first words of the text."""
+    """Refusal of a request whose token is valid, but lacks a permission.
+
+    Clients recognize this error by the first words of its text, so those words must not change.
+    """
 
     status = 403
     kind = ErrorKind.PERMISSION_DENIED
@@ -64,9 +67,9 @@ _ADVICE: Final = re.compile(rf"(; |\()(?=grant it with: |a rule for |{_HIDDEN_NA
 
 
 def add_token_source(text: str, source: str) -> str:
-    """Insert the place where the token came from into the error text that `Identity.denial` has built.
+    """Add the source of the request's token, such as a header, to an error text that `Identity.denial` has built.
 
-    Only the agent that received the request knows this place.
+    This is a separate step, because only the agent that received the request knows the source.
     """
     if "token with AccessorID" not in text:
         return text

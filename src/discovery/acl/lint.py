@@ -8,13 +8,17 @@ from .rules import Match, Rule, parse
 
 
 def find_warnings(text: str) -> list[str]:
-    """Return all warnings about the text of a policy. Each begins with its line. Raises `InvalidRules`."""
+    """Return all warnings about the text of a policy. Each begins with its line number. Raises `InvalidRules`."""
     parsed = parse(text)
     return [*parsed.warnings, *_find_redundant(parsed.rules)]
 
 
 def _find_redundant(rules: Iterable[Rule]) -> Iterator[str]:
-    """Yield a warning for each rule that grants the same as the next shorter prefix, and therefore has no effect."""
+    """Yield a warning for each rule that has no effect.
+
+    A rule has no effect if the closest prefix rule that covers it grants the same access. A pattern rule has no effect if the
+    resource has a rule for the empty prefix.
+    """
     named = [rule for rule in rules if rule.resource not in UNNAMED]
     prefixes = {(rule.resource, rule.name): rule for rule in named if rule.match is Match.PREFIX}
     lengths = sorted({len(name) for _, name in prefixes}, reverse=True)
@@ -31,7 +35,7 @@ def _find_redundant(rules: Iterable[Rule]) -> Iterator[str]:
 
 
 def _granted(rule: Rule) -> tuple[Access, Access | None]:
-    """Return the access to the object, and for a service that to its intentions."""
+    """Return the rule's access, and the access that it grants to intentions. The second is None except in service rules."""
     if rule.resource != SERVICE:
         return rule.access, None
     return rule.access, implied_intentions(rule.access) if rule.intentions is None else rule.intentions

@@ -27,17 +27,17 @@ from .permissions import MESH, NODE, SERVICE, Access
 
 _CODE_EXTENSIONS: Final = ("builtin/lua", "builtin/wasm")
 _MESH_GATEWAY: Final = "mesh-gateway"
-"""The kind of these gateways, and their default name."""
+"""Service kind of mesh gateways, which is also their default service name."""
 
 
 class Registered(Protocol):
     """Lookup of what is currently registered, in the catalog or at one agent. It ignores the letter case of names and IDs."""
 
     def spell_node(self, name: str) -> str:
-        """Return the stored spelling of a node's name, or `name` if there is none."""
+        """Return a node's name in the letter case in which it is registered, or `name` if the node is not registered."""
 
     def spell_service(self, name: str) -> str:
-        """Return the stored spelling of a service's name, or `name` if there is none."""
+        """Return a service's name in the letter case in which it is registered, or `name` if the service is not registered."""
 
     def find_service_name(self, node: str, service_id: str, /) -> str | None: ...
     def find_check(self, node: str, check_id: str, /) -> HealthCheck | None: ...
@@ -55,7 +55,7 @@ class RegistrationRules:
         self._identity = identity
         self._registered = registered
         self._added: dict[tuple[str, str], str] = {}
-        """Names of the services that the request has registered so far, by folded node and service ID."""
+        """Name of each service that the request has registered so far. The key is the node name and service ID, in lower case."""
 
     def require_node(self, name: str) -> None:
         for spelling in dict.fromkeys((name, self._registered.spell_node(name))):
@@ -70,7 +70,12 @@ class RegistrationRules:
                 self._identity.require_stored(SERVICE, Access.WRITE, stored)
 
     def require_service(self, node: str, service: NodeService, *, is_removal: bool = False) -> None:
-        """Require write access to a service, to any service that currently has its ID, and to a proxy's destination."""
+        """Require the permissions to register or remove a service.
+
+        The token needs write access to the service, to any existing service with the same ID, and for a proxy to its destination
+        service. To register raw Envoy settings, or settings that attract the traffic of other services, it also needs
+        `mesh:write`.
+        """
         proxy, service_id = service.proxy, service.id or service.service
         self.require_service_name(service.service)
         if service.kind == CONNECT_PROXY or proxy.destination_service_name:

@@ -60,7 +60,7 @@ A resource without names, such as `operator`, is treated as a prefix rule that m
 _WITHOUT_EFFECT: Final = frozenset(
     {"identity", "identity_prefix", "namespace", "namespace_prefix", "partition", "partition_prefix"}
 )
-"""Resources of other editions and later releases of Consul, which protect nothing here."""
+"""Resources that only other editions or later releases of Consul have. Rules for them have no effect here."""
 MAX_LENGTH: Final = 65_536
 """Maximum length of a policy's rules, in characters.
 
@@ -274,7 +274,7 @@ def _levels(resource: str) -> str:
 
 
 def _suggest(word: str, known: Iterable[str]) -> str:
-    """Return a hint with the valid name that is most similar to `word`, or with all of them."""
+    """Return a hint that suggests the name in `known` that is most similar to `word`. If none is similar, it lists all."""
     import difflib
 
     matches = difflib.get_close_matches(word, known, n=1)

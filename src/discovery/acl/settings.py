@@ -64,7 +64,10 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
     initial_management: str = ""
     """Secret of a management token that the leader creates, unless it was revoked."""
     initial_tokens: dict[str, str] = {}
-    """Secrets of further tokens that the first leader creates, by the keys of `INITIAL_POLICIES`. Empty ones are not set."""
+    """Secrets of the standard tokens that the leader creates in a new cluster.
+
+    The keys are those of `INITIAL_POLICIES`, such as `agent`. No token is created for an empty secret.
+    """
     primary_datacenter: str = ""
     """Name of the primary datacenter. If it is empty, this agent's datacenter is the primary."""
     replicate_tokens: bool = False
@@ -76,7 +79,7 @@ class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def denies_in_outage(self) -> bool:
-        """Whether the agent refuses a token when no server has confirmed its permissions within `cache_ttl`."""
+        """Whether the agent refuses a cached token that is older than `cache_ttl` if no server can confirm it."""
         return self.down_policy == "deny" and not self.report_only
 
     def connects_by_default(self, authorizer: Authorizer, *, is_denied_by_servers: bool = False) -> bool:

@@ -13,19 +13,19 @@ from .rules import Match, Rule
 _MIN_COMBINED: Final = 3
 """Minimum number of names with a common prefix for which one prefix rule replaces the single rules."""
 _PARENT: Final = re.compile(r".*[/._:-](?=.)", re.DOTALL)
-"""Part of a name before its last word, with the separator."""
+"""Pattern that matches a name up to and including its last separator, such as `app/db/` in `app/db/host`."""
 _READ_AS_A_WHOLE: Final = frozenset({NODE, SERVICE})
 """Resources for which a rule may let a token read everything, because services need to find each other."""
 
 _Name = tuple[str, bool]
-"""Name, and whether it is a prefix."""
+"""Name of an object, and whether it stands for all names that begin with it."""
 _EVERYTHING: Final[_Name] = ("", True)
 
 
 def suggest(permissions: Iterable[Permission]) -> str:
-    """Return a policy that grants these permissions. Each of its rules is necessary.
+    """Return the text of a policy that grants these permissions, without redundant rules.
 
-    Three or more names with a common prefix are combined into it, so the policy may grant more than was needed.
+    Three or more names with a common prefix get one prefix rule, so the policy may grant more than was needed.
     """
     needs: defaultdict[str, dict[_Name, Access]] = defaultdict(dict)
     for permission in permissions:
@@ -85,9 +85,9 @@ def _remove_covered(names: set[_Name], prefixes: set[str]) -> set[_Name]:
 
 
 def _combine(names: set[_Name], *, may_be_empty: bool) -> set[_Name]:
-    """Replace groups of names that have a common prefix by that prefix, beginning with the longest prefixes.
+    """Replace each group of `_MIN_COMBINED` or more names with a common prefix by that prefix, longest prefixes first.
 
-    The result contains no name that one of its prefixes covers. With `may_be_empty`, names may also be combined into the empty
+    Names that a prefix in the result already covers are dropped. With `may_be_empty`, names may also be combined into the empty
     prefix, which matches everything.
     """
     groups: defaultdict[str, set[_Name]] = defaultdict(set)

@@ -41,7 +41,7 @@ class NodeIdentity(Record, frozen=True):
 
 
 class TemplateVariables(Record, frozen=True):
-    """Values for a template. Consul writes this field name in lower case."""
+    """Variables of a templated policy. Unlike other fields, `name` is in lower case in JSON, as in Consul."""
 
     name: str = always(str, name="name")
 
@@ -82,9 +82,10 @@ class TokenRow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class AclToken(Record, frozen=True, kw_only=True):
-    """Token. `accessor_id` names it, `secret_id` is the password in requests. `local`: valid in its own datacenter only.
+    """ACL token. `accessor_id` is its public name, and `secret_id` is the password that clients send with requests.
 
-    `expiration_ttl` is set in requests only. `rules` are those of a token that the endpoints before Consul 1.4 have created.
+    A `local` token is valid only in its own datacenter. `expiration_ttl` is set only in requests. `rules` is set only if the
+    token was created through the API before Consul 1.4.
     """
 
     accessor_id: str = always(str)
@@ -113,7 +114,7 @@ class AclToken(Record, frozen=True, kw_only=True):
 
 
 def build_token_row(token: AclToken) -> TokenRow:
-    """Return the row of a token from another datacenter or from Consul, without its indexes."""
+    """Convert a token from another datacenter or from Consul to its stored form. Its indexes are not copied."""
     return TokenRow(
         token.accessor_id,
         token.secret_id,
@@ -242,7 +243,7 @@ class TokenReadRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class TokenResponse(QueryMeta, frozen=True, kw_only=True):
-    """Reply with a token, or None if it does not exist. `redacted`: its secret is hidden."""
+    """Reply to a read of one token. `token` is None if it does not exist. If `redacted` is true, its secret is hidden."""
 
     token: AclToken | None = always(null)
     redacted: bool = always(bool)
@@ -387,7 +388,7 @@ MAX_AUTHORIZATIONS = 64
 
 
 class AuthorizationQuery(Record, frozen=True):
-    """Permission to check. `segment` is the name."""
+    """Permission to check. `segment` is the name of the object, such as a key or a service."""
 
     resource: str = always(str)
     segment: str = ""
@@ -395,7 +396,7 @@ class AuthorizationQuery(Record, frozen=True):
 
 
 class AuthorizationResult(AuthorizationQuery, frozen=True):
-    """Result of the check. `explanation` is present if the request has `explain`."""
+    """Result of checking one permission. `explanation` is present only if the request has set `explain`."""
 
     allow: bool = always(bool)
     explanation: Explanation | None = None
@@ -413,7 +414,7 @@ class AuthorizeRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class LegacyToken(Record, frozen=True, kw_only=True):
-    """Token of the endpoints before Consul 1.4, whose secret is its `id`. `rules` is text in the old language."""
+    """Token as the API before Consul 1.4 shows it. `id` is its secret, and `rules` is text in the old rule language."""
 
     id: str = always(str)
     name: str = always(str)
@@ -431,7 +432,7 @@ class LegacyApplyRequest(Request, frozen=True, kw_only=True):
 
 
 class LegacyReadRequest(QueryOptions, frozen=True, kw_only=True):
-    """Read of the token with the secret `acl`."""
+    """Request to read a token through the API before Consul 1.4. `acl` is the token's secret."""
 
     acl: str = always(str)
 
@@ -476,9 +477,9 @@ class TokenUseRequest(Request, frozen=True, kw_only=True):
 
 
 class TokenUse(Record, frozen=True):
-    """Last use of tokens by accessor. Times are seconds since 1970.
+    """Time at which each token was last used, in seconds since 1970. The keys of `last_uses` are accessor IDs.
 
-    Uses from before `recorded_since` may be missing, and so may those that only the `unreachable` servers know.
+    Uses before `recorded_since` may be missing. So may uses that were seen only by the servers in `unreachable`.
     """
 
     recorded_since: float = always(float)
@@ -487,9 +488,9 @@ class TokenUse(Record, frozen=True):
 
 
 class AccessDecisionsRequest(Request, frozen=True, kw_only=True):
-    """Request for the latest refusals, and for the permissions that requests with the token `accessor_id` have needed.
+    """Request for the latest ACL refusals, and for the permissions that one token's requests have needed.
 
-    `forwarded` marks a request from another server.
+    `accessor_id` names that token. `forwarded` is true if another server sent the request.
     """
 
     accessor_id: str = always(str)
@@ -510,7 +511,7 @@ class NeededPermission(Record, frozen=True):
 
 
 class RefusedPermission(NeededPermission, frozen=True):
-    """Permission that a token lacks, with the number of refused requests. `time` is that of the last one, in Unix seconds."""
+    """Permission that a token lacks. `count` requests were refused for it, the latest at `time` (seconds since 1970)."""
 
     accessor_id: str = always(str)
     count: int = always(int)

@@ -19,9 +19,10 @@ class RuleOrigin(Record, frozen=True):
 
 
 class Explanation(Record, frozen=True):
-    """Decision with its cause.
+    """Access decision, with the rule that made it.
 
-    `decided_by` is None if the default policy decided. `grant` is a rule that would allow a refused request, if there is one.
+    `decided_by` is that rule, or None if the default policy decided. For a refusal, `grant` is a rule that would allow the
+    request, if such a rule exists.
     """
 
     allow: bool = always(bool)

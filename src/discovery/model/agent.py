@@ -29,7 +29,7 @@ _DEFAULT_DRAIN_SECONDS: Final = 30.0
 
 
 class AgentUpstream(Upstream, frozen=True):
-    """Upstream as agents return it: without the empty fields that the catalog includes."""
+    """Upstream in the responses of agent endpoints. Unlike the catalog, they omit `Datacenter` and `Config` if unset."""
 
     datacenter: str = ""
     config: dict[str, Any] | None = None
@@ -109,7 +109,10 @@ class CheckRun(Record, frozen=True, kw_only=True):
 
 
 Permit = Callable[[Iterable[NodeService], Iterable[CheckSpec]], None]
-"""Function that raises an error unless the client may register these services and checks. The checks have their IDs."""
+"""Function that raises an error unless the client may register the given services and checks.
+
+The IDs of the checks are already filled in when it is called.
+"""
 
 
 def permit_all(_services: Iterable[NodeService], _checks: Iterable[CheckSpec]) -> None:
@@ -180,16 +183,13 @@ class AgentControl(Protocol):
 
     async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None: ...
     def set_token(self, slot: str, secret: str) -> None:
-        """Replace a token that this agent uses. Raises `NotFound` for an unknown slot."""
+        """Replace one of this agent's own tokens. `slot` says which, such as `default`. Raises `NotFound` for an unknown slot."""
 
     async def wait_for_sync(self) -> None:
-        """Wait briefly until the latest change of a service or check is in the catalog.
-
-        Return normally even if it does not arrive.
-        """
+        """Wait briefly until the latest change of a service or check is in the catalog. A timeout is not an error."""
 
     async def wait_for_first_sync(self) -> None:
-        """Wait briefly until an agent that has just started is in the catalog. Return normally even if it does not arrive."""
+        """Wait briefly until this agent, if it has just started, is in the catalog. A timeout is not an error."""
 
     async def reload(self) -> None:
         """Read the configuration files again and apply the options that can change at runtime."""

@@ -1,4 +1,7 @@
-"""Author of a change. The leader adds it to the command, and only the change feed reads it: the state never depends on it."""
+"""Record of who made a change.
+
+The leader adds the author to the log command. Only the change feed reads it, so the replicated state never depends on it.
+"""
 
 from functools import lru_cache
 from typing import Final
@@ -7,11 +10,15 @@ import msgspec
 
 MAX_TEXT_LENGTH: Final = 256
 WITHOUT_TOKEN: Final = "anonymous"
-"""Value of `switched_by` if maintenance mode was switched without a token. Servers record the anonymous token as the author."""
-COMMAND_PREFIX: Final = "command:"
-"""Prefix of a `switched_by` value that has the ID of a remote command instead of a token.
+"""Value of `switched_by` in a catalog request if the user turned maintenance mode on or off without sending a token.
 
-It is used when an agent switches maintenance mode because of a command that it received through the servers.
+`switched_by` normally has that user's token. For this value, servers record the anonymous token as the author.
+"""
+COMMAND_PREFIX: Final = "command:"
+"""Prefix that marks `switched_by` in a catalog request as the ID of a remote command, instead of a user's token.
+
+An agent uses it when a command that it received through the servers has turned maintenance mode on or off. The server then
+records the author of that command as the author of the change.
 """
 
 
@@ -28,7 +35,10 @@ class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 @lru_cache(maxsize=256)
 def build_author(accessor: str, description: str, received_by: str, datacenter: str) -> Author | None:
-    """Return the author of a request that is executed in `datacenter`, or None if nothing is known about it."""
+    """Return the author of a request, or None if neither its token nor the agent that received it is known.
+
+    `datacenter` is the one that executes the request. If the agent is in that datacenter, its name gets no datacenter suffix.
+    """
     agent = received_by.removesuffix(f".{datacenter}")[:MAX_TEXT_LENGTH]
     return Author(accessor, description[:MAX_TEXT_LENGTH], agent) if accessor or agent else None
 

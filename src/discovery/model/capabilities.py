@@ -82,5 +82,5 @@ class CapabilityUnavailable(RequestFailed):
 
 
 def is_unavailable(error: DiscoveryError) -> bool:
-    """Return whether a request failed because a server is too old for it."""
+    """Return whether a request failed because a server runs a release that is too old to support the request."""
     return error.kind in UNAVAILABLE_KINDS

@@ -28,7 +28,7 @@ _UPSTREAM_CONFIG_FIELDS: Final = (
     "EnvoyClusterJSON",
 )  # fmt: skip
 _PERCENTAGES: Final = ("EnforcingConsecutive5xx", "EnforcingConsecutiveGatewayFailure", "MaxEjectionPercent")
-"""Fields in which 0 is a value, and does not stand for the default."""
+"""Percentage fields. An explicit 0 in them overrides a default, while in other fields 0 means "not set"."""
 _LOG_ALTERNATIVES: Final = (("JSONFormat", "TextFormat"), ("Type", "Path"))
 """Groups of related fields in `AccessLogs`.
 
@@ -38,7 +38,7 @@ _WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z0-9])")
 
 
 def list_entry_names(service: NodeService) -> set[EntryName]:
-    """Return the entries that `merge_defaults` needs for a proxy or a gateway."""
+    """Return the kind and name of each config entry that `merge_defaults` needs for a proxy or a gateway."""
     upstreams = [upstream.destination_name for upstream in service.proxy.upstreams or () if _is_service(upstream)]
     return {_PROXY_DEFAULTS, *((_SERVICE_DEFAULTS, name) for name in (_get_name(service), *upstreams))}
 
@@ -50,7 +50,10 @@ def list_overrides(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
 
 
 def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> Proxy:
-    """Return the effective settings of a proxy. An entry that does not exist is empty in `entries`."""
+    """Return the settings of a proxy, with the defaults from its config entries merged in.
+
+    `entries` must have every key from `list_entry_names`. For an entry that does not exist, pass an empty mapping.
+    """
     common, own = entries[_PROXY_DEFAULTS], entries[_SERVICE_DEFAULTS, _get_name(service)]
     registered = msgspec.to_builtins(service.proxy)
     merged = overlay(_select(common, _PROXY_FIELDS), _select(own, _PROXY_FIELDS), registered)
@@ -108,7 +111,7 @@ def _select(entry: Entry, names: tuple[str, ...]) -> dict[str, Any]:
 
 
 def overlay(*layers: Entry) -> dict[str, Any]:
-    """Combine objects field by field. The last value that is not empty applies."""
+    """Merge JSON objects recursively. A field of a later layer overrides that of an earlier layer, unless it is empty."""
     result: dict[str, Any] = {}
     for layer in layers:
         for name, value in layer.items():

@@ -29,7 +29,10 @@ A space would end the target in the request line.
 _PATH_CHARACTERS: Final = "/%!$&'()*+,;=:@[]"
 ADDRESS: Final = re.compile(r"(?:\[([^\[\]]*)\]|([^\[\]:]*)):([^\[\]:]*)")
 _HOST: Final = re.compile(rb"[\w.:-]+(?:%[\w.-]+)?")
-"""Name or IP address with an optional zone. The system's resolver would ignore the text after a space or a null byte."""
+"""Pattern for a host name, or an IP address with an optional zone.
+
+It excludes spaces and null bytes, because the system's resolver would silently ignore the text after them.
+"""
 
 
 class HttpError(Exception):
@@ -150,7 +153,7 @@ def require_valid_head(method: str, headers: Mapping[str, Sequence[str]] | None)
 
 
 def explain_request(url: str, method: str, headers: Mapping[str, Sequence[str]] | None) -> str:
-    """Return why an HTTP check cannot send its request, or an empty text."""
+    """Return the reason why an HTTP check cannot send this request, or an empty text if it can."""
     if not url.lower().startswith(("http://", "https://")):
         return "the URL must begin with http:// or https://"
     try:
@@ -161,7 +164,10 @@ def explain_request(url: str, method: str, headers: Mapping[str, Sequence[str]] 
 
 
 def explain_address(address: str) -> str:
-    """Return why no check can connect to `host:port`, or an empty text. The port may have a name, such as `ssh`."""
+    """Return the reason why `address` is not a usable `host:port`, or an empty text if it is.
+
+    The port may be a service name, such as `ssh`.
+    """
     parts = ADDRESS.fullmatch(address)
     if parts is None or not re.fullmatch(r"[+-]?[0-9A-Za-z][\w-]*", parts[3]):
         return "expected host:port or [IPv6 address]:port, without a scheme"

@@ -33,7 +33,7 @@ A server skips an unknown command or section from this number on. An unknown low
 
 
 class UnknownCommand(msgspec.ValidationError):
-    """Command of a later release that must not be skipped."""
+    """Error for a command in the log that only a later release knows, and that this server must not skip."""
 
 
 class KV(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
@@ -112,7 +112,7 @@ class RestoreChunk(msgspec.Struct, array_like=True, tag=12, frozen=True):
 
 
 class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
-    """Registrations that are all applied, or none of them if one is invalid.
+    """Command that applies many registrations atomically: if one is invalid, none is applied.
 
     There may be thousands, so each is decoded only when it is applied (`decode_registration`).
     """
@@ -163,7 +163,10 @@ class AclBootstrap(msgspec.Struct, array_like=True, tag=16, frozen=True):
 
 
 class OriginChange(msgspec.Struct, array_like=True, tag=132, frozen=True):
-    """Command that stores a new `Origin`, by which a datacenter recognizes the primary datacenter's cluster."""
+    """Command that stores a new `Origin`: the identity of the primary datacenter's cluster.
+
+    A secondary datacenter uses it to notice that the primary was replaced by another cluster.
+    """
 
     origin: Origin
 
@@ -202,7 +205,10 @@ _LARGE_VALUE_BYTES: Final = 65_536
 
 
 def convert_field(field_type: Any, value: Any) -> Any:
-    """Convert integers to durations. Leave values of fields with the type `object` unchanged."""
+    """Convert a decoded value to a custom type such as `Duration`, as a `dec_hook` of msgspec.
+
+    If the field's type is `object`, return the value unchanged.
+    """
     return value if field_type is object else field_type(value)
 
 

@@ -28,9 +28,10 @@ class ComparedServer(Record, frozen=True, kw_only=True):
 
 
 class StateComparison(Record, frozen=True, kw_only=True):
-    """States of the servers after the log entry `raft_index`. It has no servers until the leader has compared them.
+    """Result of comparing the states that the servers had after applying the log entry `raft_index`.
 
-    `time` is in RFC 3339. `has_majority`: more than half of the voters have the same state, which a repair needs.
+    `servers` is empty until the leader has made a comparison. `time` is in RFC 3339. `has_majority` is true if more than half of
+    the voters have the same state. Only then can a server that differs be repaired.
     """
 
     raft_index: int = always(int)
@@ -46,7 +47,10 @@ class RepairRequest(Request, frozen=True, kw_only=True):
 
 
 class DigestRequest(Request, frozen=True, kw_only=True):
-    """Request of the leader about the state after the log entry `raft_index`. `cluster_id` proves that a server sends it."""
+    """Request from the leader to another server, about that server's state after the log entry `raft_index`.
+
+    Only servers know `cluster_id`, so it proves that the sender is a server.
+    """
 
     raft_index: int = 0
     cluster_id: str = ""
@@ -64,6 +68,6 @@ class CaptureReply(Record, frozen=True, kw_only=True):
 
 
 class DigestReply(Record, frozen=True, kw_only=True):
-    """Digests by the names of their tables. Empty while the server still computes them."""
+    """Reply with a server's digest of each table, keyed by table name. It is empty while the server is computing them."""
 
     digests: dict[str, str] = always(new_dict)

@@ -91,9 +91,9 @@ class ServiceSpec(Record, frozen=True, kw_only=True):
     locality: Locality | None = None
     ai: AiRole | None = None
     panic_threshold: float = 0.0
-    """Fraction of instances, from 0 to 1, that must be healthy.
+    """Minimum fraction of healthy instances, from 0 to 1. If fewer are healthy, lookups return unhealthy instances too.
 
-    Below it, lookups return unhealthy instances too. Consul lacks this.
+    Consul does not have this option.
     """
 
 

@@ -60,7 +60,7 @@ class Watch(Protocol):
 
 
 class NotifyingWatch(Watch, Protocol):
-    """Watch that calls back, so that it need not be polled."""
+    """Watch that calls a callback when its data changes, so that callers need not poll `fired`."""
 
     def on_fire(self, callback: Callable[[], object]) -> None:
         """Call `callback` when the watch fires, or at once if it has fired."""
@@ -110,7 +110,7 @@ class LeaderContact(msgspec.Struct, frozen=True, gc=False):
 
 
 class RequestLimit(Protocol):
-    """Access to the delegate's rate limit, so that requests which bypass the delegate, such as cache hits, are counted too."""
+    """Interface to the delegate's rate limit, for counting requests that bypass the delegate, such as cache hits."""
 
     def try_acquire(self, address: str, *, write: bool) -> bool:
         """Count a request from `address` and return True, if the limit allows that at once.

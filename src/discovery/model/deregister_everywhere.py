@@ -46,7 +46,7 @@ def has_marker_value(entry: DirEntry) -> bool:
 
 
 def applies_to(marker: DirEntry, service: str) -> bool:
-    """Return whether a marker may remove the service with this name."""
+    """Return whether a marker applies to `service`. It does unless it is limited to a service with another name."""
     return marker.value in (_VALUE, build_limited_value(service))
 
 

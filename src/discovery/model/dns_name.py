@@ -23,12 +23,15 @@ def parse_name(text: str) -> Name:
 
 
 def explain_service_name(name: str) -> str:
-    """Return why programs cannot look up a service in DNS, as a clause such as "it has a dot, …", or an empty text."""
+    """Return the reason why a service name is unusable in DNS, such as "it has a dot, …", or an empty text if it is usable."""
     return "it has a dot, and DNS reads the part before a dot as a tag" if "." in name else explain_dotted_name(name)
 
 
 def explain_dotted_name(name: str) -> str:
-    """Return why programs cannot look up a node, a tag or a prepared query in DNS, or an empty text. Dots are allowed."""
+    """Return the reason why the name of a node, tag or prepared query is unusable in DNS, or an empty text if it is usable.
+
+    Unlike service names, these names may contain dots.
+    """
     if special := _SPECIAL_CHARACTER.search(name):
         return f"it has the character {special[0]!r}, which most resolvers refuse"
     labels = name.split(".")
@@ -42,7 +45,7 @@ def explain_dotted_name(name: str) -> str:
 
 
 def find_service_name_warnings(kind: str, name: str, tags: Iterable[str] | None) -> Iterator[str]:
-    """Yield a warning for the name and each tag of a service that programs cannot look up."""
+    """Yield a warning if a service's name is unusable in DNS, and one for each tag that is unusable."""
     # A sidecar is found under the name of its service, and has the tags of that service.
     if kind == "connect-proxy" or not name:
         return
@@ -57,7 +60,7 @@ def find_service_name_warnings(kind: str, name: str, tags: Iterable[str] | None)
 
 
 def find_name_warnings(subject: str, name: str) -> Iterator[str]:
-    """Yield a warning if programs cannot look up a node, a tag or a prepared query."""
+    """Yield a warning if the name of a node, tag or prepared query is unusable in DNS."""
     if name and (reason := explain_dotted_name(name)):
         yield _describe(subject, name, reason)
 

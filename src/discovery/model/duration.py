@@ -23,10 +23,10 @@ _PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)([^\d.]*)", re.ASCII)
 _MIN: Final = -(2**63)
 _MAX: Final = 2**63 - 1
 _DURATION: Final = re.compile(r"(?>(?:(?:\d++\.?\d*+|\.\d++)[^\d.]*+)+)", re.ASCII)
-"""Sequence of numbers with units.
+"""Pattern for a sequence of numbers with units.
 
-The possessive quantifiers are necessary, because clients send such texts: with others, the time for an invalid text doubles with
-each digit.
+The quantifiers must be possessive. Otherwise the time to reject an invalid text doubles with each digit, and a client could use
+that to block the agent.
 """
 _MAX_DIGITS: Final = 19
 """Number of decimal digits in the largest possible duration in nanoseconds."""

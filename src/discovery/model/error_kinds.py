@@ -1,4 +1,4 @@
-"""Kinds of errors. Code decides by the kind of an error, because its text may quote names that a client has chosen.
+"""Kinds of errors. Code must test an error's kind and not its text, because the text may quote a client's input.
 
 An error gets its kind where it is raised. RPC replies carry the kind, and an agent that forwards an error keeps it. For errors
 that arrive without a kind, see `error_texts`.
@@ -8,7 +8,10 @@ from enum import StrEnum, auto
 
 
 class ErrorKind(StrEnum):
-    """Cause of an error that some caller handles in a special way. Agents send these names, so a released one never changes."""
+    """Cause of an error that some caller handles in a special way.
+
+    The names are sent between agents, so a name must never change after a release.
+    """
 
     OTHER = auto()
     """Any other error, including one whose kind only a later release knows."""
@@ -42,9 +45,9 @@ class ErrorKind(StrEnum):
     MESH_DISABLED = auto()
     UNKNOWN_ENTRY_KIND = auto()
     MERGE_UNSUPPORTED = auto()
-    """Release 0.3.0 refuses `MergeCentralConfig`."""
+    """The server runs release 0.3.0, which refuses requests with `MergeCentralConfig`."""
     NEEDS_INTENTION_ID = auto()
-    """Consul 1.8 cannot select an intention by the names of its services."""
+    """The server runs Consul 1.8, which finds an intention only by its ID, and not by the names of its services."""
 
     # --- Batches ---
     METHOD_NOT_BATCHED = auto()
@@ -59,7 +62,7 @@ class ErrorKind(StrEnum):
     """A check-and-set in a transaction has failed."""
     INVALID_ARCHIVE = auto()
     INVALID_ARGUMENT = auto()
-    """Mistake of the client that Consul's servers report without a status."""
+    """The request is invalid, but Consul's servers report this without an HTTP status that says so."""
     ACROSS_KEY_GROUPS = auto()
 
 

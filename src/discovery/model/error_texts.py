@@ -66,13 +66,16 @@ _FAILURES: Final = {
 """Patterns of the kinds that an error with status 400 cannot have. The first pattern that matches decides."""
 
 NO_INCOMING_CONNECTIONS: Final = "none of them connects to this server"
-"""Part of the reason for a missing leader, by which `doctor` recognizes a closed server port."""
+"""Phrase in a "No cluster leader" error. From it, the `doctor` command concludes that the server's port is closed."""
 
 _KINDS: Final = {kind.value: kind for kind in ErrorKind}
 
 
 def read_kind(name: str, text: str, status: int = 0) -> ErrorKind:
-    """Return the kind of an error in an RPC reply. The text decides only if the server has not sent the `name` of a kind."""
+    """Return the kind of an error in an RPC reply.
+
+    `name` is the name of the kind, as the server sent it. If it is empty, the kind is derived from `text` and `status`.
+    """
     return _KINDS.get(name, ErrorKind.OTHER) if name else find_kind(text, status)
 
 
@@ -92,16 +95,19 @@ def is_from_consul(text: str, own_method: str) -> bool:
 
 
 def reports_closed_port(text: str) -> bool:
-    """Return whether a server without a leader says that no other server connects to it."""
+    """Return whether a "No cluster leader" error says that no other server connects to the replying server."""
     return find_kind(text) is ErrorKind.NO_LEADER and NO_INCOMING_CONNECTIONS in text
 
 
 def reports_unreachable_server(text: str) -> bool:
-    """Return whether a server without a leader says that it cannot reach another server."""
+    """Return whether a "No cluster leader" error says that the replying server cannot reach another server."""
     return find_kind(text) is ErrorKind.NO_LEADER and "cannot be reached" in text
 
 
 def find_reset_index(text: str) -> str | None:
-    """Return the index that permits another ACL bootstrap, if the text is that of a refused bootstrap."""
+    """Return the reset index from the error text of a refused ACL bootstrap, or None for any other text.
+
+    An operator needs this index to allow another bootstrap.
+    """
     found = re.match(rf"{_CONTEXT}ACL bootstrap no longer allowed \(reset index: (\d+)\)", text)
     return found[1] if found else None

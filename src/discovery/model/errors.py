@@ -54,7 +54,7 @@ NEWER_FORMAT_ADVICE = "use the release that wrote it, or a later one (docs/upgra
 
 
 class NewerFormat(RequestFailed):
-    """Data that only a later release can read."""
+    """Error for data in a format that only a later release can read."""
 
 
 class RemoteError(RequestFailed):
@@ -78,7 +78,10 @@ class Moved(RequestFailed):
 
 
 class NoLeader(DiscoveryError):
-    """Absence of a leader for longer than the RPC hold timeout. `reason` explains it to the operator, if the cause is known."""
+    """Error for a request that found no leader within the RPC hold timeout.
+
+    `reason` tells the operator why there is no leader, if that is known.
+    """
 
     kind = ErrorKind.NO_LEADER
 
@@ -95,7 +98,7 @@ class NoLeader(DiscoveryError):
 
 
 class NoServers(DiscoveryError):
-    """Client agent without any known server."""
+    """Error of a client agent that knows no server to send a request to."""
 
     kind = ErrorKind.NO_SERVERS
 
@@ -104,7 +107,7 @@ class NoServers(DiscoveryError):
 
 
 class RateExceeded(DiscoveryError):
-    """Request to a server over the agent's limit (`limits.rpc_rate`)."""
+    """Error for a request that this agent does not send to a server, because that would exceed `limits.rpc_rate`."""
 
     status = 429
 
@@ -113,7 +116,10 @@ class RateExceeded(DiscoveryError):
 
 
 class RequestLimitExceeded(DiscoveryError):
-    """Request over a server's limit (`limits.request_limits`). Other servers can execute it, except for writes."""
+    """Error for a request that exceeds a server's rate limit (`limits.request_limits`).
+
+    The caller may try another server, unless only the leader can execute the request (`needs_leader`).
+    """
 
     def __init__(self, *, needs_leader: bool) -> None:
         if needs_leader:
@@ -125,7 +131,7 @@ class RequestLimitExceeded(DiscoveryError):
 
 
 class NoPathToDatacenter(DiscoveryError):
-    """Datacenter that is neither the local one nor in the WAN pool."""
+    """Error for a request to a datacenter that is neither the local one nor in the WAN gossip pool."""
 
     kind = ErrorKind.NO_PATH_TO_DATACENTER
 
@@ -162,7 +168,7 @@ class ViewInvalid(DiscoveryError):
 
 
 def is_client_status(status: int) -> bool:
-    """Return whether a status tells the client what to do: correct the request, or try again later."""
+    """Return whether an HTTP status is 4xx or 503. These tell the client to correct its request or to try again later."""
     return 400 <= status < 500 or status == 503
 
 

@@ -97,7 +97,9 @@ class Feature(NamedTuple):
     commands: tuple[type[Command], ...] = ()
     """Types of the commands that the feature writes to the Raft log."""
     without_journal: tuple[type[Command], ...] = ()
-    """Commands that are applied without an undo journal, for speed. They cannot be undone, and must not change the core's tables.
+    """Commands for which the store records no undo information, to save time.
+
+    Their changes cannot be rolled back, and they must not change the core's tables.
     """
     needs_space: Callable[[Command], bool] | None = None
     """Function that returns whether a command of this feature may add data.
@@ -109,7 +111,7 @@ class Feature(NamedTuple):
     capabilities: tuple[Capability, ...] = ()
 
     methods: tuple[Method[Any, Any], ...] = ()
-    """RPC methods. `rpc.py` adds their endpoints."""
+    """RPC methods of the feature. Its `rpc.py` adds their endpoints."""
     key_reads: tuple[KeyRead, ...] = ()
     """Routing declarations for the feature's RPC methods that read keys, which other Raft groups may serve."""
     starts_on_server: Callable[[Any], bool] | None = None
@@ -117,7 +119,7 @@ class Feature(NamedTuple):
     """
 
     paths: tuple[str, ...] = ()
-    """Prefixes of the HTTP paths of its routes."""
+    """Path prefixes of the feature's HTTP routes."""
     home: Callable[[Any], str] | None = None
     """Function that returns, from the `HttpOptions`, the path at which to serve the feature's web pages, if any.
 
@@ -134,7 +136,7 @@ class Feature(NamedTuple):
     starts_on_reload: bool = False
     """Whether a configuration reload can enable the feature. If so, its configuration keys must be reloadable."""
     keys: tuple[str, ...] = ()
-    """Prefixes of the configuration keys whose rules are in its `validation.py`."""
+    """Prefixes of the configuration keys that the feature's `validation.py` checks."""
     metrics: tuple[Metric, ...] = ()
 
     has_external_data: bool = False
@@ -195,7 +197,7 @@ class Schema:
         self.owners: Mapping[object, Feature] = {
             part: f for f in self.features for part in (*f.commands, *(name for name, _ in f.sections.values()))
         }
-        """The feature that declares a type of command or the name of a section."""
+        """Map from each command type and each snapshot section name to the feature that declares it."""
         self.without_journal = frozenset(command for f in whole for command in f.without_journal)
         self.row_decoders = {
             number: msgspec.msgpack.Decoder(GenericAlias(list, (kind,)), dec_hook=lambda kind, value: kind(value))
@@ -209,7 +211,7 @@ class Schema:
         self._block_decoder = msgspec.msgpack.Decoder(list[union], dec_hook=convert_field)
 
     def encode_capabilities(self) -> str:
-        """Return the names of all capabilities as one text, as it stands in gossip tags and in the metadata of the log."""
+        """Return the names of all capabilities, separated by spaces. Gossip tags and the log's metadata use this form."""
         return " ".join(sorted(self.capabilities))
 
     def find_unknown(self, names: Iterable[str]) -> list[str]:
@@ -217,7 +219,7 @@ class Schema:
         return sorted(name for name in names if name not in self.capabilities)
 
     def find_format(self, start: bytes) -> SnapshotFormat | None:
-        """Return the format of another program's snapshot from its first bytes, or None if no feature converts it."""
+        """Recognize another program's snapshot from its first bytes. Return its format, or None if no feature converts it."""
         formats = (feature.snapshot_format for feature in self.features)
         return next((each for each in formats if each and start.startswith(each.signature, each.offset)), None)
 

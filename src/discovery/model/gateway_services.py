@@ -54,7 +54,10 @@ CATALOG_GATEWAY_SERVICES: Final = Method("Catalog.GatewayServices", ServiceSpeci
 
 
 def select_without_sidecar(instances: Sequence[CheckServiceNode], proxies: Sequence[CheckServiceNode]) -> list[CheckServiceNode]:
-    """Return the instances that a terminating gateway connects to, from the results of `health/service` and `health/connect`."""
+    """Return the instances that are outside the mesh, which are those that a terminating gateway connects to.
+
+    `instances` is the result of `health/service`, and `proxies` is the result of `health/connect` for the same service.
+    """
     sidecars = index_sidecars((proxy.node.node, proxy.service) for proxy in proxies)
     return [each for each in instances if is_outside_mesh(each.node.node, each.service, sidecars)]
 

@@ -241,7 +241,10 @@ class Parser(HclParser):  # type: ignore[misc]
             del parser.errorfunc
 
     def read_tokens(self, lexer: Any, brackets: list[int]) -> Iterator[Any]:
-        """Yield the tokens for the grammar. `brackets` has the offsets of the brackets that are open before the next one."""
+        """Yield the lexer's tokens to the parser. A subclass can override this to change them.
+
+        Whenever the next token is requested, `brackets` has the offsets of the brackets that are still open.
+        """
         return iter(lexer.token, None)
 
     def p_top(self, p: Any) -> None:
@@ -352,7 +355,7 @@ def _match_brackets(tokens: Iterator[Any], text: str, brackets: list[int]) -> It
 
 
 def _refuse(token: Any, text: str, stack: list[Any], brackets: list[int]) -> NoReturn:
-    """Raise the error for a token that the grammar does not expect. None is the end of the text."""
+    """Raise `SyntaxFault` for a token that the grammar does not expect. `token` is None if the text ends too early."""
     keys = _find_keys_without_value(list(stack))
     if keys and (token is None or token.type != "COLON"):
         name, offset = keys[0]

@@ -20,16 +20,17 @@ V = TypeVar("V")
 
 
 def fold(name: str) -> str:
-    """Return the form in which names and IDs of nodes, services and checks are compared: lower case, also beyond ASCII.
+    """Return `name` in lower case, including letters beyond ASCII. This is called *folding*.
 
-    The keys of the replicated state depend on it, so it must never change.
+    Names and IDs of nodes, services and checks are compared in this form. The keys of the replicated state use it, so this
+    function must never change.
     """
     folded = name.lower()
     return name if folded == name else folded
 
 
 class FoldedDict(MutableMapping[str, V]):
-    """Dictionary that finds a key in any spelling (see `fold`), and lists it in the spelling of the last assignment."""
+    """Dictionary with case-insensitive keys (see `fold`). Iteration returns each key as it was spelled when last set."""
 
     __slots__ = ("_spellings", "_values")
 
@@ -84,7 +85,10 @@ def join_host_port(host: str, port: int) -> Address:
 
 
 def join_child_address(server: Address, process: int, receiver: str = "") -> Address:
-    """Return the address of a child process of a server, or that of the Raft node `receiver` in it: `host:port/2/receiver`."""
+    """Return the address of a server's child process: `host:port/2` for process 2.
+
+    With `receiver`, return the address of that Raft node in the process: `host:port/2/receiver`.
+    """
     return Address(f"{server}/{process}/{receiver}" if receiver else f"{server}/{process}")
 
 

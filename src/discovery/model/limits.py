@@ -13,10 +13,10 @@ MAX_PORT: Final = 65535
 
 
 class ClientQuota:
-    """Limit for the number of connections or tasks: `total` for all clients, and `per_client` for one address.
+    """Limit for the number of connections or tasks: `total` for all clients, and `per_client` for each client address.
 
-    The value 0 means no limit. One address gets at most half of `total`, so that it cannot keep out the others. Clients of a
-    socket file have the empty address, to which only `total` applies.
+    The value 0 means no limit. One address gets at most half of `total`, so that it cannot lock out other clients. Clients on a
+    Unix socket have an empty address, and only `total` limits them.
     """
 
     def __init__(self, total: int = 0, per_client: int = 0) -> None:

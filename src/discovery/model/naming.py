@@ -20,13 +20,16 @@ def go_name(name: str) -> str:
 
 
 def match_names(values: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
-    """Return `values` with each key spelled as in `names`, because Go's decoders ignore letter case. Other keys remain."""
+    """Return a copy of `values` in which keys that match one of `names`, ignoring case, are spelled like that name.
+
+    Other keys stay unchanged. This imitates Go's decoders, which ignore the letter case of keys.
+    """
     spellings = {name.lower(): name for name in names}
     return {spellings.get(key.lower(), key): value for key, value in values.items()}
 
 
 def fold_key(key: str) -> str:
-    """Return the same text for all spellings of a key in the `Config` of a proxy, such as `bind_port` and `BindPort`."""
+    """Normalize a key of a proxy's `Config` for comparison: `bind_port` and `BindPort` both become `bindport`."""
     return key.replace("_", "").lower()
 
 

@@ -52,9 +52,10 @@ class PatternBudget:
 
 
 def compile_pattern(pattern: str, *, ignore_case: bool = False, is_stored: bool = False) -> Any:
-    """Return a compiled expression with `search(text)` and `groups`. Raises `InvalidPattern`.
+    """Compile a regular expression to an object with `search(text)` and `groups`. Raises `InvalidPattern`.
 
-    Set `is_stored` for patterns in the log or the state. Release 0.2.0 stored larger ones, and all servers must decide alike.
+    Set `is_stored` for a pattern from the Raft log or the state, which turns off our memory limit. Release 0.2.0 stored patterns
+    above that limit, and servers of all releases must get the same result for them.
     """
     import re2
 

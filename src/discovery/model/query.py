@@ -13,10 +13,10 @@ _JITTER_FRACTION: Final = 16
 DEFAULT_WAIT_SECONDS: Final = 300.0
 _MIN_WAIT_SECONDS: Final = 0.001
 RECOVERY_WAIT_NS: Final = 5 * 10**9
-"""Wait time for a blocking query after an outage.
+"""Maximum wait time of a blocking query that is repeated after an outage.
 
-It is short because the servers may have been rebuilt. They may then have different data at a lower index, which does not end the
-wait.
+The cluster may have been rebuilt meanwhile, with different data at a lower index. A lower index does not end the wait, so with a
+long wait time the client would keep its outdated data for long.
 """
 
 Topic = tuple[str, ...]
@@ -37,7 +37,10 @@ class QueryResult(msgspec.Struct, Generic[T], frozen=True):
 
 
 def draw_wait(requested: float, rng: random.Random, *, default: float, limit: float) -> float:
-    """Return the seconds for which a blocking query waits, with Consul's random addition. A request for 0 gets `default`."""
+    """Return the seconds for which a blocking query waits, including random jitter as in Consul.
+
+    The jitter is added to `requested`, which is capped at `limit`. If `requested` is 0, it is added to `default`.
+    """
     wait = min(requested, limit) if requested > 0 else default
     return wait + rng.uniform(0, wait / _JITTER_FRACTION)
 
@@ -70,11 +73,11 @@ def ask_leader_at_once(request: Any) -> Any:
 
 
 async def resume_query(execute: Callable[[Any], Awaitable[Any]], request: Any) -> Any:
-    """Continue a request in a new Raft group, after the group that had it could not finish it.
+    """Repeat a request with `execute`, after the Raft group that was serving the request could not finish it.
 
-    A blocking query first reads without waiting, and returns at once if the index differs from the one that it waits on. This is
-    needed because a restore replaces the groups of ranged keys and may lower their indexes. A restore must end the wait, as it
-    does within one group.
+    A blocking query first reads without waiting, and returns at once if the result's index differs from `min_query_index`. The
+    reason is that a snapshot restore replaces the Raft groups of key ranges, and may lower their indexes. Without the first read,
+    the query would keep waiting and miss the restored data.
     """
     if is_blocking(request) and get_wait_seconds(request) > _MIN_WAIT_SECONDS:
         reply = await execute(replace(request, max_query_time=1))

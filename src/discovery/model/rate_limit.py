@@ -47,9 +47,9 @@ class ClientRateLimit:
         """Time at which the next request of an address is due, if its requests were spread evenly."""
 
     def reserve(self, address: str, now: float) -> float | None:
-        """Return the seconds that a request from `address` must wait.
+        """Count a request from `address`, and return the seconds that it must wait.
 
-        Return None if the wait is too long, and it must be refused.
+        If the wait would be too long, count nothing and return None. The caller must then refuse the request.
         """
         due_times = self._due_times
         due = max(due_times.get(address, 0.0), now - _BURST_SECONDS)

@@ -19,16 +19,19 @@ WARNING = "warning"
 CRITICAL = "critical"
 ANY = "any"
 MAINTENANCE = "maintenance"
-"""State of an instance in maintenance mode. The status of its check is critical."""
+"""Health state of an instance in maintenance mode. The maintenance check itself has the status `critical`."""
 
 SERF_CHECK_ID = "serfHealth"
 SERF_CHECK_NAME = "Serf Health Status"
 AGENT_META_KEY = "consul-network-segment"
-"""Key that every agent, including Consul's, adds to the metadata of its node. The leader never adds it."""
+"""Key that every agent, including Consul's, adds to the metadata of its node.
+
+The leader never adds it, so the key shows that the node's own agent has registered the node.
+"""
 NODE_MAINTENANCE = "_node_maintenance"
 SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
 LOST_CHECK_PREFIX = "_lost_check:"
-"""Prefix for the ID of a check that replaces one whose file was damaged."""
+"""ID prefix of a placeholder check. An agent creates this critical check when the file of a saved check is damaged."""
 PING_CHECK_ID = "externalNodeHealth"
 """ID of the check that reports whether an external node responds, as in consul-esm."""
 _NODE_CHECK_IDS = {fold(check_id): check_id for check_id in (SERF_CHECK_ID, NODE_MAINTENANCE, PING_CHECK_ID)}
@@ -40,7 +43,7 @@ def is_registered_by_agent(node_meta: dict[str, str] | None) -> bool:
 
 
 def is_reserved(check_id: str) -> bool:
-    """Return whether agents create the checks with this ID themselves."""
+    """Return whether a check ID is reserved for the checks that agents create themselves, such as `serfHealth`."""
     folded = fold(check_id)
     return folded in _NODE_CHECK_IDS or folded.startswith((SERVICE_MAINTENANCE_PREFIX, LOST_CHECK_PREFIX))
 
@@ -378,8 +381,9 @@ class HealthCheck(Record, frozen=True):
 def is_same_check(check: HealthCheck, other: HealthCheck) -> bool:
     """Return whether two checks are equal apart from `interval` and `timeout`, as Consul compares them.
 
-    Servers of Consul 1.8 drop these fields, so an agent that compared them would send the check again and again. One of our
-    servers may lack them too (`state.digest`), and must still arrive at the same indexes as the other servers.
+    Servers of Consul 1.8 drop these two fields, so an agent that compared them would sync the check again and again. One of our
+    servers may lack the fields too (`state.digest`). If it compared them, it would see a change where the other servers see none,
+    and its indexes would differ from theirs.
     """
     if (check.interval, check.timeout) != (other.interval, other.timeout):
         other = msgspec.structs.replace(other, interval=check.interval, timeout=check.timeout)
@@ -464,8 +468,8 @@ NO_GATEWAY_CONFIG = GatewayConfig()
 class ServiceSummary(Record, frozen=True, kw_only=True):
     """Service with the number of its instances and checks, as returned by the endpoints of the UI.
 
-    `nodes` has the node of each instance. `proxy_for` are the services that its instances are proxies of, and `external_sources`
-    the systems that registered them.
+    `nodes` has the node of each instance. If the instances are proxies, `proxy_for` has their destination services.
+    `external_sources` names the external systems that registered the instances.
     """
 
     kind: str = ""

@@ -6,15 +6,17 @@ from .naming import always, new_list
 from .records import Record
 
 MAX_LAG_SECONDS: Final = 300
-"""Replication lag at which operators are warned. Even if nothing changes, a secondary compares its copies at least once a minute.
+"""Replication lag at which operators are warned.
+
+An idle cluster does not reach it, because a secondary datacenter compares its copies at least once a minute.
 """
 
 
 class Origin(Record, frozen=True, kw_only=True):
-    """Identity of the primary datacenter's cluster, by which a secondary datacenter notices that the primary was replaced.
+    """Identity of the primary datacenter's cluster. A secondary datacenter uses it to notice that the primary was replaced.
 
-    `marks` has identifiers of the cluster from which a state descends. Two states have the same origin if they have a mark in
-    common. `is_partial` is true while a secondary datacenter has not yet copied every kind of data from that cluster.
+    `marks` has identifiers of the cluster that the data originally came from. Two `Origin` values mean the same cluster if they
+    share a mark. `is_partial` is true while a secondary datacenter has not yet copied every kind of data from that cluster.
     """
 
     marks: list[str] = always(new_list)

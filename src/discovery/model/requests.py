@@ -30,7 +30,7 @@ from .records import (
 
 
 class QuerySource(Record, frozen=True, kw_only=True):
-    """Origin of a query, for sorting the result by distance."""
+    """Node that a query comes from, so that the result can be sorted by network distance from that node."""
 
     datacenter: str = always(str)
     segment: str = always(str)
@@ -72,10 +72,12 @@ class QueryOptions(Request, frozen=True, kw_only=True):
 
 
 class QueryMeta(Record, frozen=True, kw_only=True):
-    """Base of replies to read requests. `last_contact` is the time since the last message from the leader, in nanoseconds.
+    """Base of replies to read requests.
 
-    `results_filtered_by_acls`: whether entries are missing that the token of the request may not see.
-    `data_index` is not part of Consul's RPC. It is set only if `index` is that of a later change of the token's permissions.
+    - `last_contact` is the time since the server's last message from the leader, in nanoseconds.
+    - `results_filtered_by_acls` says whether entries were removed because the request's token may not see them.
+    - `data_index` is usually 0. If the token's permissions have changed more recently than the data, `index` is the index of that
+      change of permissions, and `data_index` is the index of the data. It is not part of Consul's RPC.
     """
 
     backend: ClassVar[bytes] = b"blocking-query"
@@ -119,7 +121,11 @@ class RegisterRequest(Request, frozen=True, kw_only=True):
     skip_node_update: bool = always(bool)
     locality: Locality | None = None
     switched_by: str = ""
-    """Token with which maintenance mode was switched, if an agent syncs such a change. Not part of Consul's RPC."""
+    """Token of the user who turned maintenance mode on, if this request is the agent's sync of that change.
+
+    The agent syncs with a token that may not be the user's, so the server needs this field to record the user as the author of
+    the change. `model.authors` defines the values that are not tokens. Not part of Consul's RPC.
+    """
 
 
 class DeregisterRequest(Request, frozen=True, kw_only=True):
@@ -131,7 +137,10 @@ class DeregisterRequest(Request, frozen=True, kw_only=True):
     service_id: str = always(str)
     check_id: str = always(str)
     switched_by: str = ""
-    """Token with which maintenance mode was switched off, if an agent syncs such a change. Not part of Consul's RPC."""
+    """Token of the user who turned maintenance mode off, if this request is the agent's sync of that change.
+
+    The server records that user as the author of the change, as for `RegisterRequest.switched_by`. Not part of Consul's RPC.
+    """
 
 
 class SourcedQuery(QueryOptions, frozen=True, kw_only=True):
@@ -166,7 +175,10 @@ class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     """Whether to merge `proxy-defaults` and `service-defaults` into the returned proxies and gateways."""
 
     def list_required_tags(self) -> list[str]:
-        """Return the tags to filter by. Old agents send one tag, newer ones a list. Both apply only with `tag_filter`."""
+        """Return the tags that an instance must have, or an empty list if `tag_filter` is false.
+
+        Old agents send a single tag, and newer agents send a list.
+        """
         if not self.tag_filter:
             return []
         return list(self.service_tags) if self.service_tags else [self.service_tag]
@@ -233,9 +245,12 @@ class RegisterManyResponse(Record, frozen=True, kw_only=True):
 class ChangesRequest(QueryOptions, frozen=True, kw_only=True):
     """Query for the changes after `min_query_index`. Not part of Consul's RPC.
 
-    If `min_query_index` is 0, the reply contains no changes, but the index to start from. `kinds` selects the kinds of objects
-    (all if it is empty), `key_prefix` the keys, `node` and `service` the services and checks.
-    With `max_index`, later changes are left out, and the Raft group replies even if it serves only a part of the keys.
+    If `min_query_index` is 0, the reply contains no changes, only the index to start from.
+
+    - `kinds` selects the kinds of objects. An empty list selects all kinds.
+    - `key_prefix` filters the changes of keys. `node` and `service` filter the changes of services and checks.
+    - `max_index`, if set, excludes the changes after that index. A Raft group then replies even if it serves only some of the
+      selected keys.
     """
 
     kinds: list[str] = always(new_list)
@@ -259,9 +274,9 @@ def get_followed_prefix(request: ChangesRequest) -> str | None:
 
 
 class Change(Record, frozen=True, kw_only=True):
-    """Change of a key, node, service or check at `index`. Contains the new state of the object, or `deleted`.
+    """Change of a key, node, service or check at `index`. It has the object's new state, unless `deleted` is true.
 
-    `service_name` is the name that a deleted instance had, or the service of a deleted check.
+    For a deleted instance or check, `service_name` is the name of the service that it belonged to.
     """
 
     index: int
@@ -395,7 +410,10 @@ class KeyRequest(QueryOptions, frozen=True, kw_only=True):
 class KeyListRequest(QueryOptions, frozen=True, kw_only=True):
     prefix: str = always(str)
     seperator: str = always(str)
-    """Separator after which the listed keys are cut. The field's name is misspelled, as in Consul's RPC."""
+    """Separator such as `/`. Each listed key is cut after the first separator that follows the prefix.
+
+    The field's name is misspelled, as in Consul's RPC.
+    """
 
 
 class IndexedDirEntries(QueryMeta, frozen=True, kw_only=True):
@@ -525,7 +543,8 @@ class KeyringRequest(QueryOptions, frozen=True, kw_only=True):
 class KeyringResponse(Record, frozen=True, kw_only=True):
     """Result of a keyring operation in one gossip pool.
 
-    `keys` and `primary_keys` contain the number of nodes for each key, `messages` the errors by node.
+    `keys` maps each key to the number of nodes that have it, and `primary_keys` to the number of nodes that encrypt with it.
+    `messages` maps node names to their errors.
     """
 
     wan: bool = always(bool, name="WAN")
@@ -624,10 +643,10 @@ class RaftConfigurationResponse(Record, frozen=True, kw_only=True):
 
 
 class BootstrapRequest(Request, frozen=True, kw_only=True):
-    """Proposal of a new server to bootstrap the cluster with the servers whose sorted IDs are in `servers`.
+    """Request from a server without a cluster, which proposes to create one from the sorted server IDs in `servers`.
 
-    If the request has the `token` from the receiver's earlier reply, it tells the receiver to write the first Raft configuration.
-    `addresses` then has the address of each server.
+    It is sent in two rounds. Without `token`, it only asks whether the receiver agrees. With the `token` from the receiver's
+    first reply, it tells the receiver to write the first Raft configuration, and `addresses` has the address of each server.
     """
 
     servers: list[str] = always(new_list)
@@ -674,7 +693,8 @@ class AutopilotSetRequest(Request, frozen=True, kw_only=True):
 class ServerHealth(Record, frozen=True):
     """Health of a server, as returned by `operator/autopilot/health`.
 
-    `problem` is the reason why its state has not been current since the time `problem_since`. Consul has neither field.
+    If the server's copy of the data is out of date, `problem` says why, and `problem_since` says since when. Consul has neither
+    field.
     """
 
     id: str = always(str)
@@ -764,9 +784,9 @@ class DelaysReply(Record, frozen=True, kw_only=True):
 
 
 class ReadIndexRequest(Record, frozen=True, kw_only=True):
-    """Request of a follower for the index that it must reach before it serves consistent reads.
+    """Request from a follower for the Raft index that it must apply before it serves a consistent read.
 
-    It has the follower's id and term.
+    `follower` is the follower's server ID, and `term` is its Raft term.
     """
 
     follower: str = ""

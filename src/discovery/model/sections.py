@@ -1,4 +1,7 @@
-"""Sections of the configuration that packages below `config/` receive as a whole. `config/options.py` has all others."""
+"""Configuration sections that lower-level packages need, which may not import `config`.
+
+All other sections are in `config/options.py`.
+"""
 
 from typing import Annotated, TypeAlias
 
@@ -47,9 +50,9 @@ class DnsConfig(Section, frozen=True, kw_only=True):
     use_cache: bool = False
     cache_max_age: Seconds = 0.0
     serve_stale_for: Seconds = 0.0
-    """Maximum age of a cached response while no server is reachable. 0 disables such responses.
+    """Maximum age of cached data that DNS may answer from while no server is reachable.
 
-    Consul does not have this option.
+    The value 0 disables such answers. Consul does not have this option.
     """
     serve_stale_ttl: Seconds = 5.0
     reuse_port: bool = False
@@ -59,7 +62,7 @@ class DnsConfig(Section, frozen=True, kw_only=True):
 
 class HttpConfig(Section, frozen=True, kw_only=True):
     block_endpoints: tuple[str, ...] = ()
-    """Path prefixes that get status 403."""
+    """Prefixes of the HTTP paths for which requests are refused with status 403."""
     response_headers: dict[str, str] = {}
     allow_write_http_from: tuple[str, ...] = ()
     """Networks, in CIDR notation, from which HTTP clients may send writes."""

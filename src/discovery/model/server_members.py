@@ -18,7 +18,10 @@ CONNECT_CA_TAG: Final = "ca"
 """Gossip tag of servers whose version has the certificate authority of Connect. Consul has no such tag."""
 
 ENTRY_INTENTIONS_TAG: Final = "ft_si"
-"""Gossip tag of servers that offer intentions as configuration entries. Consul's secondary datacenters copy them only then."""
+"""Gossip tag of servers that offer intentions as configuration entries.
+
+A secondary datacenter that runs Consul replicates these entries only if the primary's servers have this tag.
+"""
 
 CAPABILITIES_TAG: Final = "features"
 """Gossip tag with the names of an agent's capabilities. Consul has no such tag."""
@@ -43,9 +46,10 @@ RESTORED_FOLDER_TAG: Final = "etcd_folder"
 """Gossip tag of a server that has started on a folder of `etcdutl snapshot restore`."""
 
 SYNCED_TAG: Final = "synced"
-"""Gossip tag with which an agent that was marked as failed announces that it has synced its checks since.
+"""Gossip tag that an agent sets after it was marked as failed, once it has synced its checks again.
 
-The value is the state index at which its `serfHealth` check was critical.
+The leader waits for the tag before it marks the node as alive, so that outdated check results are not served. The value is the
+state index at which the node's `serfHealth` check became critical.
 """
 
 PLACEHOLDER_PREFIX: Final = "unstarted:"
@@ -55,9 +59,9 @@ A placeholder is a voter that stands for an initial member that was absent when 
 """
 
 CONFIRMATION_TIME: Final = 0.5
-"""Seconds for which gossip must report a member as failed or left before agents act.
+"""Seconds that agents wait before they act on a gossip report that a member has failed or left.
 
-A live member can refute a false report first.
+This gives a live member time to refute a false report.
 """
 
 
@@ -91,9 +95,9 @@ class ServerMember(msgspec.Struct, frozen=True):
     build: str
     status: int
     access_control: bool = False
-    """Whether it uses access control lists, and so can read their commands in the log."""
+    """Whether the server has ACLs enabled, which shows that it can read ACL commands in the Raft log."""
     connect_ca: bool = False
-    """Whether its version can read the commands of the certificate authority in the log."""
+    """Whether the server's release can read the commands of the Connect certificate authority in the Raft log."""
     capabilities: frozenset[str] = frozenset()
 
     @property
@@ -118,7 +122,8 @@ def parse_consul_release(tags: Mapping[str, str]) -> tuple[int, ...]:
 def find_consul_release(members: Iterable[Member], host: str) -> tuple[int, ...] | None:
     """Return the oldest Consul release that the caller at `host` may be running, or None if no member runs Consul.
 
-    If no running Consul agent has this address, all of them are considered, because the network may translate addresses.
+    Normally only the running Consul agents at `host` are considered. If there is none, all running Consul agents are, because NAT
+    may have changed the caller's address.
     """
     agents = [each for each in members if CAPABILITIES_TAG not in each.tags]
     running = [each for each in agents if each.status == ALIVE]

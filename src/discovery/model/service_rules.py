@@ -70,7 +70,7 @@ def _validate_pair(key: str, value: str) -> str:
 
 
 def validate_ports(ports: Sequence[ServicePort] | None) -> Iterator[str]:
-    """Yield the errors in the named ports of a service. The case of names does not matter, because they are DNS labels."""
+    """Yield the errors in the named ports of a service. Port names are case-insensitive, because they are DNS labels."""
     if not ports:
         return
     names = set()
@@ -93,7 +93,7 @@ def find_default_port(ports: Sequence[ServicePort] | None) -> int:
 
 
 def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, socket_path: str = "") -> Iterator[str]:
-    """Yield the errors in the settings of a proxy or gateway. Accept all settings of other kinds."""
+    """Yield the errors in the settings of a proxy or gateway. Yield nothing for other kinds of services."""
     if kind == CONNECT_PROXY:
         yield from _validate_proxy(proxy, connect, has_listener=bool(port or socket_path))
     elif kind in GATEWAYS:
@@ -101,9 +101,10 @@ def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, 
 
 
 def find_mesh_mistakes(service: NodeService) -> Iterator[str]:
-    """Yield an error for each mesh setting with which connections would fail, reach the wrong service, or not be logged.
+    """Yield an error for each mesh setting that would make connections fail, reach the wrong service, or go unlogged.
 
-    Release 0.3.0 has stored such services. So these rules apply only to new registrations, and never to an entry of the log.
+    Call this only for new registrations, and never while applying the Raft log. Release 0.3.0 accepted such settings, so the log
+    may contain them.
     """
     if service.connect.native and not (service.port or service.ports or service.socket_path):
         yield "A service with Connect.Native needs a Port or a SocketPath"

@@ -6,7 +6,7 @@ from .records import CRITICAL, EXTERNAL_SOURCE, PASSING, WARNING, CheckServiceNo
 
 
 class SummaryBuilder:
-    """Summary of the service `name`, to which instances can be added one by one. There may be very many."""
+    """Builder of the summary of the service `name`. Instances are added one by one, because there may be very many."""
 
     def __init__(self, name: str) -> None:
         self._name = name

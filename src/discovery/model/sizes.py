@@ -111,7 +111,10 @@ def describe_excess(record: msgspec.Struct) -> str:
 
 
 def find_excess(record: msgspec.Struct, max_text: int = MAX_TEXT, path: str = "") -> Iterator[Excess | None]:
-    """Yield each field that exceeds its limit, including those in nested records. Yield None wherever the caller may pause."""
+    """Yield an `Excess` for each field that exceeds its limit, including the fields of nested records.
+
+    While it walks a long list, the generator also yields None, so that the caller can pause for the event loop.
+    """
     kind = type(record).__name__
     for field, encoded_name in zip(record.__struct_fields__, record.__struct_encode_fields__, strict=True):
         value = getattr(record, field)
@@ -140,7 +143,7 @@ def _has_records(value: object) -> bool:
 
 
 def _describe_excess(value: object, text_limit: int, item_limit: int) -> str:
-    """Return how a text, list or map exceeds its limits, or an empty text."""
+    """Return a description of the limit that a text, list or map exceeds, or an empty text if it exceeds none."""
     if isinstance(value, str):
         return f"{len(value)} characters, and the limit is {text_limit}" if len(value) > text_limit else ""
     if not isinstance(value, list | tuple | dict):

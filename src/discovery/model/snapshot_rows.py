@@ -11,14 +11,14 @@ from .replication import Origin
 
 
 class IndexRow(msgspec.Struct, frozen=True, gc=False):
-    """Tombstone of a KV key or prefix."""
+    """Name with a state index: a deleted KV key or prefix with the index of its deletion, or the ACL bootstrap index."""
 
     name: str
     index: int
 
 
 class TopicRow(msgspec.Struct, frozen=True, gc=False):
-    """Topic and its state index."""
+    """Part of the state that queries can watch (`model.query.Topic`), with the state index of its last change."""
 
     topic: tuple[str, ...]
     index: int

@@ -68,7 +68,7 @@ class Gap(NamedTuple):
     effect: Effect = Effect.NONE
     applies: Callable[[Any], object] = bool
     condition: str = ""
-    """Description of the values or keys that this row covers, for the reference documentation."""
+    """Description of the values or keys that this gap covers, for the reference documentation."""
     known_keys: tuple[str, ...] = ()
 
 
@@ -94,7 +94,7 @@ class Finding(NamedTuple):
 # --- Keys of `Config` that a proxy reads ---
 
 RAW_OVERRIDES: Final = ("envoy_public_listener_json", "envoy_local_cluster_json", "envoy_listener_json", "envoy_cluster_json")
-"""Keys that replace a listener or cluster, which may contain filters or TLS of its own."""
+"""Keys of a proxy's `Config` that replace an Envoy listener or cluster with raw JSON, which may have its own filters or TLS."""
 _TEMPLATE: Final = "envoy_bootstrap_json_tpl"
 BOOTSTRAP_KEYS: Final = (
     "envoy_prometheus_bind_addr", "envoy_stats_bind_addr", "envoy_ready_bind_addr", "envoy_statsd_url", "envoy_dogstatsd_url",
@@ -330,7 +330,10 @@ def _find_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) -
 
 
 def _walk(gap: Gap, value: Any, steps: list[str], field: str) -> Iterator[tuple[str, Any]]:
-    """Yield name and value of the fields at `steps` below `value`, whose own name is `field`."""
+    """Follow the path `steps` from `value`, and yield the full path and the value of each field that it leads to.
+
+    `field` is the path from the top of the document to `value`.
+    """
     # The value of a key in `Config` may be a list, but is one setting.
     if isinstance(value, list | tuple) and (steps or "Config." not in gap.path):
         for item in value:

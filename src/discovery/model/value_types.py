@@ -5,7 +5,7 @@ from typing import Final
 
 
 class ValueType(StrEnum):
-    """Type of a value. Its text completes the message "expected ..."."""
+    """Type of a configuration value. Each member's string completes the error message "expected ..."."""
 
     BOOL = "true or false"
     INT = "a whole number"
@@ -19,7 +19,7 @@ class ValueType(StrEnum):
     DURATION_TEXT = 'a duration in quotes, for example "10s"'
     """A duration that is validated, but stored as text.
 
-    Its text differs from `DURATION`, because equal values would be aliases.
+    This member's string must differ from that of `DURATION`, because an enum treats members with equal values as one member.
     """
     ADDRESS = "an IP address in quotes"
     ADDRESSES = "IP addresses in quotes, separated by spaces"

@@ -20,7 +20,10 @@ def encode_varint(number: int) -> bytes:
 
 
 def read_varint(data: bytes | memoryview, position: int) -> tuple[int, int]:
-    """Return the unsigned integer at `position`, and the position after it. Raises `IndexError` if it has no end."""
+    """Decode the unsigned varint at `position`. Return its value, and the position after it.
+
+    Raises `IndexError` if the varint is cut off or longer than 10 bytes.
+    """
     number = 0
     for shift in range(0, 70, 7):
         byte = data[position]

@@ -18,7 +18,10 @@ A terminating gateway has one tagged address `consul-virtual:SERVICE` for each o
 
 
 class VirtualIp(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Addresses of the service `name`. `gateways` has the folded names of the terminating gateways that link it."""
+    """Virtual IP addresses of the service `name`.
+
+    `gateways` has the lower-case names of the terminating gateways that expose the service.
+    """
 
     name: str
     address: str

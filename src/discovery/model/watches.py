@@ -23,7 +23,7 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
 class WatchType(NamedTuple):
     path: str
     required: str = ""
-    """Parameter whose value completes `path`."""
+    """Name of the parameter that this type of watch requires, if any. Its value is appended to `path`."""
     optional: tuple[str, ...] = ()
 
 
@@ -42,7 +42,7 @@ WATCH_TYPES: Final[Mapping[str, WatchType]] = {
 
 
 class WatchQuery(NamedTuple):
-    """Request that a watch repeats. `path` is not escaped."""
+    """HTTP request that a watch repeats. `path` is not percent-encoded yet."""
 
     type: str
     path: str
@@ -50,7 +50,7 @@ class WatchQuery(NamedTuple):
 
     @property
     def statuses(self) -> tuple[int, ...]:
-        """Statuses of responses that contain a result."""
+        """HTTP statuses that count as a result, and not as a failure. For watches of keys, they include 404."""
         return (200, 404) if self.type in _KEY_TYPES else (200,)
 
 
@@ -153,7 +153,7 @@ def _decode_items(text: str) -> Iterator[Any]:
 
 
 def _select_new_events(events: list[dict[str, Any]], index: int) -> list[dict[str, Any]]:
-    """Return the events after the one that `index` identifies, or all if it is no longer in the list."""
+    """Return the events that follow the last seen event, whose index is `index`. If it is not in the list, return all."""
     for position, event in enumerate(events):
         if compute_event_index(event["ID"]) == index:
             return events[position + 1 :]

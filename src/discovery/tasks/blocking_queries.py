@@ -17,7 +17,7 @@ class Pacing(NamedTuple):
 
     max_retry_seconds: float = 1.0
     first_retry_seconds: float = 0.25
-    """Pause after the first error. It doubles with each further one in a row, up to `max_retry_seconds`."""
+    """Pause after the first error. It doubles with each consecutive error, up to `max_retry_seconds`."""
     refusal_seconds: float = 30.0
     unchanged_seconds: float = 1.0
     """Minimum time between the starts of two reads if the server repeatedly replies early with an unchanged index."""
@@ -37,15 +37,17 @@ async def follow(
     is_refusal: Callable[[DiscoveryError], bool] = lambda _: False,
     is_fatal: Callable[[DiscoveryError], bool] = lambda _: False,
 ) -> None:
-    """Repeat a blocking query, from `index` on.
+    """Repeat a blocking query in a loop, starting at `index`.
 
-    `read` waits for a change after the given index (0: it does not wait), and uses the reply. It returns the index of that
-    reply, or None to end the loop. A different index is followed without a pause, also a lower one, which a restore causes.
+    `read(index)` sends one query that waits for a change after `index`, and processes the reply. With index 0, the query does not
+    wait. `read` returns the index of the reply, or None to end the loop. If the index has changed, the next read starts at once.
+    That includes a lower index, which a snapshot restore can cause.
 
-    `on_error` receives each `DiscoveryError` of `read`, and the seconds until the next read. That read does not wait, because
-    another server may have different data at the same index. Errors that `is_refusal` accepts have their own pause.
+    If `read` raises a `DiscoveryError`, `on_error` gets the error and the seconds until the next read. That pause is based on
+    `pacing.refusal_seconds` if `is_refusal(error)` is true. Unless `pacing.keeps_index` is set, the next read uses index 0,
+    because another server may have different data at the same index.
 
-    Raises the errors that `is_fatal` accepts, all of them if there is no `on_error`, and the other exceptions of `read`.
+    Raises the `DiscoveryError` instead if `is_fatal(error)` is true or `on_error` is None. Other exceptions always propagate.
     """
     clock, retry_seconds, was_early = asyncio.get_running_loop().time, pacing.first_retry_seconds, False
     while True:

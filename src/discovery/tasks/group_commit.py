@@ -46,7 +46,7 @@ class GroupCommit(Generic[T]):
     def __init__(self, tasks: BackgroundTasks, execute: Callable[[list[T]], Coroutine[Any, Any, None]]) -> None:
         self._tasks = tasks
         self._execute = WeakMethod(execute)
-        """Weak reference to `execute`. That method's object owns this one, so a normal reference would form a cycle."""
+        """Weak reference to `execute`. The method's object owns this `GroupCommit`, so a normal reference would form a cycle."""
         self._open: list[T] = []
         self._open_bytes = 0
         self._large_group: asyncio.Task[None] | None = None

@@ -9,9 +9,12 @@ from typing import Final
 from . import runtime
 
 _IMPORT_THREAD: Final = ThreadPoolExecutor(1, "import")
-"""Thread for imports. In the default pool, many callers that wait for the same library would occupy all threads."""
+"""Thread that runs all imports.
+
+The default thread pool is not used, because many callers that wait for the same library would occupy all its threads.
+"""
 _loaded: Final = runtime.PerRuntime[set[str]](set)
-"""Completely imported modules. `sys.modules` also contains those that a thread is still importing."""
+"""Names of the modules whose import has finished. `sys.modules` cannot tell, because it also has unfinished imports."""
 
 
 def is_loaded(name: str) -> bool:
@@ -20,7 +23,7 @@ def is_loaded(name: str) -> bool:
 
 
 async def load_module(name: str) -> ModuleType:
-    """Import a module in a thread, because Raft shares the event loop. Raises `ImportError` and `OSError`."""
+    """Import a module in a thread, so that the event loop and Raft are not blocked. Raises `ImportError` and `OSError`."""
     if name not in _loaded.get():
         await asyncio.get_running_loop().run_in_executor(_IMPORT_THREAD, import_module, name)
         _loaded.get().add(name)

@@ -1,16 +1,19 @@
-"""One limit for the memory of all large responses that an agent builds or has not sent yet, over HTTP and RPC.
+"""One memory limit for all large HTTP and RPC responses that an agent is building or has not sent yet.
 
-Each request has a `Share`, which is empty at first. Code that finds a result to be large calls `try_acquire`. If that fails, it
-drops what it has built, awaits `acquire`, and starts again. So small responses never wait, and a request that waits holds little.
-Work without a share, such as Raft, gossip and DNS, is not affected.
+Without a limit, many simultaneous requests for large results could exhaust the agent's memory. Each request has a `Share`: its
+part of the limit, which is empty at first. When a request finds that its result is large, it calls `try_acquire`. If that fails,
+the request drops what it has built, awaits `acquire`, and starts again. So small responses never wait, and a waiting request
+holds little memory. Raft, gossip and DNS have no share, and are not limited.
 
-The size of a response is unknown until it is complete, so it counts as a quarter of the limit. No response counts more, so that
-each can be sent. One client gets half of the limit, and the clients that wait alternate. A body that exists already, as in a
-cache, is sent at once. It is counted, but does not reduce the limit for others: repeated reads of it could otherwise delay them
-forever.
+The rules:
 
-A share without progress is ended when others need its memory. So neither a client that does not read nor a silent server can stop
-other responses, and two agents cannot wait for each other forever.
+- The size of a response is unknown until it is complete, so it counts as a quarter of the limit until then. Afterwards its real
+  size counts, but never more than that quarter, so that even a huge response can be sent.
+- One client gets at most half of the limit. Clients that wait take turns.
+- A body that already exists, such as a cached one, is sent at once. It counts as used memory, but never makes another request
+  wait. Otherwise repeated reads from the cache could delay other requests forever.
+- A request that makes no progress for `STALL_SECONDS` loses its share if other requests need the memory. So neither a client that
+  does not read nor a server that does not reply can block other responses, and two agents cannot wait for each other forever.
 """
 
 import asyncio
@@ -37,9 +40,9 @@ class LimitReached(Exception):
 
 
 class _Block:
-    """Memory that counts against the limit, and the number of requests that use it.
+    """Memory of one response body or reservation, and the number of requests that use it.
 
-    It also counts against the limit of `client`, unless `client` is None.
+    It counts against the total limit, and also against the per-client limit unless `client` is None.
     """
 
     __slots__ = ("client", "key", "size", "users")
@@ -61,14 +64,17 @@ class Share:
         self.client = client
         self.is_admitted = self.is_closed = False
         self.memory: ResponseMemory | None = None
-        """None until the response proves to be large."""
+        """Memory accounting of the agent, or None until this request's response turns out to be large."""
         self.admitted: asyncio.Event | None = None
         """Event for which `acquire` waits."""
         self.on_stall: Callable[[], None] | None = None
         self.progress_at = 0.0
 
     def try_acquire(self) -> bool:
-        """Return whether the request may build a large response now. After a success, each further call records progress."""
+        """Try to reserve memory for a large response, and return whether the request may build it now.
+
+        After a success, each further call records that the request is making progress, so that it keeps its share.
+        """
         return self.is_closed or self._get_memory().try_admit(self)
 
     async def acquire(self) -> None:
@@ -80,9 +86,9 @@ class Share:
             await self.admitted.wait()
 
     def hold(self, body: object, size: int) -> None:
-        """Count the real size of the finished `body` instead of the estimate, even if that exceeds the limit.
+        """Count the real `size` of the finished `body`, up to `SHARE_BYTES`, instead of the estimate.
 
-        If several requests hold the same object, it counts only once.
+        This never waits, even if the memory limit is exceeded. If several requests hold the same object, it counts only once.
         """
         if not self.is_closed:
             self._get_memory().count(self, id(body), min(size, SHARE_BYTES))

@@ -1,9 +1,9 @@
-"""The clocks, random numbers, threads and child processes that an agent gets from outside.
+"""Replaceable sources of time, random numbers, threads and child processes for an agent.
 
-Code of the agent calls the functions of this module instead of `time`, `random`, `secrets`, `uuid` and `threading`
-(`tests/test_architecture.py`). They use the `Runtime` of the calling thread, which is that of the operating system. Only a
-program that embeds agents, such as a simulation, passes another one to `use_runtime`; no setting does. Timers and other blocking
-work belong to the event loop, which that program chooses too.
+Agent code calls the functions of this module instead of `time`, `random`, `secrets`, `uuid` and `threading`, which
+`tests/test_architecture.py` checks. These functions use the `Runtime` of the calling thread, and the default `Runtime` uses the
+operating system. A program that embeds agents, such as a simulation, can install another `Runtime` with `use_runtime`. No
+configuration option does that. Timers and other blocking work go through the event loop, which such a program can replace too.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ class Worker(Protocol):
     def submit(self, job: Callable[[], None], /) -> None: ...
 
     def stop(self) -> None:
-        """Wait for the running job. Blocks the calling thread."""
+        """Stop the worker, and block the calling thread until the submitted jobs have finished."""
 
 
 class _ThreadWorker:
@@ -99,10 +99,10 @@ async def start_process(module: str, sockets: Sequence[socket.socket], variables
 
 
 class Runtime:
-    """Sources of everything that differs between two runs. Each defaults to that of the operating system.
+    """Sources of everything that differs between two runs, such as time and randomness. The defaults are the real ones.
 
-    `rng` varies timers and choices. `secret_rng` creates what others must not guess: tokens, keys, IDs and nonces.
-    `start_worker` gets the name of the thread.
+    `rng` is for jitter and random choices. `secret_rng` is for values that must not be guessable: tokens, keys, IDs and nonces.
+    `start_worker` is called with the name of the thread to start.
     """
 
     def __init__(

@@ -54,9 +54,9 @@ _SHORT_WORK_SECONDS: Final = 0.001
 STEP_SECONDS: Final = _SHORT_WORK_SECONDS / 2
 """Interval at which long work asks the scheduler whether it may continue."""
 _SHARED_SECONDS: Final = 0.2
-"""Time for which several accounts count as having work, after the running account has changed.
+"""Time after a switch from one account to another during which the event loop counts as shared by several accounts.
 
-Meanwhile, heavy accounts get only `_SHORT_WORK_SECONDS` of each iteration.
+While it is shared, heavy accounts get only `_SHORT_WORK_SECONDS` of each iteration.
 """
 _PERIOD_SECONDS: Final = 1.0
 _LIGHT_SECONDS: Final = 0.05
@@ -126,7 +126,7 @@ class Usage:
         return [period for period in self._periods if period.end > now - _REPORTED_SECONDS]
 
     def measure_saturation(self) -> float:
-        """Return the share of the last 10 seconds in which work has waited for the event loop."""
+        """Return the fraction of the last 10 seconds during which requests were waiting for the scheduler."""
         return min(1.0, sum(period.saturated_seconds for period in self._list_periods()) / _REPORTED_SECONDS)
 
     def list_busiest(self) -> list[tuple[Account, float]]:
@@ -161,7 +161,8 @@ class WorkScheduler:
         """Heap of the due times, with one item for each queue in `_waiting`. The queue with the earliest time is served next."""
         self._count = itertools.count().__next__
         self._left_over: deque[asyncio.Future[None]] = deque()
-        """Tasks that were resumed when the time of their iteration was used up. They go first in the next one."""
+        """Tasks that were resumed, but found that the iteration had no time left. They are resumed first in the next iteration.
+        """
         self._is_active = False
         """Whether `_continue` is scheduled."""
         self._is_resuming = False
@@ -220,9 +221,9 @@ class WorkScheduler:
             self.charge_to(account)
 
     def charge_to(self, account: Account | None) -> None:
-        """Charge the time from now on to `account`, or to no account if it is None.
+        """Count the event loop's time from now on as usage of `account`, or of no account if it is None.
 
-        The caller must end this with another call before it returns to the event loop.
+        Call this method again before returning to the event loop, or the account is also charged for unrelated work.
         """
         now = runtime.monotonic()
         if self._account is not None and now > self._account_start:

@@ -48,7 +48,7 @@ def read_in_thread(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 async def join_in_steps(chunks: Iterable[Iterable[T]]) -> list[T]:
-    """Return the items of all chunks, with pauses between the chunks."""
+    """Concatenate the chunks into one list, and let other tasks run between the chunks."""
     pauses = Pauses()
     items: list[T] = []
     for chunk in chunks:
@@ -66,7 +66,7 @@ async def in_batches(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
 
 
 async def sort_in_steps(items: Sequence[T], key: Callable[[T], float]) -> list[T]:
-    """Return the items in the order of their keys, with pauses. Items with equal keys keep their order."""
+    """Return the items sorted by `key`, and let other tasks run during the sort. The sort is stable."""
     by_key: dict[float, list[T]] = {}
     async for batch in in_batches(items):
         for item in batch:

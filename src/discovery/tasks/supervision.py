@@ -99,13 +99,16 @@ class Guard:
 
 
 def _is_foreign_cancellation(error: BaseException) -> bool:
-    """Return whether the current task has awaited something that was cancelled, and was not cancelled itself."""
+    """Return whether `error` is a `CancelledError` although the current task itself was not cancelled.
+
+    That happens when the task awaits a future or another task that is then cancelled.
+    """
     task = asyncio.current_task() if isinstance(error, asyncio.CancelledError) else None
     return task is not None and not task.cancelling()
 
 
 async def keep_running(work: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> None:
-    """Run `work` until it returns. After an unexpected exception, report that and start it again."""
+    """Run `work` until it returns. If it raises an unexpected exception, report the exception and restart `work`."""
     while True:
         with Guard(f"task {_get_name(work)} failed, will restart"):
             await work(*args, **kwargs)
@@ -114,7 +117,7 @@ async def keep_running(work: Callable[P, Awaitable[object]], *args: P.args, **kw
 
 
 async def stop_agent_on_failure(work: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> None:
-    """Run `work`. After an unexpected exception, report that and stop the agent."""
+    """Run `work`. If it raises an unexpected exception, report the exception and stop the agent."""
     with Guard(f"task {_get_name(work)} failed, the agent stops"):
         await work(*args, **kwargs)
         return

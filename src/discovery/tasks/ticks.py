@@ -15,7 +15,10 @@ import math
 from typing import Final
 
 IDLE_TICK_SECONDS: Final = 1.0
-"""Period of the timers that run even if the agent has nothing to do. Longer periods must be multiples of it."""
+"""Period of the timers that run even if the agent has nothing to do.
+
+Longer periods must be multiples of it, so that their timers share the same wake-ups.
+"""
 _TOLERANCE_SECONDS: Final = 0.002
 """Distance within which a time counts as being at a tick. The timers of uvloop may be early by a fraction of a millisecond."""
 

@@ -93,7 +93,10 @@ def _compile_present(kind: Any, path: tuple[str, ...], comparison: Comparison, p
 
 
 def _compile_step(kind: Any, path: tuple[str, ...], comparison: Comparison, patterns: PatternBudget) -> Predicate | None:
-    """Compile the first name of `path`. Return None if it is not valid for `kind`."""
+    """Return a predicate that selects the field or map key `path[0]` of a value, and applies the rest of `path` to it.
+
+    `kind` is the type of the value. Return None if that type has no such field.
+    """
     name, rest = path[0], path[1:]
     origin = get_origin(kind)
     if origin is list:

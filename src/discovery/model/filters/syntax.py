@@ -112,7 +112,10 @@ def get_parser() -> "Lark":
     from lark.lexer import PatternRE, TerminalDef
 
     def require_whole_word(terminal: TerminalDef) -> None:
-        """Keep a keyword from matching the start of a longer word. As a whole word, it has priority over a name."""
+        """Make a keyword match only as a whole word, so that `in` does not match the start of `index`.
+
+        The keyword also gets priority over the terminal for names, which matches the same word.
+        """
         if terminal.pattern.value.isalpha():
             terminal.pattern, terminal.priority = PatternRE(terminal.pattern.value + "(?![A-Za-z0-9_/])"), 1
 
@@ -180,7 +183,7 @@ def _depth_above(parts: list[Expression]) -> int:
 
 
 def _value_text(value: str | tuple[str, ...]) -> str:
-    """Return the text of a value. An unquoted word was parsed as a selector."""
+    """Return the text of a value. An unquoted value such as `a.b` was parsed into parts, which are joined again."""
     return value if isinstance(value, str) else ".".join(value)
 
 
