@@ -1,6 +1,7 @@
 """The command line: flag parser, client for the HTTP API, output, and the commands of the core (`commands/`).
 
-`main.py` selects a command, and imports only the module of that one. Features add commands with `Feature.cli`. Their declarations
-are read only for a name that the core does not know, and for lists of commands, so `kv get` imports no feature.
-Flags declare what they need and exclude (`flags.py`). `lock` runs its program under a guard process (`lock_guard.py`).
+`main.py` selects a command, and imports only that command's module. Features add commands with `Feature.cli`. The features are
+imported only to look up a command that the core does not have, or to list all commands. So `kv get` imports no feature. Each flag
+declares which other flags it needs or conflicts with (`flags.py`). `lock` runs its program under a guard process
+(`lock_guard.py`).
 """

@@ -27,7 +27,7 @@ def format_rows(width: int, rows: Mapping[str, object]) -> list[str]:
 
 
 def format_metadata(item: AclObject, is_shown: bool) -> dict[str, object]:
-    """Return the rows for `-meta`."""
+    """Return the hash and the indexes of an ACL object, which the flag `-meta` shows. The result is empty unless `is_shown`."""
     if not is_shown:
         return {}
     digest = {"Hash": base64.b64decode(item["Hash"] or "").hex()} if "Hash" in item else {}
@@ -155,7 +155,10 @@ def format_role(role: AclObject, with_metadata: bool) -> list[str]:
 
 
 def format_named_list(items: Sequence[AclObject], title: str, formatter: Formatter, with_metadata: bool) -> str:
-    """Return the lines for a list of objects: for each, the value of its field `title`, and then its other fields, indented."""
+    """Return the lines for a list of ACL objects.
+
+    Each object gets a heading, which is the value of the field that `title` names. Its other fields follow, indented.
+    """
     lines = []
     for item in items:
         lines.append(f"{item[title]}:")

@@ -1,6 +1,7 @@
 """Types of commands: an `Action` does something and has flags, and a `Group` contains further commands.
 
-The modules that every command imports use named tuples, because dataclasses would make each start a quarter slower.
+This module, like all modules that every command imports, uses named tuples instead of dataclasses. Dataclasses would make the
+start of each command a quarter slower.
 """
 
 import sys
@@ -48,7 +49,7 @@ class Action(NamedTuple):
     flag_error_code: int = 1
     """Exit code after an invalid flag."""
     examples: Sequence[str] = ("",)
-    """Text after the name of the command in each example. The default suits a command that needs no flag or argument."""
+    """Flags and arguments of each example on the help page. The default is one example that has only the command's name."""
 
     @property
     def example_lines(self) -> list[str]:
@@ -112,11 +113,11 @@ class Group(NamedTuple):
     """Commands under one name."""
 
     name: str
-    """All words up to this group, such as `operator raft`."""
+    """Full name of the group as it is typed on the command line, such as `operator raft`."""
     synopsis: str
     commands: Mapping[str, "Action | Group | LazyCommand"]
     examples: Sequence[str] = ()
-    """Command lines without the program's name."""
+    """Example command lines for the help page, without the program's name."""
     internal: Mapping[str, Action] = {}
     """Commands that only the program itself calls. No list shows them."""
 
@@ -168,6 +169,6 @@ class Group(NamedTuple):
 
 
 def format_command_list(group: Group) -> dict[str, str]:
-    """Return the aligned line of each command by its name, in alphabetical order."""
+    """Return the line of each command in the group's help page, in alphabetical order. The key is the command's name."""
     width = max(map(len, group.commands))
     return {name: f"    {name.ljust(width)}    {command.synopsis}" for name, command in sorted(group.commands.items())}

@@ -48,7 +48,7 @@ _CHUNK_BYTES: Final = 64 * 1024
 _PATH_SAFE: Final = "/$&+,:;=@"
 _SCOPE: Final = {"datacenter": "dc", "namespace": "ns", "partition": "partition"}
 _WITHOUT_TOKEN: Final = ("/v1/acl/bootstrap", "/v1/acl/login")
-"""Paths that need no token, so that a refusal cannot be solved by passing one."""
+"""API paths that need no token. If a request to one of them is refused, advice to pass a token would not help."""
 _SET_CA: Final = "Set -ca-file or CONSUL_CACERT to the certificate of the cluster's authority."
 _TLS_ADVICE: Final = {
     "certificate required": "The agent requires a client certificate. "
@@ -59,7 +59,7 @@ _TLS_ADVICE: Final = {
     "mismatch": "Set -tls-server-name or CONSUL_TLS_SERVER_NAME to a name in the agent's certificate.",
     "wrong version number": "This port does not use TLS. Set -http-addr to the HTTPS port, or use http://.",
 }
-"""Advice for the user, by a part of OpenSSL's error text."""
+"""Advice for the user after a TLS error. The key is a text that occurs in OpenSSL's error message."""
 
 
 class RequestError(Exception):
@@ -448,7 +448,7 @@ def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
 
 
 def list_certificates(directory: str) -> list[str]:
-    """Return all files of a CA directory. OpenSSL alone reads only those whose names are hashes."""
+    """Return all files of a CA directory. If OpenSSL were given the directory, it would read only files with hashes as names."""
     if not directory:
         return []
     return [str(path) for path in sorted(Path(directory).iterdir()) if path.is_file()]

@@ -69,10 +69,10 @@ class Comparison:
             )
 
     def compare_tokens(self, client: Client, copies: Mapping[str, Sequence[str]]) -> None:
-        """Check that the cluster knows the tokens that all hosts share, and that they have their permissions.
+        """Check that the cluster knows each token that all hosts share, and that the token has the permissions it needs.
 
-        If it does not know a token, use a value from `copies` instead that has them. `copies` are the token's values in other
-        files.
+        `copies` has the secrets that other files contain for each token name. If the cluster does not know a token's secret,
+        adopt the first of its copies that has the needed permissions.
         """
         for name, secret in list(self.tokens.items()):
             missing = _find_missing_rights(client, name, secret)
@@ -103,7 +103,7 @@ class Comparison:
                 )
 
     def compare_gossip_key(self, client: Client) -> None:
-        """Adopt the primary key of the cluster, if it has only one."""
+        """Adopt the cluster's primary gossip key if it differs from ours. If the agents use several primary keys, report that."""
         pools = client.with_token(self.tokens["management"]).get("/v1/operator/keyring", {"local-only": "true"}).json()
         keys = {key for pool in pools for key in pool.get("PrimaryKeys") or pool["Keys"]}
         if len(keys) != 1:

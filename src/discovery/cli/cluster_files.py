@@ -70,7 +70,10 @@ def list_hosts(role: str) -> list[str]:
 
 
 def read_setting(path: Path, key: str) -> str:
-    """Return the first text for a key in a file that `init` has written. Empty if the file or the key is missing."""
+    """Return the value of the first line `key = "value"` in a file that `init` has written.
+
+    Return an empty text if the file or the key is missing.
+    """
     text = read_file(str(path), "Error reading the settings").decode(errors="replace") if path.is_file() else ""
     found = re.search(rf'(?m)^\s*{key}\s*=\s*"(.*?)"', text)
     return found[1] if found else ""
@@ -82,7 +85,10 @@ def create_gossip_key() -> str:
 
 
 def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
-    """Return the authority in the current directory, or a new one with the files to write. Raises `CommandError`."""
+    """Return the certificate authority in the current directory, and the files that the caller must still write.
+
+    If there is no authority and `may_create` is set, create one. Only a new authority has files to write. Raises `CommandError`.
+    """
     certificate, key = Path(f"{domain}-agent-ca.pem"), Path(f"{domain}-agent-ca-key.pem")
     if not may_create or certificate.exists() or key.exists():
         return load_authority(str(certificate), str(key)), {}

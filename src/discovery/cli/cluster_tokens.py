@@ -19,7 +19,7 @@ _TIMEOUT_SECONDS: Final = 10.0
 
 
 class HostToken(NamedTuple):
-    """Agent token of `node`, or without a node the replication token of `datacenter`."""
+    """Token that not all hosts share: the agent token of `node`, or the replication token of `datacenter` if `node` is empty."""
 
     secret: str
     datacenter: str

@@ -6,7 +6,7 @@ from typing import Final
 
 SET_TOKEN: Final = "Set -token-file or CONSUL_HTTP_TOKEN."
 _MAX_EMPTY_BYTES: Final = 2048
-"""Size above which a response counts as not empty, without being decoded."""
+"""Maximum size of a response that is decoded to see whether it is empty. A larger response counts as not empty."""
 
 
 class EmptyResults:
@@ -34,7 +34,7 @@ class EmptyResults:
             self._explanation = f"Results may be filtered by ACLs, and no token was given. {SET_TOKEN}"
 
     def record_content(self) -> None:
-        """Record that the command has a result that is not empty, or is not a query."""
+        """Record that the command has returned data or is not a query. `explain` then no longer guesses that ACLs hid results."""
         self._has_content = True
 
     def explain(self) -> str:

@@ -23,24 +23,24 @@ if TYPE_CHECKING:
 
 
 class FlagType(StrEnum):
-    """Type of a flag. Its text is the default name of the value in help pages."""
+    """Type of a flag. Help pages use the member's text as the placeholder for the flag's value, as in `-limit=<int>`."""
 
     BOOL = ""
-    """`-x`, `-x=true` or `-x=false`. A value after a space is an argument."""
+    """Boolean flag, written as `-x`, `-x=true` or `-x=false`. In `-x false`, the word `false` is a positional argument."""
     TEXT = "string"
     INT = "int"
     UINT = "uint"
     DURATION = "duration"
     LIST = "value"
-    """Repeatable flag with a tuple of texts."""
+    """Flag that may be repeated, as in `-tag=a -tag=b`. Its parsed value is the tuple of all the texts."""
     PAIRS = "key=value"
-    """Repeatable flag with a dict of texts."""
+    """Flag that may be repeated, as in `-meta=a=1 -meta=b=2`. Its parsed value is a dict of all the pairs."""
 
 
 HTTP_OPTIONS: Final = "HTTP API Options"
 COMMAND_OPTIONS: Final = "Command Options"
 ARGUMENTS: Final = "arguments"
-"""Name for the positional arguments in `Flag.needs` and `Flag.excludes`."""
+"""Name that stands for a command's positional arguments in `Flag.needs` and `Flag.excludes`, which otherwise list flags."""
 
 _ZERO_VALUES: Final[Mapping[FlagType, object]] = {
     FlagType.BOOL: False,
@@ -63,24 +63,33 @@ class Flag(NamedTuple):
     """Name without dashes."""
     type: FlagType = FlagType.TEXT
     help: str = ""
-    """One or more sentences. Help pages wrap them."""
+    """Description of the flag for help pages, in one or more sentences. Long lines are wrapped when they are printed."""
     default: object = None
     """Value if the flag is not set. None stands for the zero value of the flag's type, such as 0 or an empty text."""
     metavar: str = ""
-    """Name of the value in help pages. Empty: the type's name."""
+    """Placeholder for the flag's value in help pages, such as `path` in `-file=<path>`. If empty, the type's text is used."""
     group: str = COMMAND_OPTIONS
     needs: tuple[str, ...] = ()
-    """Other flags, or `ARGUMENTS`, of which at least one must be set, because this flag has no effect without them."""
+    """Names of the flags that this flag depends on. The command is refused if this flag is set and none of them is.
+
+    The name `ARGUMENTS` stands for the positional arguments.
+    """
     excludes: tuple[str, ...] = ()
-    """Flags, or `ARGUMENTS`, with which this flag would have no effect."""
+    """Names of the flags that conflict with this flag. The command is refused if this flag and one of them are both set.
+
+    The name `ARGUMENTS` stands for the positional arguments.
+    """
     refuses_empty: bool = False
-    """Whether an empty value is an error. Use this if the command would treat it as unset, and act on something else."""
+    """Whether the command is refused if the flag is given with an empty value, as in `-id=`.
+
+    Use this if the command would otherwise behave as if the flag were missing, and so act on the wrong object.
+    """
     can_override: bool = False
-    """Whether the flag may be repeated with a different value, which then wins. Otherwise that is an error."""
+    """Whether the last value wins if the flag is repeated with different values. If False, the command is refused."""
     same_as: str = ""
-    """Name of the flag for which this one is an alias. That flag receives the value."""
+    """If this flag is an alias, the name of the real flag. The parsed value is stored under that name."""
     unavailable: str = ""
-    """Why this flag of Consul cannot be used. The command is refused if it is set."""
+    """If this is a flag of Consul that this program does not support, the reason. Using the flag is then an error."""
 
     @property
     def default_value(self) -> object:
@@ -102,16 +111,19 @@ class CommandHelp(NamedTuple):
     usage: str
     """Usage line without the program's name, such as `kv get [options] [KEY_OR_PREFIX]`."""
     description: str = ""
-    """Text without indentation. Long lines are wrapped."""
+    """Description of the command, without indentation. The help page indents it and wraps long lines."""
     examples: Sequence[str] = ()
-    """Command lines without the program's name."""
+    """Example command lines for the help page, without the program's name."""
 
 
 LoadSchema: TypeAlias = Callable[[], "Schema"]
 
 
 def lack_schema() -> "Schema":
-    """Raise `RuntimeError`. This is the default for `Arguments.load_schema`, which only a running command may use."""
+    """Raise `RuntimeError`, because no schema is available.
+
+    This is the placeholder in `Arguments.load_schema`. An `Action` replaces it with the real function before the command runs.
+    """
     raise RuntimeError("only the arguments of a running command have a schema")
 
 
@@ -123,11 +135,11 @@ class Arguments(NamedTuple):
     explicit: frozenset[str]
     """Names of the flags that were set."""
     raw_flags: tuple[tuple[str, str], ...]
-    """Names and texts of the flags in their order. The text of a boolean flag without a value is `true`."""
+    """Name and unparsed value of each flag, in the order of the command line. A boolean flag without a value has `true`."""
     load_schema: LoadSchema = lack_schema
     """Function that imports and returns the declarations of all features."""
     empty_results: EmptyResults | None = None
-    """Observer of the responses to this command, which explains a result that is empty because of ACLs."""
+    """Recorder of the HTTP responses to this command. It tells the user if ACLs may be the reason for an empty result."""
 
     def flag(self, name: str) -> bool:
         value = self.values[name]
@@ -161,7 +173,7 @@ class Arguments(NamedTuple):
 
 
 class _FlagError(ValueError):
-    """Invalid flag. The text begins like Go's."""
+    """Error for an invalid flag. Its message begins with the same words as the message of Go's package `flag`."""
 
 
 class _InvalidValue(_FlagError):
@@ -179,10 +191,13 @@ def parse(
     own_arguments: int | None = None,
     error_code: int = 1,
 ) -> Arguments:
-    """Parse arguments. Raise `SystemExit` with code 0 after a help page, and with `error_code` after an error.
+    """Parse the flags and positional arguments of a command.
 
-    If `own_arguments` is set, only that many positional arguments belong to this command. Later ones belong to a different
-    program, and may look like flags. Raise `CommandError` if one of the command's own positional arguments is one of its flags.
+    Raise `SystemExit` with code 0 after printing the help page, and with `error_code` after printing an error about a flag. Raise
+    `CommandError` if one of the command's flags follows a positional argument, as in `kv get KEY -recurse`.
+
+    `own_arguments` is for commands that run another program, such as `lock`. Only that many positional arguments belong to the
+    command. After the next one, which names the program, words that look like flags are left to that program.
     """
     try:
         return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments)
@@ -197,12 +212,19 @@ def parse(
 
 
 def read_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> Arguments:
-    """Parse the arguments of another program, and print nothing. Raises `ValueError` or `CommandError`."""
+    """Parse a command line that was meant for another program, without printing errors or help.
+
+    Raises `ValueError` or `CommandError`.
+    """
     return _parse({flag.name: flag for flag in flags}, list(arguments), None)
 
 
 def find_ineffective_flag(args: Arguments, flags: Sequence[Flag]) -> str:
-    """Return why a flag cannot be applied, or empty text. A flag with its default value counts as not set."""
+    """Return the error message for the first flag that is used incorrectly, or an empty text if there is none.
+
+    This checks `refuses_empty`, `unavailable`, `needs` and `excludes` of each `Flag`. For the last three, a flag that is given
+    with its default value counts as not set.
+    """
     given = {flag.name for flag in flags if args.values[flag.name] != flag.default_value}
     given |= {ARGUMENTS} if args.positional else set()
     for flag in flags:

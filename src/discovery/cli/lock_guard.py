@@ -182,7 +182,10 @@ def _reap_children() -> dict[int, int]:
 
 
 def _signal_all(program_id: int, number: int) -> bool:
-    """Send a signal once to the program's group and to each other descendant. Return whether any of them exists."""
+    """Send a signal to the program's process group, and to each descendant outside that group.
+
+    No process gets the signal twice. Return whether any of these processes exists.
+    """
     has_table = Path("/proc/self/stat").exists()
     groups = _find_descendants() if has_table else {}
     has_group = program_id > 0 and _signal(-program_id, number)

@@ -95,10 +95,10 @@ def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
 
 
 def _hold_signals() -> None:
-    """Handle the signals of an agent until its event loop runs, while it imports modules and reads its configuration.
+    """Set up an agent's signals for the time before its event loop runs, while it imports modules and reads its configuration.
 
-    - SIGINT ends the process. A shell starts background programs of a script with SIGINT ignored, and Python keeps that.
-    - SIGTERM ends the process too, by default.
+    - SIGINT ends the process. This needs a handler, because a shell script starts background programs with SIGINT ignored.
+    - SIGTERM keeps its default action, which ends the process too.
     - SIGHUP and SIGUSR1 stay pending until `daemon/run.py` has installed their handlers. By default, they would end the process.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGHUP, signal.SIGUSR1))

@@ -1,4 +1,4 @@
-"""`-node`: commands for a different agent than the one that receives the request."""
+"""The flag `-node`, with which the agent that receives a command passes it on to the agent of another node."""
 
 from typing import Any, Final
 

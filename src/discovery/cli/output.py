@@ -25,7 +25,7 @@ _COLUMN_GAP: Final = "  "
 
 
 def validate_format(args: Arguments, flags: Iterable[Flag]) -> None:
-    """Refuse a value of `-format` that the flag does not list as its `metavar`. Raises `CommandError`."""
+    """Raise `CommandError` if the value of `-format` is not one of the choices that the flag lists in its `metavar`."""
     if any(flag.name == FORMAT.name and args.text(flag.name) not in flag.metavar.split("|") for flag in flags):
         raise CommandError(f"Unknown format: {args.text('format')}")
 

@@ -15,7 +15,10 @@ _PRIVATE_IPV6: Final = '{{ GetPrivateInterfaces | include "type" "IPv6" | attr "
 
 
 class Cluster(NamedTuple):
-    """What differs between clusters. `servers` are IP addresses or DNS names. The directories are those on the hosts."""
+    """Values in the recommended configuration that differ from cluster to cluster.
+
+    `servers` are IP addresses or DNS names. The directories are paths on the hosts that will run the agents.
+    """
 
     servers: tuple[str, ...]
     datacenter: str = "dc1"
@@ -266,7 +269,10 @@ def format_prometheus(cluster: Cluster) -> str:
 
 
 def format_resolver_files(cluster: Cluster) -> dict[str, str]:
-    """Return the settings with which each resolver sends the domain to the agent on its machine, by their file names."""
+    """Return a configuration file for each supported DNS resolver. The key is the file's name.
+
+    Each file makes the resolver forward queries for the cluster's domain to the agent on the same machine.
+    """
     return {f"{program}.conf": text.format(domain=cluster.domain) for program, text in _RESOLVERS.items()}
 
 

@@ -48,10 +48,10 @@ def confirm(effect: str) -> None:
 
 
 class Progress:
-    """Context manager that reports on stderr when its block takes more than a second.
+    """Context manager that reports progress on stderr if its block takes more than a second.
 
     A terminal shows one line, which is erased at the end. Files and pipes receive a line every few seconds. A thread writes the
-    reports, so they continue while the command waits. `total` 0: the number of units is unknown.
+    reports, so they continue while the command waits. `total` is the expected number of units, or 0 if it is unknown.
     """
 
     def __init__(self, activity: str, unit: str = "", total: int = 0) -> None:

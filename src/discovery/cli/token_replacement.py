@@ -32,9 +32,10 @@ class Replacement(NamedTuple):
 def replace_tokens(
     client: Client, names: Sequence[str], shared: Mapping[str, str], own: Mapping[str, HostToken | None]
 ) -> Replacement:
-    """Replace the tokens with these names, which are keys of `shared` or folders. `own` has the token of each folder.
+    """Replace the tokens in `names` with new ones, in the cluster and in the files.
 
-    Raises `CommandError` and `RequestError`.
+    Each name is either a key of `shared`, which has the secrets of the shared tokens, or a key of `own`, which has the token of
+    each agent's folder. The old tokens are not deleted. Raises `CommandError` and `RequestError`.
     """
     if unknown := [name for name in names if name not in shared and name not in own]:
         raise CommandError(f"-replace-token={unknown[0]} is unknown, expected {', '.join(shared)} or the folder of an agent")

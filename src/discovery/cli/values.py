@@ -1,4 +1,4 @@
-"""Values of arguments: their number, regular expressions, and other sources (`@FILE`, and `-` for stdin)."""
+"""Helpers for command arguments: checking their number, compiling patterns, and reading values from `@FILE` or stdin."""
 
 import re
 import sys
@@ -16,7 +16,10 @@ _GO_MESSAGES: Final = {
 
 
 def read_value(argument: str) -> bytes:
-    """Return the value that `argument` refers to. Raise `CommandError` with Consul's text."""
+    """Return the content of stdin for `-`, the content of a file for `@FILE`, and otherwise `argument` itself.
+
+    Raise `CommandError` with Consul's text if the file cannot be read.
+    """
     if argument == "-":
         return sys.stdin.buffer.read()
     if argument.startswith("@"):
@@ -33,7 +36,10 @@ def read_file(path: str, error_text: str) -> bytes:
 
 
 def compile_pattern(name: str, text: str) -> re.Pattern[str]:
-    """Compile `text`. Raise `CommandError`, in Go's words if the message is known. `name` describes the pattern."""
+    """Compile the regular expression `text`. Raise `CommandError` if it is invalid.
+
+    The error calls the pattern `name`, and uses Go's wording for the mistakes whose wording we know.
+    """
     try:
         return re.compile(text)
     except re.error as error:

@@ -79,9 +79,10 @@ _LEAVE_TIMEOUT_SECONDS: Final = 15.0
 _KEYS_OF_THE_START: Final = (
     "node_name", "datacenter", "advertise_addr", "tagged_addresses", "locality", "translate_wan_addrs", "disable_coordinates",
 )  # fmt: skip
-"""Configuration keys that keep their values from the start, even after a reload.
+"""Configuration keys whose values a reload does not change.
 
-Some parts read these keys repeatedly, and with a new value they would disagree with gossip and with the other parts.
+Some parts of the agent read these keys repeatedly. If a reload changed a value, these parts would use the new value while gossip
+and the remaining parts still used the old one.
 """
 _MIN_COORDINATE_SECONDS: Final = 15.0
 _COORDINATES_PER_SECOND: Final = 64.0
@@ -112,7 +113,7 @@ class SystemdNotifier:
 
     @contextmanager
     def report_reload(self) -> Iterator[None]:
-        """Report the beginning and the end of a reload. After a failed reload, the agent is ready too."""
+        """Tell systemd that the agent is reloading, and that it is ready again when this context ends, even after an error."""
         self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
         try:
             yield
@@ -137,11 +138,13 @@ class SystemdNotifier:
 
 
 async def reload_on_changes(sources: Sources, current: Callable[[], LoadedConfig], reload: Callable[[], Awaitable[None]]) -> None:
-    """Call `reload` whenever the files differ from the `current` configuration. Return once `auto_reload_config` is off.
+    """Call `reload` whenever the configuration files have changed since the `current` configuration was read.
 
-    For invalid files, `reload` logs the error and raises `RequestFailed`. It is called again after their next change. The files
-    are polled, which also notices replaced symbolic links (Kubernetes) and changes on network file systems. Source: Consul
-    documentation (reloadable configuration).
+    Return once `auto_reload_config` is off. If the files are invalid, `reload` logs the error and raises `RequestFailed`, and is
+    not called again until they change once more. The files are polled, which also notices replaced symbolic links (Kubernetes)
+    and changes on network file systems.
+
+    Source: Consul documentation (reloadable configuration).
     """
     previous = current().file_versions
     refused: FileVersions | None = None
@@ -171,9 +174,10 @@ def require_same_verification(old: Options, new: Options) -> None:
 
 
 class Agent:
-    """One agent, and the `AgentContext` of its features. `loaded` is its configuration, and a reload reads `sources` again.
+    """Running agent. It also implements `AgentContext`, the interface through which features use the agent.
 
-    Its clocks, random numbers and threads are those of the running event loop and its runtime (`tasks/runtime.py`).
+    `loaded` is the configuration at the start, and `sources` are the files and flags that a reload reads again. The agent takes
+    its clocks, random numbers and threads from the running event loop (`tasks/runtime.py`).
     """
 
     def __init__(
@@ -298,7 +302,10 @@ class Agent:
         self.metrics.responses_waiting.read = lambda: float(responses.waiting_count)
 
     def _open_data_dir(self) -> Path | None:
-        """Lock the data directory and read the node ID from it. Return None in development mode, which has none."""
+        """Lock the data directory, read the node ID from it, and return its path.
+
+        Return None in development mode, which has no data directory.
+        """
         options = self.options
         if options.dev_mode:
             self.node_id = create_volatile_node_id(options.node_id, derive_from_host=not options.disable_host_node_id)
@@ -385,8 +392,8 @@ class Agent:
     def _open_storage(self, directory: Path, *, is_temporary: bool) -> Storage:
         """Open the log and snapshots of the main Raft group.
 
-        If this server may not vote because its data is missing, tell the features to distrust the files of their own Raft groups
-        too.
+        If this server may not vote because data of the main group is missing, the files of the features' Raft groups may be
+        incomplete too. So each feature is then told not to trust its files.
         """
         storage = open_storage(self._schema, directory, ServerId(self.node_id), _log, is_temporary=is_temporary)
         # A repair sets only the main log aside. The other files are those with which this process has just run.

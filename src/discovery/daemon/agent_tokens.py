@@ -40,7 +40,7 @@ _SLOTS: Final = {
 }
 """Field of `TokenSlots` for each token name that the API or the file may use, including the names of older releases."""
 _STORED_NAMES: Final = {"agent_recovery": "agent_master"}
-"""Names in the file that differ from those of the fields."""
+"""Name under which the file stores a token, for each field of `TokenSlots` that has a different name there."""
 
 
 class AgentTokens:
@@ -62,10 +62,10 @@ class AgentTokens:
         return [name for name, secret in self._set.items() if secret and getattr(self.slots, name) == secret]
 
     def configure(self, configured: TokenSlots) -> None:
-        """Use the configured tokens.
+        """Apply the tokens of the configuration.
 
-        A token that was set over the API has precedence only if such tokens are persisted, or if the configuration has no token
-        for that purpose.
+        If a token was also set over the API, that token wins with `acl.enable_token_persistence`. Without persistence, it is used
+        only if the configured token is empty.
         """
         for name in configured.__struct_fields__:
             secret, stored = getattr(configured, name), self._set.get(name, "")

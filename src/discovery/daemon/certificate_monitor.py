@@ -79,9 +79,10 @@ class Expiry(msgspec.Struct, frozen=True):
 
 
 class CertificateMonitor:
-    """Task that watches the files of `certificates`. It runs only while there are any.
+    """Task that watches the certificate files for changes and expiry. It runs only while the agent uses such files.
 
-    `reload` reads all files again and uses them. It raises `ConfigError` and changes nothing if they cannot be used.
+    The callback `reload` reads all files again and applies them. If they are unusable, it raises `ConfigError` and changes
+    nothing.
     """
 
     def __init__(self, certificates: Certificates, reload: Callable[[], Awaitable[None]], metrics: Metrics) -> None:
@@ -120,7 +121,7 @@ class CertificateMonitor:
         self._days_left.clear()
 
     async def _use_changed_files(self) -> bool:
-        """Use the changed files. Return False if they cannot be used, and keep the previous certificates."""
+        """Reload the certificate files after a change. If they are unusable, keep the previous certificates and return False."""
         try:
             await self._reload()
         except ConfigError as error:

@@ -29,7 +29,7 @@ from discovery.transport.tls import (
 from discovery.transport.tls_handshake import load_issued_certificate
 
 _OTHER_KEYS: Final = {"verify_incoming": ("verify_incoming_rpc",)}
-"""Further top-level configuration keys that can set a TLS option, by the name of the option."""
+"""Additional top-level configuration keys that can set a TLS option. The dict's key is the name of that option."""
 
 
 class Contexts(msgspec.Struct, frozen=True):
@@ -87,11 +87,11 @@ class Certificates:
         self._notify()
 
     def trust(self, authorities: str) -> None:
-        """Accept client agents of these authorities at the server port. See `Tls.trust`."""
+        """Make the server port also accept client agents whose certificates were signed by `authorities`, given in PEM."""
         self.rpc.trust(authorities)
 
     def _complete(self, contexts: Contexts) -> None:
-        """Load the certificate that a server has issued, if there is one, into the contexts that have none from a file."""
+        """Load the certificate from `auto_encrypt`, if there is one, into each context that has no certificate file."""
         rpc, issued = contexts.rpc, self._issued
         if issued is None:
             return
@@ -107,12 +107,15 @@ class Certificates:
 
     @property
     def files(self) -> FileVersions:
-        """Versions of the files in use."""
+        """Versions of the certificate and key files from which the current contexts were created."""
         return self._contexts.files
 
     @property
     def without_files(self) -> str:
-        """Certificates of `auto_encrypt` in PEM: the issued one on a client agent, and the trusted roots on a server."""
+        """Certificates that come from `auto_encrypt` instead of from files, in PEM.
+
+        On a client agent, this is the certificate that a server has issued. On a server, these are the trusted root certificates.
+        """
         return self._issued.certificate if self._issued is not None else self.rpc.trusted
 
     def https(self) -> ssl.SSLContext | None:

@@ -1,4 +1,8 @@
-"""Detection of Consul's data directories and servers. Our servers can use neither: log format and Raft protocol differ."""
+"""Detection of Consul's data directories and of Consul's servers.
+
+Our servers cannot read Consul's Raft log, because its format differs. They cannot form a cluster with Consul's servers either,
+because the Raft protocol differs.
+"""
 
 import logging
 import sys

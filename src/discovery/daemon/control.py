@@ -1,4 +1,4 @@
-"""Control of the whole agent by its HTTP API (`model.agent.AgentControl`)."""
+"""Operations on the whole agent that the HTTP API calls, such as joining a pool (`model.agent.AgentControl`)."""
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 

@@ -28,7 +28,7 @@ _SAME_NAME: Final = """
     primary_datacenter raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs read_replica
     rejoin_after_leave server_name services tagged_addresses use_streaming_backend watches
 """
-"""Keys whose name in `DebugConfig` is their path in camel case."""
+"""Configuration keys whose field name in `DebugConfig` is simply the key's path in camel case."""
 _RENAMED: Final = """
     ACLEnableKeyListPolicy=acl.enable_key_list_policy ACLInitialManagementToken=acl.tokens.master ACLsEnabled=acl.enabled
     ACLTokenReplication=acl.enable_token_replication ACLResolverSettings.ACLDefaultPolicy=acl.default_policy

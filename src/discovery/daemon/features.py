@@ -41,7 +41,7 @@ class AgentContext(Protocol):
     """Parts of the running agent that its features and its HTTP API may use."""
 
     options: Options
-    """Current options. A reload replaces them completely, including the values that take effect only after a restart."""
+    """Current options. After a reload, all values are the new ones, even those that take effect only after a restart."""
     node_id: str
     is_standby: bool
     """Whether a Consul agent still owns this node during a migration.
@@ -107,7 +107,7 @@ class EnabledFeatures:
     def __init__(self, features: Iterable[Feature]) -> None:
         self._disabled = list(features)
         self._loaded: list[tuple[Feature, ModuleType]] = []
-        """Features that are enabled, but do not run yet."""
+        """Enabled features that have been imported but not started yet, each with its module `agent.py`."""
         self._running = AsyncExitStack()
 
     async def load(self, options: Options, *, is_reload: bool = False) -> None:
@@ -127,7 +127,7 @@ class EnabledFeatures:
                 module.prepare(agent)
 
     async def start(self, agent: AgentContext) -> None:
-        """Run the loaded features, until `stop`."""
+        """Start the features that `load` has imported. They run until `stop` is called."""
         while self._loaded:
             feature, module = self._loaded.pop(0)
             with _explaining_missing_library(feature):

@@ -23,7 +23,7 @@ from discovery.telemetry.process_memory import read_resident_bytes, release_free
 _log = logging.getLogger(__name__)
 
 _YOUNG_OBJECTS: Final = 2_000
-"""Number of new objects that start a collection of the youngest generation. To visit one object takes up to 2 µs."""
+"""Number of new objects after which Python collects the youngest generation. A collection takes up to 2 µs per object."""
 _YOUNG_COLLECTIONS: Final = 2
 """Number of collections of the youngest generation after which the middle generation is collected too."""
 _NEVER: Final = 2**31 - 1
@@ -41,12 +41,13 @@ _SLOW_GROWTH: Final = 0.05
 """Growth, as a fraction of the heap, that starts a full collection if there has been none for `_SLOW_SECONDS`."""
 _SLOW_SECONDS: Final = 3600.0
 _USEFUL_FRACTION: Final = 0.25
-"""Part of the growth that a collection must free to count as useful."""
+"""Minimum fraction of the heap's growth that a full collection must free so that `_LOW_GROWTH` applies to the next one."""
 _TASK_BYTES: Final = 96 * 1024
 _TASK_BLOCKS: Final = 300
-"""Number of memory blocks that a task and its connection normally use. This growth does not start a collection.
+"""Number of memory blocks that a task and its connection normally use.
 
-Otherwise a server would pause in vain just when the client agents of a failed server arrive: for 0.4 s with 2,500 agents.
+For each new task, the heap may grow by this amount without starting a collection. Otherwise a server would pause for a useless
+collection just when the client agents of a failed server connect to it. With 2,500 agents, that pause takes 0.4 s.
 """
 
 
@@ -83,7 +84,7 @@ class CollectionSchedule:
         self._growth = _HIGH_GROWTH
 
     def is_due(self, size: HeapSize, now: float) -> bool:
-        """Record the current size, and return whether it has grown enough."""
+        """Record the current size of the heap, and return whether the heap has grown enough for a full collection."""
         self._lowest = HeapSize(*map(min, self._lowest, size))
         growth = self._growth if now - self._collected_at < _SLOW_SECONDS else _SLOW_GROWTH
         lowest, tasks = self._lowest, size.tasks - self._lowest.tasks

@@ -51,7 +51,11 @@ from .retry_join import FindAddresses, Goal, RetriesExhausted, resolve_cloud_ent
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
 _member_log = RateLimitedLog(_log, burst=100)
-"""Log for changes of members. Many members may join or fail at once, but forged messages can repeat changes without end."""
+"""Rate-limited log for changes of members.
+
+The burst is large, because many members may join or fail at once. The limit is needed because forged messages could otherwise
+fill the log.
+"""
 
 _MAX_WAN_JOINS: Final = 8
 """Maximum number of concurrent attempts to bring other servers into the WAN pool."""
@@ -116,7 +120,7 @@ class GossipPools:
         # The first datacenter may have only its own servers in `retry_join_wan`.
         self._wan_goal = Goal(self._find_missing_datacenter, lambda: False, asyncio.Event())
         self._started: list[GossipPool] = []
-        """Pools that have been opened. The others have no members yet."""
+        """Pools that have been opened. A pool that is not in this list has no members yet."""
         self.lan = create_lan_pool(schema, options, node_id, data_dir, self._on_lan_event, metrics)
         self.wan: GossipPool | None = None
         if options.server and options.ports.serf_wan > 0:
@@ -219,7 +223,10 @@ class GossipPools:
         return "" if datacenters - {self._options.datacenter} else "no live server of another datacenter is known"
 
     def set_cluster_id(self, cluster_id: str, tags: Mapping[str, str]) -> None:
-        """Keep the agents of other clusters out of the LAN pool. Only a hash is published, because the id is a secret."""
+        """Set the cluster ID of the LAN pool, which keeps the agents of other clusters out.
+
+        Gossip carries only a hash of the ID, because the ID is a secret.
+        """
         self.lan.set_cluster(hashlib.sha256(cluster_id.encode()).hexdigest()[:16], tags)
 
     async def _stay_joined(
@@ -363,7 +370,7 @@ class GossipPools:
         return sum(1 for member in self.members() if member.status == ALIVE and (parse_server(member) is not None) is servers)
 
     def rejected_peers(self) -> Mapping[str, str]:
-        """Return why the LAN pool rejected messages lately, by IP address of the sender."""
+        """Return the reasons why the LAN pool has recently rejected messages. The key is the sender's IP address."""
         return self.lan.rejected_peers() if self.lan in self._started else {}
 
     # --- Network coordinates -----------------------------------------------------------------------------------------
@@ -400,7 +407,7 @@ class GossipPools:
         return [await keyring.execute_request(self.wan, request, datacenter, wan=True), lan]
 
     def uses_keyring_files(self) -> bool:
-        """Return whether the keys come from files, which the option `encrypt` does not replace at the next start."""
+        """Return whether a pool has a keyring file whose keys will override the option `encrypt` at the next start."""
         return any(file.exists() and not keyring.is_unconfirmed(file) for file in self._keyring_files().values())
 
     def _confirm_keys(self, member: Member, own_name: str) -> None:

@@ -80,7 +80,10 @@ class DataDirectory:
             raise IdentityError(f"data_dir {self.path} has format {found:.20}, expected {_FORMAT}; {NEWER_FORMAT_ADVICE}")
 
     def check_content(self, configured_id: str) -> None:
-        """Raise `IdentityError` if the directory is from a later release or another node. Neither lock nor change it."""
+        """Raise `IdentityError` if a later release or another node has written the directory.
+
+        This check neither locks nor changes the directory.
+        """
         # `acquire` and `load_node_id` report or repair files that cannot be read.
         with suppress(OSError):
             self._require_format(read_surviving_text(self.path / "format-version"))
@@ -109,10 +112,10 @@ class DataDirectory:
             self._lock = None
 
     def load_node_id(self, configured: str, *, derive_from_host: bool = False, is_server: bool = False) -> str:
-        """Return the stored node ID. If there is none, store `configured` or a new ID.
+        """Return the stored node ID. If there is none, store and return `configured`, or a new ID if `configured` is empty.
 
-        With `derive_from_host`, a new ID is the same for all agents of this machine, otherwise it is random. A server whose file
-        is incomplete takes the ID from its Raft log. Raises `IdentityError` if the directory belongs to another node.
+        A new ID is random. With `derive_from_host`, it is derived from the machine ID instead. If a server's file `node-id` is
+        truncated, the server takes the ID from its Raft log. Raises `IdentityError` if the directory belongs to another node.
         """
         configured = configured.lower()
         if configured:
@@ -199,7 +202,10 @@ def create_volatile_node_id(configured: str, *, derive_from_host: bool = False) 
 
 
 def _host_id() -> str:
-    """Return an ID derived from the machine ID, which must not be published itself. Empty if the machine has none."""
+    """Return a node ID that is a hash of the machine ID, or an empty text if the machine has no ID.
+
+    The hash is needed because the machine ID itself must not be published.
+    """
     try:
         machine_id = _MACHINE_ID.read_text().strip()
     except OSError:

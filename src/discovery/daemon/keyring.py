@@ -124,7 +124,10 @@ def _hash_file(file: Path) -> bytes:
 
 
 def check_configured_key(file: Path, keys: Sequence[bytes], encrypt: str, *, pool: str) -> None:
-    """Warn if the keys in `file` do not include the option `encrypt`. An empty option would mean unencrypted gossip."""
+    """Log a warning if `keys`, which were read from `file`, do not include the key of the option `encrypt`.
+
+    Also warn if `encrypt` is empty: the operator may expect unencrypted gossip, but the stored keys stay in use.
+    """
     if not encrypt:
         _log.warning(
             "gossip remains encrypted with the keys in the keyring file, delete the file on all agents to turn encryption off",

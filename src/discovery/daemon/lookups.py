@@ -26,15 +26,16 @@ It allows a first TLS connection to a distant datacenter, but is shorter than an
 """
 _MAX_TIMEOUT_SECONDS: Final = 4.5
 _CONNECTIONS_PER_LOOKUP: Final = 3
-"""Multiple of the time for one connection that is added to the timeout, to allow for distant servers.
+"""Factor for the part of the timeout that depends on the distance to the servers.
 
-This agent connects to a follower, the follower connects to the leader, and both wait for a reply.
+The timeout grows by this factor times `AgentMode.connect_seconds`. That covers three steps: this agent connects to a follower,
+the follower connects to the leader, and the reply travels back.
 """
 
 
 @asynccontextmanager
 async def as_timely_reply(mode: AgentMode) -> AsyncIterator[None]:
-    """Limit the time of a call to a server. Raises `RequestFailed`."""
+    """Apply the short timeout of lookups to the server call within this context. Raises `RequestFailed` when it expires."""
     seconds = min(TIMEOUT_SECONDS + _CONNECTIONS_PER_LOOKUP * mode.connect_seconds, _MAX_TIMEOUT_SECONDS)
     try:
         async with asyncio.timeout(seconds):
@@ -62,10 +63,10 @@ class _ExpiringWatch:
 
 
 def limit_silence(watched: WatchedReply[Any]) -> WatchedReply[Any] | None:
-    """Make the watch of a reply expire `MAX_SILENCE_SECONDS` after the leader was last heard from.
+    """Return the reply with a watch that also fires `MAX_SILENCE_SECONDS` after the last contact with the leader.
 
-    Return None if that time has already passed. A client agent's view tolerates a silent server for longer, but DNS clients
-    cannot see the age of a response.
+    Return None if that time has already passed. DNS needs this limit, which is stricter than that of a client agent's views,
+    because DNS clients cannot see how old a response is.
     """
     if watched.watch is None:
         return watched

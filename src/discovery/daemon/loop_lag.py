@@ -16,19 +16,21 @@ _log = logging.getLogger(__name__)
 
 LAG_INTERVAL_SECONDS: Final = 0.1
 LAG_WARNING_SECONDS: Final = 0.25
-"""Lag from which a warning is logged: half of the leader's lease at `raft_multiplier = 1`."""
+"""Minimum lag that is logged as a warning. It is half of the leader's lease at `raft_multiplier = 1`."""
 _IDLE_SHARE: Final = 0.01
-"""Fraction of the time since the last measurement below which the agent counts as idle.
+"""Threshold below which the agent counts as idle.
 
-It is compared with the sum of the event loop's processor time and its lag.
+The agent is idle if the event loop's processor time plus its lag is less than this fraction of the time since the last
+measurement.
 """
 
 
 class LoopLagMonitor:
-    """Timer that records in `sample` and `delays` how late the event loop runs it.
+    """Timer that measures how late the event loop runs it, and records this lag in `sample` and `delays`.
 
-    The timer is due every `LAG_INTERVAL_SECONDS`. On an idle client agent, those wake-ups would cost more than all other work,
-    so the timer is then due only at the idle ticks. A server always measures often, because Raft has short deadlines.
+    The timer is due every `LAG_INTERVAL_SECONDS`. On an idle client agent, those wake-ups would cost more than all other work. So
+    such an agent measures only when its other periodic tasks wake it anyway (`find_next_tick`). A server always measures often,
+    because Raft has short deadlines.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sample: Sample, delays: Delays, *, is_server: bool) -> None:

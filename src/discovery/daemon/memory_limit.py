@@ -26,7 +26,7 @@ _STATM: Final = Path("/proc/self/statm")
 _WARNING_INTERVAL_SECONDS: Final = 2.0
 _REPEAT_SECONDS: Final = 3600.0
 _REPEAT_GROWTH: Final = 0.05
-"""Further growth, as a fraction of the limit, at which the warning is repeated at once."""
+"""Growth of memory use since the last warning, as a fraction of the limit, that causes another warning without delay."""
 
 
 async def warn_of_low_memory(interval_seconds: float = _WARNING_INTERVAL_SECONDS) -> None:
@@ -53,7 +53,7 @@ def read_available_bytes() -> int | None:
 
 
 class MemoryLimitMonitor:
-    """Timer that calls `on_exhausted` once when the rest of the address space falls below the reserve."""
+    """Timer that checks the free address space, and calls `on_exhausted` once if less than `RESERVE_BYTES` is left."""
 
     def __init__(
         self,

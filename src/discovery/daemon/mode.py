@@ -30,7 +30,7 @@ class AgentMode(Protocol):
         """Executor of RPC methods for clients of the HTTP interface."""
 
     async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a method like `delegate`, but outside the limit and the metrics for the RPC calls of a client agent."""
+        """Execute an RPC method like `delegate`, but bypass a client agent's rate limit and its metrics for RPC calls."""
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         """Execute a read like `delegate`, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
@@ -64,7 +64,7 @@ class AgentMode(Protocol):
     # --- Start and stop ----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start before the gossip pools do. Raises `StartFailed`."""
+        """Start this mode. The agent calls this before it starts the gossip pools. Raises `StartFailed`."""
 
     async def stop(self) -> None:
         """Stop all work and close all connections."""

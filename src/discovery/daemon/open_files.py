@@ -13,7 +13,10 @@ _log = logging.getLogger(__name__)
 RECOMMENDED_LIMIT: Final = 4096
 """Lowest limit for open files that is recommended. With less, an agent with many clients may run out of descriptors."""
 _MACOS_OPEN_MAX: Final = 10240
-"""Soft limit that every version of macOS accepts. Its hard limit is "unlimited", which it may refuse as a soft limit."""
+"""Soft limit for open files that every version of macOS accepts.
+
+The hard limit on macOS is "unlimited", and macOS may refuse that value as a soft limit.
+"""
 
 
 def raise_limit() -> None:

@@ -31,10 +31,11 @@ from .identity import DataDirectory, IdentityError
 
 
 def check_configuration(features: Sequence[Feature], loaded: LoadedConfig, *, is_partial: bool = False) -> Contexts:
-    """Check what loading the configuration does not check, except for directories. Raises `ConfigError`.
+    """Check the configured services, checks and certificates, and that the enabled features have their libraries.
 
-    Return the TLS contexts that the check has created. With `is_partial`, the configuration is incomplete, so a health check may
-    refer to a service that it does not define.
+    Loading the configuration checks none of these. Return the TLS contexts that were created from the certificates. With
+    `is_partial`, the configuration is incomplete, so a health check may refer to a service that is defined elsewhere. Raises
+    `ConfigError`.
     """
     check_definitions(features, loaded, is_partial=is_partial)
     return read_certificates(loaded)

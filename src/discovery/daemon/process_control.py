@@ -1,4 +1,7 @@
-"""Settings that tie a process to its relatives. Only Linux has them; elsewhere the functions do nothing. Source: prctl(2)."""
+"""Kernel settings for the relation of a process to its parent and its descendants.
+
+Only Linux has these settings. On other systems, the functions do nothing. Source: prctl(2).
+"""
 
 import signal
 import sys
@@ -9,7 +12,10 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 def end_with_parent() -> None:
-    """Make the kernel kill this process when the thread that started it ends, even if this one is suspended or busy."""
+    """Make the kernel kill this process when the parent's thread that started it ends.
+
+    This works even if this process is suspended or busy.
+    """
     _control_process(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 

@@ -1,7 +1,9 @@
 """Repeated attempts to join the cluster (`retry_join`), at the start and whenever the agent has lost its servers.
 
-Source: Consul's documentation of `retry_join`. Each attempt tries all addresses. Unlike in Consul, it is not enough that one
-responds: that may be the agent itself, or another one that has no server either.
+Each attempt tries all addresses. Consul stops as soon as one address responds. This agent continues until it has found servers,
+because the address that responded may be its own, or that of another agent that knows no server either.
+
+Source: Consul's documentation of `retry_join`.
 """
 
 import asyncio
@@ -34,7 +36,7 @@ class Goal(NamedTuple):
     missing: Callable[[], str]
     """Returns what the agent still needs, or an empty text."""
     is_alone: Callable[[], bool]
-    """Returns whether an attempt counts as failed even though an address responded, because no other agent was found."""
+    """Returns whether this agent has found no other agent. If so, an attempt has failed even if an address responded."""
     changed: asyncio.Event
     """Set when `missing` may have a new result."""
 
@@ -49,11 +51,12 @@ async def stay_joined(
     max_attempts: int,
     jitter: Callable[[], float],
 ) -> None:
-    """Join until the goal is reached, and again whenever it is lost. Raises `RetriesExhausted`.
+    """Try to join until `goal` is reached, and start again whenever it no longer holds. Raises `RetriesExhausted`.
 
     `cluster` is the name of the pool, LAN or WAN. `interval` is the longest pause between attempts, in seconds. `jitter` returns
-    a factor around 1. `max_attempts` limits the failures in a row, 0 means no limit. It applies only until the goal is reached
-    for the first time: an outage of the servers must not stop their clients.
+    a random factor around 1 for the pauses. `max_attempts` is the maximum number of consecutive failures, or 0 for no limit. This
+    limit applies only until the goal is reached for the first time, so that an outage of the servers does not stop the client
+    agents.
     """
     while True:
         await _join_until_reached(join, addresses, goal, cluster, interval, max_attempts, jitter)

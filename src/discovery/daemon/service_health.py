@@ -24,7 +24,7 @@ _STATUSES: Final = (PASSING, WARNING, CRITICAL, MAINTENANCE)
 
 
 class _Service(NamedTuple):
-    """Health of a service. Of two services, the greater one is reported first."""
+    """Health of a service. These tuples are ordered by priority: if there are too many services, the greatest are reported."""
 
     is_down: bool
     age: int
@@ -56,7 +56,10 @@ async def list_health_series(store: StateStore, datacenter: str, sees_instance: 
 
 
 def _select_services(catalog: Catalog, sees_instance: Callable[[str, str], bool]) -> Steps[tuple[Sequence[_Service], int]]:
-    """Return the visible services that are within the limits, and the number of the other visible ones."""
+    """Return the services to report, and the number of visible services that are left out.
+
+    A service is left out if its name is longer than `MAX_LABEL_LENGTH`, or if `MAX_SERVICES` others have a higher priority.
+    """
     selected: list[_Service] = []
     node_statuses: dict[str, str] = {}
     visible_count = 0
@@ -98,6 +101,6 @@ def _count_instances(
 
 
 def _find_status_of(catalog: Catalog, key: Key) -> str:
-    """Return the worst status among the own checks of an instance, or of a node."""
+    """Return the worst status among the checks of the instance or node `key`. An instance's checks exclude those of its node."""
     checks = map(catalog.checks.rows.get, catalog.checks.by_instance[key])
     return find_worst_status(find_status(check) for check in checks if check is not None)

@@ -66,7 +66,10 @@ def node_identity(options: Options, node_id: str) -> NodeIdentity:
 
 
 def is_bootstrap_server(options: Options) -> bool:
-    """Return whether other servers may expect this one to elect itself. A server in development mode is not part of a cluster."""
+    """Return whether this server forms a cluster by electing itself (`bootstrap_expect = 1`).
+
+    Return False in development mode, because such a server is not part of a cluster with other servers.
+    """
     return options.bootstrap_expect == 1 and not options.dev_mode
 
 
@@ -312,10 +315,10 @@ def local_settings(options: Options, check_tls: CheckContexts, tokens: TokenSlot
 
 
 def find_remote_refusal(options: Options, route_path: str, subpath: str = "") -> str | None:
-    """Return the setting that forbids other agents to request the action of this HTTP route here, or None if they may.
+    """Return the name of the setting that forbids a remote command, or None if the command is allowed.
 
-    This agent cannot see which client sent the request to the other agent. So it allows only what it would allow every client of
-    its own HTTP API.
+    With a remote command, another agent asks this agent to do what the HTTP route `route_path` does. This agent cannot see which
+    client sent the command to the other agent. So it allows only what it would allow every client of its own HTTP API.
     """
     route = next(each for each in CORE_ROUTES if each.path == route_path)
     if route.is_blocked(subpath, options.http_config.block_endpoints):

@@ -34,7 +34,7 @@ class SlowRequestLog:
         self._loop_delays = loop_delays
         self._tasks = tasks
         self._waiting: list[tuple[SlowRequest, float]] = []
-        """Requests and the times of their ends."""
+        """Slow requests that have not been logged yet, each with the time at which it ended."""
         self._suppressed = 0
 
     def report(self, request: SlowRequest) -> None:

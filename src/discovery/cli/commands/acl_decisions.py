@@ -82,7 +82,7 @@ def _suggest(args: Arguments) -> None:
 
 
 def _warn_about_missing(decisions: dict[str, Any]) -> None:
-    """Name the servers whose decisions are missing."""
+    """Print a warning with the servers that did not respond, because their ACL decisions are missing from the result."""
     if decisions["Unreachable"]:
         print(f"Warning: these servers did not respond: {', '.join(decisions['Unreachable'])}", file=sys.stderr)
 

@@ -139,7 +139,7 @@ def find_id(client: Client, noun: str, objects: str, text: str, field: str = "ID
 
 
 def _select_unused(client: Client, tokens: list[dict[str, Any]], age: Duration) -> list[dict[str, Any]]:
-    """Return the tokens that are older than `age` and were not used since, in any datacenter."""
+    """Return the tokens that are older than `age`, and that no datacenter has seen in use during the last `age`."""
     limit = runtime.time() - age.seconds
     used: set[str] = set()
     for datacenter in client.get("/v1/catalog/datacenters").json():
@@ -160,9 +160,10 @@ def _warn_about_gaps(datacenter: str, record: Mapping[str, Any], limit: float) -
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resource:
-    """Type of ACL object with its commands.
+    """Type of ACL object, such as token or policy, with the commands that manage it.
 
-    `fields` contains the flag and the reader of each field, `key` the flag that selects an object.
+    `fields` maps each field of the API object to the flag that sets it and the function that reads this flag. `key` is the name
+    of the flag that selects an object.
     """
 
     name: str
@@ -172,13 +173,13 @@ class Resource:
     format_object: Formatter
     format_list: Callable[[Sequence[Mapping[str, Any]], bool], str]
     create_example: str
-    """Flags of the example of `create`."""
+    """Flags for the example on the help page of the command `create`."""
     key: str = "id"
     id_field: str = "ID"
     required: tuple[str, ...] = ()
     """Flags that `create` needs."""
     create_flags: tuple[Flag, ...] = ()
-    """Flags of `create` for fields that cannot be changed."""
+    """Flags that only `create` has, because they set fields that `update` cannot change."""
     list_flags: tuple[Flag, ...] = ()
     accepts_name: bool = False
     """Whether `-name` can be used instead of `-id`."""
@@ -203,9 +204,9 @@ class Resource:
         return {field: value for field, value in values.items() if value is not None}
 
     def find_path(self, args: Arguments) -> tuple[str, str, str]:
-        """Return the API path for reading the object that the flags select.
+        """Return the API path of the object that the flags select, the kind of selector, and the selector's value.
 
-        Raises `CommandError`. The other two results say how it was selected, `ID` or `name`, and that ID or name.
+        The kind is `ID` or `name`. Raises `CommandError`.
         """
         selected = args.text(self.key)
         if selected and self.key == "name":
@@ -260,7 +261,7 @@ class Resource:
             self.print_object(args, client.put(self.path, body).json())
 
     def update(self, args: Arguments) -> None:
-        """Change only the fields whose flags are set. Lists get additional items if the flags say so."""
+        """Update the fields whose flags are set. A list is replaced, unless the flags ask to append to it or merge it."""
         client = create_client(args)
         path, current = self.resolve(args, client)
         changes = self.build_body(args, client)
@@ -301,7 +302,7 @@ class Resource:
             print(note, file=sys.stderr)
 
     def resolve(self, args: Arguments, client: Client) -> tuple[str, dict[str, Any]]:
-        """Return the path for writes, which requires an ID, and the current object."""
+        """Fetch the object that the flags select. Return the API path for writing to it, and the object."""
         path, kind, selected = self.find_path(args)
         item = self.fetch(client, path, kind, selected)
         return f"{self.path}/{item['Name'] if self.key == 'name' else item[self.id_field]}", item
@@ -364,7 +365,7 @@ class Resource:
 
 
 def _has_flag(args: Arguments, flag: str) -> bool:
-    """Return whether the command has `flag`. For a reference such as `policy`, the flag `policy-name` counts."""
+    """Return whether the command defines the flag `flag` or `<flag>-name`, such as `-policy-name` for `policy`."""
     return flag in args.values or f"{flag}-name" in args.values
 
 

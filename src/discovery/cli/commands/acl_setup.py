@@ -44,7 +44,7 @@ _TOKEN_TYPES: Final = {
     "dns": "dns",
     "history": "history",
 }
-"""Names of token slots in the API, by the names on the command line."""
+"""Name in the HTTP API for each kind of agent token. The key is the name that `acl set-agent-token` accepts."""
 
 
 def _bootstrap(args: Arguments) -> None:
@@ -111,7 +111,10 @@ def _authorize(client: Client, token: dict[str, Any]) -> Client:
 
 
 def create_token(client: Client, policy: str, description: str, rules: str, **fields: str) -> dict[str, Any]:
-    """Create a token with a policy and further `fields`. An existing policy with this name is used as it is."""
+    """Create and return a token that has the policy named `policy`. `fields` are additional fields of the token.
+
+    The policy is created from `rules` if it does not exist. An existing policy keeps its own rules.
+    """
     names = {item["Name"] for item in client.get("/v1/acl/policies").json()}
     if policy in names:
         print(f'The new token has the existing policy "{policy}". Check its rules with `acl policy read`.', file=sys.stderr)

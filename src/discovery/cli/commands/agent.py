@@ -144,7 +144,10 @@ def _create_flag(config_flag: _ConfigFlag) -> Flag:
 
 
 def _get_flag_type(value_type: ValueType) -> FlagType:
-    """Return the type of the flag for a key. Addresses are text, so that the configuration reports their errors."""
+    """Return the type of the flag that sets a configuration key of `value_type`.
+
+    Addresses are passed on as text, so that an invalid address is reported when the configuration is loaded.
+    """
     if value_type in LISTS or value_type in MAPS:
         return FlagType.LIST
     types = {ValueType.BOOL: FlagType.BOOL, ValueType.INT: FlagType.INT, ValueType.DURATION: FlagType.DURATION}

@@ -75,7 +75,10 @@ def _list_candidates(command: Command) -> dict[str, str]:
 
 
 def _format_pattern(command: Command) -> str:
-    """Return a pattern for the words before the cursor, followed by a space. Any words can follow an action."""
+    """Return the shell pattern that matches the words before the cursor when the user is typing `command`.
+
+    For a group, the pattern is its name and a space, such as `kv `. For an action, any words may follow, as in `kv get *`.
+    """
     return " ".join(command.words) + (" " if isinstance(command.definition, Group) else " *")
 
 

@@ -124,7 +124,7 @@ _BACKUP_ACCESS: Final = """
 
 
 class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a later run needs to add hosts to the same cluster."""
+    """Content of `cluster.json`: what a later run of `init` needs to add hosts to the same cluster."""
 
     datacenter: str
     """Datacenter of the first run."""
@@ -236,7 +236,10 @@ def _init(args: Arguments) -> None:
 
 
 def _compare(cluster: Cluster, record: _Record, datacenters: Mapping[str, str]) -> Comparison:
-    """Compare the directory with the datacenter of this run, or with the primary one if this run adds a datacenter."""
+    """Compare the files in the current directory with the running servers of this run's datacenter.
+
+    If this run adds a new datacenter, compare the files with the servers of the primary datacenter instead.
+    """
     comparison = Comparison(record.gossip_key, record.tokens)
     is_known = cluster.datacenter in datacenters.values()
     datacenter = cluster.datacenter if is_known else record.get_primary()
@@ -264,7 +267,10 @@ def _compare(cluster: Cluster, record: _Record, datacenters: Mapping[str, str]) 
 
 
 def _read_copies(record: _Record, datacenters: Mapping[str, str]) -> dict[str, list[str]]:
-    """Return the values of each shared token in the derived files, where the operator may have entered a newer one."""
+    """Return the secrets that the generated files contain for each shared token. The key is the token's name.
+
+    They can differ from `record` if the operator has entered a newer secret in one of these files.
+    """
     secrets = [Path(host, "secrets.hcl") for host in list_hosts("server")]
     copies = {
         name: [read_setting(path, name.replace("management", "initial_management")) for path in secrets] for name in _TOKENS
@@ -501,7 +507,10 @@ def _parse_host(text: str) -> str:
 
 
 def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
-    """Refuse hosts that do not fit the files of earlier runs."""
+    """Raise `CommandError` if the hosts of this run conflict with the files in the current directory.
+
+    For example, a server of an earlier run is not named again. An even number of servers for a new datacenter is refused too.
+    """
     known, count = [host for host in list_hosts("server") if host not in cluster.wan_servers], len(cluster.servers)
     if not Path(RECORD_FILE).exists():
         if known and Path(GOSSIP_KEY_FILE).exists():
@@ -549,9 +558,9 @@ def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Au
 
 
 def _save_unknown_secrets(replacements: Files, former: _Record) -> None:
-    """Back up each file of secrets from which `replacements` would remove a line that has no secret of the record `former`.
+    """Back up the files with secrets that would lose an unknown line when they are overwritten with `replacements`.
 
-    That line may be the only copy of a token.
+    A line is unknown if it contains none of the secrets in `former`. Such a line may be the only copy of a token.
     """
     known = [secret.encode() for secret in (former.gossip_key, *former.tokens.values())]
     folder = next(path for number in itertools.count(1) if not os.path.lexists(path := Path(f"replaced_{number}")))

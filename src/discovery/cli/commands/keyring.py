@@ -34,7 +34,7 @@ _START_ADVICE: Final = {
     'the same for all agents. "discovery keygen" creates one.',
     "nodes reported success": f'Not all members have responded. "discovery members" shows the failed ones. {_REPAIR_MEMBERS}',
 }
-"""Advice for the user if listing the keys fails, by a part of the error text."""
+"""Advice for the user if listing the keys fails. The dict's key is a text that occurs in the error message."""
 
 
 def _find_failed_members(client: Client) -> list[str]:

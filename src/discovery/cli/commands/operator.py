@@ -157,7 +157,10 @@ def _build_server_rows(server: dict[str, Any]) -> list[tuple[str, object]]:
 
 
 def describe_problems(health: dict[str, Any]) -> list[str]:
-    """Return a sentence for each server whose state is not current, from the response of `operator/autopilot/health`."""
+    """Return a sentence for each server that does not keep up with the cluster, with the reason and the time it began.
+
+    `health` is the response of `operator/autopilot/health`.
+    """
     return [
         f"Server {server['Name']} has not been current since {server['ProblemSince']}: {server['Problem']}."
         for server in health["Servers"] or ()

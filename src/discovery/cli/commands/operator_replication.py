@@ -14,7 +14,7 @@ REPLICATION_PATH: Final = "/v1/operator/replication"
 
 
 def advise_consent(primary: str) -> str:
-    """Return what an operator should do about a replaced primary datacenter."""
+    """Return advice for the operator of a secondary datacenter whose replication has stopped because the primary was replaced."""
     return (
         f'Restore a backup in {primary}, which loses later changes. Or run "discovery operator replication accept-primary", '
         f"which deletes all copies that {primary} does not have. Until then, no new denial or revocation arrives here."

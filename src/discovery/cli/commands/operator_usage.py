@@ -44,8 +44,8 @@ def _format_totals(usage: _Usage) -> str:
 def _format_section(title: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], *, has_sums: bool) -> str:
     """Return a table with its title.
 
-    Each row begins with its datacenter. With `has_sums`, the table shows that column and a row of totals. Otherwise it shows
-    neither.
+    The first value of each row is its datacenter. With `has_sums`, the table has a column for the datacenter and a last row with
+    the totals. Without `has_sums`, both are left out.
     """
     if has_sums:
         _, *values = zip(*rows, strict=True)

@@ -45,7 +45,7 @@ class Zombie(NamedTuple):
 class CriticalCheck(NamedTuple):
     node: str
     service_id: str
-    """Empty for a check of the node."""
+    """ID of the instance that the check belongs to, or an empty text for a node check."""
     check_id: str
 
 
@@ -66,9 +66,10 @@ def find_critical_checks(entries: Iterable[HealthEntry]) -> set[CriticalCheck]:
 
 
 def find_critical_since(entries: Sequence[HealthEntry]) -> dict[CriticalCheck, float] | None:
-    """Return the Unix time at which each critical check became critical, or None if the servers do not store it.
+    """Return the Unix time at which each critical check became critical, or None if no check has such a time.
 
-    Servers of older versions did not. A check without a time has been critical for longer than any time that is known.
+    Servers of older releases did not store these times. So a check without a time changed before all checks that have one, and it
+    gets the oldest known time.
     """
     times = {
         CriticalCheck(check["Node"], check["ServiceID"], check["CheckID"]): _parse_time(check["StatusChangedAt"])
@@ -89,9 +90,9 @@ def _parse_time(text: str) -> float:
 def update_first_seen(
     critical: Iterable[CriticalCheck], previous: Mapping[CriticalCheck, float], now: float
 ) -> dict[CriticalCheck, float]:
-    """Return the time at which each critical check was first seen without an interruption.
+    """Return, for each check in `critical`, the time since which every call has seen it as critical.
 
-    `previous` is the result of the previous call.
+    `previous` is the result of the previous call. A check that is not in `previous` gets the time `now`.
     """
     return {check: previous.get(check, now) for check in critical}
 
@@ -158,7 +159,11 @@ def _list_zombies(args: Arguments) -> None:
 
 
 def _read_entries(client: Client) -> list[dict[str, Any]]:
-    """Return all instances. Consul's agents list them only for each service, and without the times of the statuses."""
+    """Return all service instances of the catalog with their checks.
+
+    Consul's agents have no endpoint for this, so they get one request for each service. Their responses lack the time at which
+    each check changed its status.
+    """
     with error_context("Error reading the catalog"):
         services = client.get("/v1/health/services", accept=(200, 404))
         if services.status == 200:

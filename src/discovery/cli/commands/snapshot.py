@@ -47,7 +47,7 @@ _MAX_LISTED_KEYS: Final = 20
 
 
 class _StoredKey(NamedTuple):
-    """Key in the cluster, at the time of the comparison."""
+    """State of a key in the cluster at the time when it was compared with the snapshot."""
 
     digest: bytes
     modify_index: int
@@ -144,7 +144,7 @@ def _inspect(args: Arguments) -> None:
 
 
 def _measure_keys(args: Arguments, file: BinaryIO, conversion: Any) -> list[dict[str, Any]]:
-    """Return the number of keys and their size with values in bytes, for each prefix. The largest is first."""
+    """Return, for each key prefix, the number of keys and the total bytes of their names and values, largest total first."""
     if not file.seekable():
         raise CommandError("Error opening snapshot file: -kvdetails cannot read from a pipe. Save the snapshot to a file first.")
     schema = args.load_schema()
@@ -182,7 +182,10 @@ def _convert(schema: Schema, file: BinaryIO) -> Any:
 
 
 def _describe_conversion(schema: Schema, file: BinaryIO, conversion: Any) -> tuple[dict[str, object], str]:
-    """Return what a restore takes over from a snapshot of another program, as fields and as text. Empty for other files."""
+    """Describe which data a restore keeps and loses if another program, such as Consul, has written the snapshot.
+
+    Return the description as fields for JSON and as text. Both are empty for our own snapshots.
+    """
     if not (foreign := _find_format(schema, file)):
         return {}, ""
     text = f"{foreign.program} wrote this snapshot. Our servers convert it in a restore.\n{conversion.describe()}\n\n"
@@ -292,9 +295,10 @@ def _list_keys(label: str, keys: Sequence[str], limit: int | None = _MAX_LISTED_
 
 
 def _check_prefixes(args: Arguments, prefixes: Iterable[str], changed: Sequence[str]) -> None:
-    """Warn if a prefix of `-only` that is also a key would change other keys, because the user may mean only that key.
+    """Warn if a prefix of `-only` without a final slash would also change longer keys, such as `app2` for `-only=app`.
 
-    If no confirmation can be asked for and `-yes` is missing, raise `CommandError` instead.
+    The user may have meant only the key `app`. If the user cannot be asked for a confirmation, raise `CommandError` instead. With
+    `-yes`, do nothing.
     """
     for prefix in prefixes:
         if args.flag("yes") or prefix.endswith("/") or not any(key != prefix and key.startswith(prefix) for key in changed):
@@ -335,7 +339,10 @@ def read_saved_pairs(args: Arguments, prefix: str, progress: Progress | None = N
 
 
 def _open_entries(schema: Schema, file: BinaryIO) -> Callable[[], Iterator[DirEntry]]:
-    """Verify the archive, and return a function that reads all its keys. Both raise `CommandError`."""
+    """Verify the archive, and return a function that reads all its keys.
+
+    Raises `CommandError`, and so does the returned function.
+    """
     if not file.seekable():
         raise CommandError("Error opening snapshot file: keys cannot be read from a pipe. Save the snapshot to a file first.")
     if not (conversion := _convert(schema, file)):

@@ -64,10 +64,10 @@ def _renew(args: Arguments) -> None:
 
 
 def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, str]]:
-    """Return the certificate files below the current directory to renew, and why each other such file is skipped.
+    """Return the certificate files to renew below the current directory, and the reason for each file that is skipped.
 
-    Besides the hosts' own certificates, a certificate is renewed only if the hosts trust its authority. Signing any other
-    certificate would give its owner access to the cluster.
+    The hosts' own certificates are always renewed. Any other certificate is renewed only if the hosts already trust the authority
+    that issued it. Otherwise the renewal would give the certificate's owner access to the cluster.
     """
     hosts = set(Path().glob("*/tls/agent.pem"))
     trusted = [one for path in (Path(authority_path), *Path().glob("*/tls/ca.pem")) for one in _read_all(path)]

@@ -26,7 +26,7 @@ _ASSUMED: Final = {
     "enable_local_script_checks": ("true",),
     "node_name": ("node",),
 }
-"""Settings that `-partial` expects in other files."""
+"""Placeholder values for the settings that `-partial` assumes to be in other files, which are not being validated."""
 
 
 def _run(parsed: Arguments) -> int:

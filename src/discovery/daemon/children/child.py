@@ -27,7 +27,7 @@ With a higher value, a child would hardly run on a machine whose services use al
 """
 OOM_SCORE_ADJUSTMENT: Final = 800
 _BLOCKED_SECONDS: Final = 60
-"""Time after which the kernel ends a child whose event loop does not run."""
+"""Maximum time for which a child's event loop may be blocked. After this time, the kernel ends the child."""
 
 
 def run_child(serve: Callable[[Channel, Sequence[socket.socket]], Awaitable[None]]) -> NoReturn:

@@ -21,11 +21,14 @@ _log = logging.getLogger(__name__)
 _FIRST_PAUSE_SECONDS: Final = 0.1
 _MAX_PAUSE_SECONDS: Final = 10.0
 _STABLE_SECONDS: Final = 10.0
-"""Time for which a child must have run so that the pause before its restart is reset to the minimum."""
+"""Run time after which a child counts as stable. If a stable child ends, it is restarted after the shortest pause."""
 _EXIT_SECONDS: Final = 10.0
 """Time that a child has to end after its channel has closed."""
 _VARIABLES: Final = ("PATH", "HOME", "TMPDIR", "TZ", "LANG", "LC_", "LD_", "DYLD_", "PYTHON", "OPENSSL_")
-"""Prefixes of the variables that a child inherits. Others may contain tokens or the credentials of a cloud."""
+"""Name prefixes of the environment variables that a child inherits.
+
+All other variables are withheld, because they may contain tokens or cloud credentials.
+"""
 
 
 class Supervisor:
@@ -51,7 +54,7 @@ class Supervisor:
         self._environment.update(variables or {})
 
     async def run(self, restarts: Counter) -> None:
-        """Keep the process running. When this is cancelled, end the process and wait for that."""
+        """Run the child process, and restart it whenever it ends. On cancellation, stop the child and wait for its exit."""
         pause = _FIRST_PAUSE_SECONDS
         while True:
             started = runtime.monotonic()

@@ -291,7 +291,7 @@ class ClientMode:
         return is_allowed
 
     def _find_router(self, key: str) -> KeyRouter | None:
-        """Return the router for keys in ranges if a Raft group other than the main one stores `key`, and otherwise None."""
+        """Return the router that sends requests to the Raft group of `key`, or None if the main Raft group stores the key."""
         return self.key_router if self.key_router is not None and self.key_router.find_group(key) else None
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> tuple[()]:
@@ -299,7 +299,7 @@ class ClientMode:
         return ()
 
     def _admit(self, requests: Sequence[Request]) -> tuple[list[Request], list[Exception]]:
-        """Apply the rate limit. Return the first requests, which are within the limit, and an error for each of the others."""
+        """Apply the rate limit to a batch. Return the leading requests that it allows, and an error for each later one."""
         now = runtime.monotonic()
         admitted = list(takewhile(lambda _: self._rate_limit.try_acquire(now), requests))
         self._metrics.client_rpc.inc_many(1.0, len(requests))

@@ -1,4 +1,7 @@
-"""Features that a client agent runs only while its cluster uses them, which the servers announce by a gossip tag."""
+"""Features that a client agent runs only while its cluster uses them.
+
+The servers announce with a gossip tag that such a feature is in use.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -27,11 +30,11 @@ class ClientContext(Protocol):
     key_router: KeyRouter | None
 
     async def call_unmetered(self, method: Method[Request, Reply], request: Request) -> Reply:
-        """Execute a method on a server. Raises `DiscoveryError`."""
+        """Execute an RPC method on a server, bypassing the agent's rate limit and RPC metrics. Raises `DiscoveryError`."""
 
 
 class ClientFeatures:
-    """Runs the `client.py` of each feature whose `client_tag` a live server has."""
+    """Runner of features on a client agent. It runs a feature's `client.py` while a live server has its `client_tag`."""
 
     def __init__(self, features: Iterable[Feature], client: ClientContext) -> None:
         self._client = client

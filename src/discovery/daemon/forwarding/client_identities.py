@@ -48,7 +48,10 @@ _UNUSED_SECONDS: Final = 300.0
 The last known permissions stay stored, for use during an outage.
 """
 _PACING: Final = Pacing(max_retry_seconds=1.0)
-"""Short pauses between retries, so that a token deleted during an outage stops working within a second of its end."""
+"""Pauses between retries of a failed query for permissions.
+
+They are short, so that a token that was deleted during an outage stops working within a second after the outage ends.
+"""
 _GRACE_SECONDS: Final = 5.0
 _MIN_WAIT_SECONDS: Final = 1.0
 
@@ -158,7 +161,11 @@ class ClientIdentityResolver:
     # --- Decisions ---------------------------------------------------------------------------------------------------
 
     def _decide(self, known: _Known | None) -> Identity:
-        """Return the identity of a token, if its expiration and the policy for outages allow that."""
+        """Return the identity to use for a token. `known` is the token's cache entry, or None if it has none.
+
+        Raises `TokenUnknown` if the token has expired. Raises `TokenUnchecked` if no server responds, and neither the cache's TTL
+        nor `acl.down_policy` allows the token.
+        """
         if known is not None and 0 < known.expires <= self._wall_clock():
             raise TokenUnknown
         if known is not None and known.is_connected:

@@ -1,6 +1,6 @@
-"""Permissions of a token from Consul's servers, which do not have the RPC method that returns all of them at once.
+"""Lookup of a token's permissions at Consul's servers, which lack our RPC method that returns all permissions at once.
 
-They cannot report changes either, so the agent asks again after the time for which permissions may be cached.
+Consul's servers cannot report changes of permissions either. So the agent asks again whenever the cache's TTL has passed.
 """
 
 from collections.abc import Iterable

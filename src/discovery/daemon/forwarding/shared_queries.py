@@ -95,7 +95,10 @@ class SharedQueries:
 
 
 def _take_reply(call: _Call) -> Any:
-    """Return the reply. All callers but the last get copies of its lists, which they may empty (`release_in_steps`)."""
+    """Return the reply of a shared call to one of its callers.
+
+    A caller may empty the reply's lists (`release_in_steps`). So each caller except the last one gets copies of these lists.
+    """
     reply = call.task.result()
     if not call.callers or not isinstance(reply, msgspec.Struct):
         return reply

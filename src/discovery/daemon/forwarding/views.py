@@ -6,34 +6,38 @@ changes, and answers `Health.ServiceNodes` itself.
 
 Terms:
 
-- A *view* is the copy of one service's instances, as one set of permissions may see them, with the index of its last change.
-- A *subscription* is the stream from a server that feeds a view. It begins with a *snapshot* of all instances. Then come updates
-  with the changed instances, and heartbeats.
-- A service is *watched* if it gets a blocking query, or a second stale read within 10 s. This starts a view. The view ends after
-  five minutes without reads.
+- A *view* is the copy of one service's instances, with the index of their last change. It has only the instances that one set of
+  permissions may see.
+- A *subscription* is the stream from a server that keeps a view current. The server first sends a snapshot of all instances. Then
+  it sends only the instances that change, and a heartbeat every 2 s.
+- A service is *watched* if it gets a blocking query, or a second stale read within 10 s. The agent then starts a view of the
+  service. The view ends after five minutes without reads.
 
-The rule: a view answers only stale reads and blocking queries, and only if all of these conditions hold.
+The rule: a view answers only stale reads, and blocking queries in the default consistency mode. A request with `?consistent`
+always goes to a server, even if it is a blocking query. A view is *usable* for a request only if all of these conditions hold:
 
-- Its subscription is connected, and the server has not been silent for too long.
-- For a query in the default consistency mode, that server has had recent contact with a leader.
-- The view is at least as new as every reply that this agent has returned for the service. So an index does not go back.
+- The subscription is connected, and has delivered an update or a heartbeat within the last 3 s.
+- Unless the read is stale, the server's last message says that it had heard from the leader less than 2 s earlier.
+- The view is at least as new as every reply that this agent has returned for the service, so that callers do not see the index
+  decrease.
 - The caller's token has the permissions for which the server filters the view. Tokens share a view if both this agent and the
   server find that their permissions are equal.
 
-All other reads are forwarded to a server, so callers get the server's own errors. A blocking query first waits for a short time
-for its view to become usable.
+All other reads are forwarded to a server, so callers get the server's own errors. Before a blocking query is forwarded, it waits
+for its view to become usable: up to 0.5 s if the view is only too old, and up to `performance.rpc_hold_timeout` (7 s by default)
+if one of the first two conditions fails.
 
 An example:
 
 1. A proxy sends a blocking query for `web` with index 40. The agent subscribes, and receives 500 instances at index 40.
 2. Nine more proxies send such queries, with tokens that have the same permissions. All ten wait on the same view.
 3. One instance fails at index 41. The server sends only that instance, and the agent answers all ten queries from the view.
-4. The server fails. The view stops answering, and the next queries keep waiting at the agent.
-5. After a random delay, the agent subscribes at another server from index 41, and the view answers again. If that takes longer
+4. The server fails. The view is no longer usable, and the next queries keep waiting at the agent.
+5. After a random delay, the agent subscribes at another server from index 41, and the view is usable again. If that takes longer
    than `performance.rpc_hold_timeout`, the waiting queries are forwarded.
 
-To forward the queries at once in step 4 would be simpler. But then all agents of the failed server would send all their queries
-to the remaining servers at the same moment.
+It would be simpler to forward the queries at once in step 4. But then all agents of the failed server would send all their
+queries to the remaining servers at the same moment.
 """
 
 import asyncio
@@ -91,9 +95,16 @@ SNAPSHOT_SECONDS = 0.025
 If these reads were forwarded at once, the server would send the same instances twice.
 """
 RETRY_SECONDS = 60.0
-"""Pause before new subscriptions: to any service if a server lacks the method, or to one that exceeded `MAX_INSTANCES`."""
+"""Pause before the agent tries to subscribe again after one of two failures.
+
+If a server does not support subscriptions, the pause applies to all services. If a view has exceeded `MAX_INSTANCES`, the pause
+applies only to that view's service.
+"""
 SPREAD_SECONDS = 2.0
-"""Longest random delay before a lost subscription is resumed. It doubles with each failure in a row, up to eight times that."""
+"""Maximum random delay before a lost subscription is resumed.
+
+The maximum doubles with each consecutive failure, up to eight times this value.
+"""
 SILENCE_SECONDS = 1.5 * HEARTBEAT_SECONDS
 """Time without an update or a heartbeat after which a view is not used."""
 MAX_CONTACT_SECONDS: Final = 2.0
@@ -158,10 +169,10 @@ class _View:
         self.task: asyncio.Task[None] | None = None
 
     async def apply(self, update: ServiceUpdate) -> bool:
-        """Apply an update, and return whether replies from this view change in more than their age. Raises `ViewInvalid`.
+        """Apply an update, and return whether the view now gives different replies. Raises `ViewInvalid`.
 
-        A large update is applied with pauses, and reads see the old instances until it is complete. Unchanged instances stay the
-        same objects.
+        A reply that differs only in its age (`last_contact`) does not count as different. A large update is applied with pauses,
+        and reads see the old instances until it is complete. Unchanged instances stay the same objects.
         """
         if update.is_snapshot or update.nodes or update.removed:
             keys, instances = ([], []) if update.is_snapshot else (self._keys.copy(), self.instances.copy())
@@ -252,7 +263,7 @@ class Views:
         await self._tasks.cancel_all()
 
     def on_server_changed(self) -> None:
-        """Try subscriptions again, because the server may have been upgraded."""
+        """End the pause that began when a server did not support subscriptions, because the current server may support them."""
         if self._retry_at < math.inf:
             self._retry_at = -math.inf
 
@@ -323,9 +334,9 @@ class Views:
         return service
 
     def _is_permitted(self, view: _View, request: ServiceSpecificRequest, identity: Identity) -> bool:
-        """Return whether the server would show this request the same instances as it shows the view.
+        """Return whether the request's token may see exactly the instances that the server sends to this view.
 
-        Return True while the view has no server, because the view's permissions are unknown until its next update.
+        Return True while the view has no working subscription, because its permissions are unknown until the next update.
         """
         if view.status is None or view.status.permissions == identity.authorizer.key:
             return True

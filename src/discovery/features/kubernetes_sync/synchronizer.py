@@ -1,4 +1,7 @@
-"""Synchronization of Kubernetes' Services into the catalog, where their instances are registered on one node.
+"""Synchronization of Kubernetes' Services into the catalog.
+
+All their instances are registered on one catalog node that exists only for this purpose and has no agent. Its name is
+`kubernetes_sync.node_name`, by default `k8s-sync`. In this module, "the node" always means this catalog node.
 
 Several agents may synchronize the same Kubernetes cluster at once, without a lock or a leader. Each has its own copy of
 Kubernetes' objects, and that copy may be outdated. An agent with an old copy must not undo the work of an agent with a newer
@@ -6,22 +9,21 @@ copy.
 
 Terms:
 
-- The mirror is this agent's copy of Kubernetes' objects. A watch updates it, and a refresh lists all objects again.
-- The wanted instances are the instances that the catalog should have according to the mirror.
-- The stored instances are the instances on the node, as this agent last read or wrote them.
-- A round compares the wanted with the stored instances, and writes the differences.
-- A claim is a Service's request for a name in the catalog. It is lost if the name is already in use (`registrations.admit`).
+- The *mirror* is this agent's copy of Kubernetes' objects. A watch updates it, and a *refresh* lists all objects again.
+- The *wanted* instances are the instances that the catalog should have according to the mirror.
+- The *stored* instances are the instances on the node, as this agent last read or wrote them.
 
-Two rules protect newer data. First, each write is a check-and-set, so it fails if another writer has changed the instance since
-this agent read it. Second, if a read of the catalog shows a change by another writer, this agent refreshes its mirror before it
-writes to the instances of that Service. The mirror is then newer than the other writer's change.
+The agent repeatedly compares the wanted with the stored instances, and writes the differences. Two rules protect newer data.
+First, each write is a check-and-set, so it fails if another writer has changed the instance since this agent read it. Second, if
+a read of the catalog shows a change by another writer, this agent refreshes its mirror before it writes to the instances of that
+Service. The mirror is then newer than the other writer's change.
 
 An example with the agents A and B:
 
 1. A pod of the Service `web` is deleted. A's watch reports that, but B's watch hangs.
 2. A removes the pod's instance from the catalog.
-3. B reads the catalog, as it does every `READ_SECONDS`. It finds that another writer has removed an instance that B's mirror
-   still wants.
+3. B reads the catalog, as it does every `READ_SECONDS`. It finds that another writer has removed an instance that is still wanted
+   according to B's mirror.
 4. B does not register the instance again, but refreshes its mirror first. If Kubernetes is unreachable, B waits.
 5. The refreshed mirror no longer has the pod, so B has nothing to write.
 
@@ -59,7 +61,7 @@ _log = logging.getLogger(__package__)
 READ_SECONDS: Final = 30.0
 """Time between two reads of the catalog. A blocking query would return all instances after each of our own writes."""
 _PAUSE_SECONDS: Final = 0.05
-"""Pause after a round, so that several changes accumulate and are written together."""
+"""Pause after each update of the catalog, so that several changes accumulate and are written together."""
 _UNREADY_SECONDS: Final = 10.0
 """Time for which the synchronization must fail before the agent's pod reports that it is not ready.
 
@@ -104,9 +106,10 @@ class Synchronizer:
         self._wanted: dict[Key, Wanted] = {}
         self._admission = Admission({}, set(), {}, set())
         self._lost: set[Claim] = set()
-        """Claims that were lost in the last complete round.
+        """Requests of Services for a catalog name that were refused because the name was in use (see `registrations.admit`).
 
-        Earlier plans within a round do not count, because they may be based on an outdated list of the names in use.
+        Only the last plan of each `_reconcile` call counts. Its earlier plans may be based on an outdated list of the names in
+        use.
         """
         self._node: Node | None = None
         self._own_marks: set[str | int] = set()
