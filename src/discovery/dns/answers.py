@@ -134,11 +134,11 @@ def _create_name(subject: str, kind: str, datacenter: str, zone: Name) -> Name |
 NOT_FOUND: Final = RecordSet(rcode=NXDOMAIN)
 NO_DATA: Final = RecordSet()
 LOOKUP_FAILED: Final = RecordSet(rcode=SERVFAIL)
-"""The catalog could not be read."""
+"""Result if the catalog could not be read."""
 UNRESOLVED: Final = RecordSet(rcode=SERVFAIL, authoritative=False, recursion_available=True)
-"""No recursor resolved the name."""
+"""Result if no recursor has resolved the name."""
 REJECTED: Final = RecordSet(rcode=REFUSED, authoritative=False)
-"""The name is outside the zones, and no recursor is configured."""
+"""Result for a name outside the agent's zones, if no recursor is configured or the client has not asked for recursion."""
 UNSUPPORTED: Final = RecordSet(rcode=NOTIMP)
 
 
@@ -157,7 +157,10 @@ def soa_record(owner: Name, zone: Name, options: DnsOptions, serial: int) -> Rec
 
 
 def text_record(name: Name, key: str, value: str, ttl: int) -> Record:
-    """Return a pair of node metadata in the format of RFC 1464, or only the value if the key begins with `rfc1035-`."""
+    """Return a TXT record for one entry of node metadata.
+
+    Its text is `key=value` (RFC 1464), or only `value` if `key` begins with `rfc1035-`.
+    """
     text = value if key.lower().startswith(_VERBATIM_KEY_PREFIX) else f"{_escape_key(key)}={value.replace('`', '``')}"
     raw = text.encode()
     chunks = [raw[start : start + _MAX_STRING_BYTES] for start in range(0, len(raw), _MAX_STRING_BYTES)] or [b""]

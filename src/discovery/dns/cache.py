@@ -88,9 +88,9 @@ class CachedResponse:
 
 
 class ResponseCache:
-    """Cached responses by the bytes of the query without its id. The least recently used are evicted first.
+    """Cache of responses. The key is the bytes of the query without its id. The least recently used are evicted first.
 
-    `holds_lease` returns whether this server is the leader, and may use responses with `leader_only`.
+    `holds_lease` returns whether this server holds the leader's lease, without which `leader_only` responses are not served.
     """
 
     def __init__(self, holds_lease: Callable[[], bool], *, max_entries: int, max_bytes: int) -> None:

@@ -23,7 +23,10 @@ _CLIENT_SUBNET: Final = b"\0\x08"
 
 
 class NormalizedQuery(NamedTuple):
-    """Cache key of a query, and its name as the client wrote it: labels with their lengths, without the final zero byte."""
+    """Cache key of a query, and the queried name in the client's letter case.
+
+    `name` is in wire format (each label follows its length), without the final zero byte.
+    """
 
     key: bytes
     name: bytes
@@ -70,6 +73,6 @@ def _has_subnet(opt: bytes) -> bool:
 
 
 def restore_case(response: bytes, name: bytes) -> bytes:
-    """Write the client's spelling of the name into a cached response without id."""
+    """Return the cached `response` (without id), with the name in its question replaced by the client's spelling, `name`."""
     end = _NAME_OFFSET + len(name)
     return response if response[_NAME_OFFSET:end] == name else response[:_NAME_OFFSET] + name + response[end:]

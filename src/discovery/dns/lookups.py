@@ -1,23 +1,25 @@
-"""Resolution of DNS queries: reads the catalog, and calls recursors for host names in other zones.
+"""Resolution of DNS queries: turns a name such as `web.service.consul` into the addresses of healthy instances.
 
-Finding the records of a healthy service is easy. The hard part is the response when there are none, because resolvers cache
-negative responses and draw conclusions from them.
+For that name, the steps are:
 
-Terms:
+1. `names.py` turns the name into a *lookup*, which says what is asked for: here, the healthy instances of `web`.
+2. `Resolver` reads the instances of `web` with their checks from the catalog. By default any server may reply (`allow_stale`). If
+   that server's last contact with the leader is older than `max_stale`, the read is repeated at the leader.
+3. Instances with a critical check are dropped, and with `only_passing` also those with a warning. If the service has a panic
+   threshold and too few instances remain, unhealthy ones are returned too (`model/panic_threshold.py`).
+4. `answers.py` builds the records from the instances' addresses. They are returned with the watch of the read, so that the
+   response can be cached until the instances change.
 
-- A *lookup* is the meaning of a name, such as "the healthy instances of `web`" (`names.py`).
-- A *zone* is a domain that this agent answers for, such as `consul.`. A *recursor* is another DNS server, for all other names.
-- An *alias* is a CNAME record. A node or instance gets one if its address is a host name.
-- *NXDOMAIN* says that a name does not exist, and neither does any name below it (RFC 8020). *No data* (NOERROR without records)
-  says only that the name has no records of the queried type.
+If an address is a host name, its record is an *alias* (CNAME). Aliases are followed through the catalog within the agent's
+*zones* (its own domains, such as `consul.`), and otherwise through *recursors* (other DNS servers). The last name of the chain
+decides the response code (RFC 6604).
 
-The rules:
+The hard part is the response without records, because resolvers cache it and draw conclusions from it:
 
-- A name is NXDOMAIN only if no name below it exists. Negative responses have the SOA record of their zone (RFC 2308).
+- *NXDOMAIN* says that a name does not exist, and neither does any name below it (RFC 8020). So if a name below exists, the
+  response is *no data* (NOERROR without records), which says only that the name has no records of the queried type. Both
+  responses have the SOA record of their zone (RFC 2308).
 - If the catalog cannot be read, the response is SERVFAIL, never NXDOMAIN, because resolvers would cache NXDOMAIN.
-- Aliases are followed, through the catalog or the recursors. The last name of the chain decides the response code (RFC 6604).
-- Reads are stale by default (`allow_stale`): any server may reply. If its last contact with the leader is older than `max_stale`,
-  the read is repeated at the leader.
 
 Example: `web` has the tag `eu.v2`, and a client wants `eu.v2.web.service.consul`. Its resolver asks for one more label at a time.
 
@@ -26,8 +28,8 @@ Example: `web` has the tag `eu.v2`, and a client wants `eu.v2.web.service.consul
 3. The response is "no data". It may be cached in this agent until the result of either read changes.
 4. The resolver continues with `eu.v2.web.service.consul`, and gets the addresses.
 
-Responding with NXDOMAIN whenever there are no records would not work: the resolver would stop at step 1, and tell its client that
-the full name does not exist.
+Responding with NXDOMAIN whenever there are no records would not work: the resolver would stop at `v2.web.service.consul`, and
+tell its client that the full name does not exist.
 """
 
 import asyncio
@@ -168,7 +170,7 @@ class _WatchPair(msgspec.Struct, frozen=True):
 
 
 class Resolver:
-    """Resolver of names within the agent's zones, and of addresses. `rng` shuffles the records."""
+    """Resolver of names within the agent's zones, and of reverse lookups of IP addresses. `rng` shuffles the records."""
 
     def __init__(
         self,
@@ -210,7 +212,7 @@ class Resolver:
             return LookupResult(LOOKUP_FAILED)
 
     async def _look_up(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
-        """Return the records of the queried name itself, or a negative response with its SOA record."""
+        """Return the records of the queried name without following aliases, or a negative response with an SOA record."""
         try:
             result = await self._find_records(query, lookup, client)
         except DiscoveryError as error:
@@ -251,7 +253,7 @@ class Resolver:
         return soa_record(lookup.network if isinstance(lookup, ReverseLookup) else zone, zone, self._options, int(runtime.time()))
 
     def _find_zone(self, query: Query) -> Name:
-        """Return the domain of the names in the response to `query`."""
+        """Return the zone to use for names in the response: the zone that contains the queried name, or else the primary zone."""
         return self._zones.find(query.name) or self._zones.primary
 
     # --- Catalog reads -----------------------------------------------------------------------------------------------

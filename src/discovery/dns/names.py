@@ -83,7 +83,7 @@ class NxDomain(msgspec.Struct, frozen=True):
 
 
 class NoData(msgspec.Struct, frozen=True):
-    """Name without records that exists if its datacenter does, such as `service.dc2.consul`."""
+    """Name that only leads to other names and has no records, like `service.dc2.consul`. It exists if its datacenter does."""
 
     datacenter: str = ""
 
@@ -180,9 +180,10 @@ def _build_lookup(keyword: bytes, subject: Name, locality: Name) -> Lookup:
 
 
 def _parse_datacenter(locality: Name) -> str | None:
-    """Return the datacenter of `[<datacenter>]` or `[default.ns][.default.ap][.<datacenter>.dc]`, with the pairs in any order.
+    """Return the datacenter that the labels after the keyword name, as in `web.service.dc2.consul`. Empty means the agent's own.
 
-    Return None for all other labels: there are no further namespaces or partitions, and no peers.
+    The labels are `[<datacenter>]`, or the pairs `default.ns`, `default.ap` and `<datacenter>.dc`, each optional and in any
+    order. Return None for all other labels, because other namespaces, other partitions and peers are not supported.
     """
     if len(locality) <= 1:
         return b"".join(locality).decode()

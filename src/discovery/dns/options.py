@@ -39,11 +39,11 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
         return self.use_cache or self.serve_stale_for > 0
 
     def find_udp_limit(self, client: str) -> int:
-        """Return the size in bytes of the largest response over UDP to the IP address `client`.
+        """Return the maximum size in bytes of a UDP response to the IP address `client`.
 
-        An attacker can send queries with the address of a victim as their source, who then receives the larger responses. So
-        clients with a public address receive at most the size that RFC 9715 recommends. Others may receive more, because some
-        of them, such as HAProxy, do not repeat a truncated query over TCP.
+        An attacker can forge a victim's address in small queries, so that the victim is flooded with large responses. So the
+        limit for public addresses is low, by default the size that RFC 9715 recommends. Private addresses have a separate limit
+        that can be higher, because some clients, such as HAProxy, do not retry over TCP after a truncated response.
         """
         return self.udp_size_limit if is_public(client) else self.udp_size_limit_private
 

@@ -208,5 +208,5 @@ async def _exchange_tcp(server: Address, query: bytes) -> bytes:
 
 
 def _create_quota(total: int) -> ClientQuota:
-    """Return a limit of which one client may use a quarter."""
+    """Return a quota of `total` slots, of which one client may use at most a quarter."""
     return ClientQuota(total, max(1, total // 4))

@@ -28,7 +28,7 @@ from .interfaces import Catalog, CatalogReply, QueryT
 
 CACHED_METHODS: Final = frozenset({methods.HEALTH_SERVICE_NODES, methods.CATALOG_NODE_SERVICES, INTERNAL_VIRTUAL_IP})
 REPEAT_SECONDS: Final = 1.0
-"""A reply is cached only if the same lookup occurs twice within this time."""
+"""Maximum time between two equal lookups for them to count as repeated. Only replies to repeated lookups are cached."""
 IDLE_SECONDS: Final = 10.0
 """Time without lookups after which the cache drops a reply."""
 WAIT_SECONDS: Final = 2.0

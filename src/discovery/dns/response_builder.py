@@ -32,9 +32,9 @@ T = TypeVar("T")
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """Limits of the answer section (records) and of the message (bytes).
+    """Maximum number of answers in a response, and its maximum size in bytes.
 
-    `plain_udp` means UDP without EDNS. `reduced` means that the client accepts more bytes than the server sends.
+    `plain_udp` means UDP without EDNS. `reduced` means that `size` is the server's own limit, and the client would accept more.
     """
 
     max_answers: int
@@ -89,7 +89,10 @@ def is_truncation_reported(record_set: RecordSet, options: DnsOptions, limits: L
 
 
 def sample(items: Sequence[T], count: int, rng: random.Random) -> list[T]:
-    """Return `count` of `items` in random order. `Random.sample` takes longer than the rest of a cached response."""
+    """Return `count` of `items`, chosen and ordered at random.
+
+    `Random.sample` is not used, because it takes longer than all other work for a cached response.
+    """
     remaining, selected = list(items), []
     for size in range(len(items), len(items) - count, -1):
         selected.append(remaining.pop(math.floor(rng.random() * size)))
@@ -97,7 +100,7 @@ def sample(items: Sequence[T], count: int, rng: random.Random) -> list[T]:
 
 
 def _select_groups(record_set: RecordSet, limits: Limits, rng: random.Random) -> tuple[Sequence[RecordGroup], bool]:
-    """Choose the record groups for one response. Also return whether `limits` has let all groups in, up to `max_groups`."""
+    """Choose the record groups for one response. Also return False if `limits.max_answers` has excluded some, else True."""
     available = min(len(record_set.groups), record_set.max_groups or len(record_set.groups))
     count = min(available, limits.max_answers) if record_set.allow_partial else available
     groups = sample(record_set.groups, count, rng) if record_set.shuffled else record_set.groups[:count]
@@ -147,10 +150,11 @@ def _trim(query: Query, response: Response, size: int, *, compress: bool) -> boo
 
 
 def _count_fitting(size_with: Callable[[int], int], count: int, limit: int) -> int:
-    """Return the largest number of answers, up to `count`, with which a response has at most `limit` bytes.
+    """Return the largest number of answers, up to `count`, that fit into `limit` bytes.
 
-    Answers usually have similar sizes. Estimates then need fewer trials than a binary search, because each one encodes the
-    response. Every third trial halves the range, for answers of different sizes.
+    `size_with(n)` encodes the response with n answers and returns its size, so each trial is slow. Answers usually have similar
+    sizes, so interpolation needs fewer trials than a binary search. In case the sizes differ, every third trial halves the range
+    instead.
     """
     fitting, fitting_size = 0, 0
     excessive, excessive_size = count + 1, 0

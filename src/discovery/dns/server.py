@@ -96,7 +96,10 @@ class ServeStaleResolver:
         self._ttl = ttl
         self._clock = clock
         self._recheck_at: BoundedMap[Hashable, float] = BoundedMap(MAX_REPLIES)
-        """Time until which stale data is served without a new read, by the datacenter or name whose lookup has failed."""
+        """For each recently failed lookup, the time until which stale data is served without trying the catalog again.
+
+        The key is the datacenter for lookups of nodes and services, and the queried name for all other lookups.
+        """
 
     async def resolve(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
         # Other names are sources of their own, because a prepared query or an alias may have failed in any datacenter.
@@ -155,7 +158,8 @@ class _Configuration(msgspec.Struct, frozen=True):
     def normalize_query(self, packet: bytes) -> NormalizedQuery | None:
         """Return the cache key of a query, or None if its response must not be cached.
 
-        Without compression all owner names repeat the client's spelling, so that each spelling needs a response of its own.
+        The key ignores the letter case of the name, unless name compression is disabled. Each record then repeats the name as the
+        client wrote it, so each spelling needs its own cached response.
         """
         return normalize_query(packet, ignore_case=not self.options.disable_compression)
 
@@ -194,7 +198,7 @@ class DnsServer:
         self._connections = Connections(self, limit=options.max_tcp_connections)
         self._tasks = BackgroundTasks()
         self._waiting: Counter[str] = Counter()
-        """Number of lookups that wait for the scheduler, by client."""
+        """For each client, the number of its lookups that wait for the scheduler to give them processor time."""
         self._limited_log = RateLimitedLog(_log)
         self.addresses: list[tuple[str, int]] = []
         self.malformed = 0
@@ -462,7 +466,7 @@ class DnsServer:
     def _cache_response(
         self, config: _Configuration, cache: ResponseCache, key: bytes, query: Query, result: LookupResult, *, tcp: bool
     ) -> bytes:
-        """Add the result of a lookup to the cache, and return a first response without its id."""
+        """Cache the response for `result`, and return one encoding of it, without the query id, for the current query."""
         assert result.watch is not None
         shuffled = shuffle_response(query, result.record_set, config.options, self._rng, tcp=tcp)
         encode = (
@@ -497,7 +501,7 @@ class DnsServer:
 
 
 def _find_alias_into_zones(packet: bytes, zones: Zones) -> AliasLookup | None:
-    """Return a lookup if the response of a recursor has an alias whose target only this agent can resolve."""
+    """Return an `AliasLookup` if a recursor's response (`packet`) has a CNAME that points into this agent's zones, else None."""
     # Decoding is slow, and few responses contain the name of a zone.
     if not any(zone and encode_name(zone[:1])[:-1].lower() in packet.lower() for zone in (zones.primary, zones.alternative)):
         return None

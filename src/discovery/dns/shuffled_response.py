@@ -25,7 +25,7 @@ _MAX_GROUPS: Final = 1000
 
 
 class ShuffledResponse:
-    """Encoder of responses with `count` of `answers` in random order, between `head` and `tail`.
+    """Encoder of responses that consist of the bytes `head`, `count` randomly chosen `answers`, and the bytes `tail`.
 
     For SRV answers, `addresses` has the address record of each target, without the owner name. Otherwise it is empty.
     """
@@ -43,7 +43,7 @@ class ShuffledResponse:
         self._rng = rng
 
     def encode(self) -> bytes:
-        """Return a complete response, with the id of the first query."""
+        """Return a complete response with a new random order. It has the id of the query for which this encoder was created."""
         if not self._addresses:
             return self._head + b"".join(sample(self._answers, self._count, self._rng)) + self._tail
         response, additional = self._head, b""
@@ -81,7 +81,7 @@ def shuffle_response(
 
 
 def _can_shuffle(record_set: RecordSet) -> bool:
-    """Return whether a response consists of random groups and nothing else."""
+    """Return whether `record_set` suits this module: its groups vary between responses, and it has no other records."""
     return (
         record_set.has_variants
         and len(record_set.groups) <= _MAX_GROUPS

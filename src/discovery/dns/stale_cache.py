@@ -66,7 +66,7 @@ class _Entry(msgspec.Struct):
 
 
 class StaleCache:
-    """Catalog that reads through `catalog` and stores the replies. `cached_replies` is a catalog with the stored replies only."""
+    """Wrapper of `catalog` that stores its replies. During an outage, lookups read them through `cached_replies`."""
 
     def __init__(self, catalog: Catalog, clock: Callable[[], float]) -> None:
         self._catalog = catalog

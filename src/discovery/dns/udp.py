@@ -74,9 +74,10 @@ class UdpListener:
 
 
 class WildcardListener(UdpListener):
-    """Listener on a socket that is bound to all addresses.
+    """Listener on a socket that is bound to all addresses. It responds from the address to which the query was sent.
 
-    Its clients are tuples of host, address, and ancillary data with the destination of the query.
+    It represents a client as a tuple: its IP address, its socket address, and the `sendmsg` ancillary data that sets the source
+    address of the response.
     """
 
     def __init__(self, udp: socket.socket, handler: QueryHandler) -> None:

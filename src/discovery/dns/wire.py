@@ -63,7 +63,7 @@ _MAX_POINTER_OFFSET: Final = 0x4000
 _QUESTION_POINTER: Final = (_POINTER | HEADER.size).to_bytes(2)
 _CLIENT_SUBNET: Final = 8
 _ADDRESS_BYTES: Final = {0: 0, 1: 4, 2: 16}
-"""Size of an address by the family in a client subnet (RFC 7871). Family 0 means that there is no subnet."""
+"""Maps the address family in an EDNS client subnet (RFC 7871) to the size of its addresses. Family 0 means no subnet."""
 _DATA_BYTES: Final = {A: 4, AAAA: 16}
 """Size of the data in address records."""
 
@@ -366,7 +366,7 @@ def encode_fields(record: Record, data_size: int) -> bytes:
 
 
 def encode_opt(edns: Edns, scoped: bool) -> bytes:
-    """Encode the OPT record of a response. `scoped`: the records were selected for the client's subnet."""
+    """Encode the OPT record of a response. `scoped` tells whether the records were selected for the client's subnet."""
     option = b""
     if edns.subnet:
         family, source = edns.subnet[:2], edns.subnet[2]
@@ -382,7 +382,7 @@ def encode_error(packet: bytes, rcode: int) -> bytes:
 
 
 def encode_truncated(query: Query, response: bytes) -> bytes:
-    """Return the response of another server without its records. The client then repeats the query over TCP."""
+    """Return a recursor's `response` without records and marked as truncated (TC), so that the client retries over TCP."""
     flags = int.from_bytes(response[2:4]) | TC
     return encode_response(query, Response(flags=flags, answer=[], authority=[], additional=[]))
 

@@ -25,7 +25,7 @@ _SECRET_PARAMS: Final = ("token", "code")
 """Query parameters whose values are hidden in the audit log. `code` is the login code from an OpenID Connect provider."""
 _HIDDEN: Final = "<hidden>"
 _is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*(\?(?!.*(?i:token|code=))[\w.=&~-]+)?", re.ASCII).fullmatch
-"""Matches a target that has no secret and needs no escapes."""
+"""Function that matches a request target (path and query string) that has no secret, and can be logged without escaping."""
 _NOT_CHECKED: Final = {"accessor_id": "", "description": "token was not checked"}
 
 
@@ -84,7 +84,7 @@ class AuditLog:
         return request.head.token or self._api.access.tokens.default
 
     def finish(self, event: AuditEvent, status: int) -> None:
-        """Write `event`, unless it was written before. Status 0: the request ended without a response."""
+        """Write `event` with the response's `status`, unless it was written before. `status` is 0 if no response was sent."""
         if event not in self._unfinished:
             return
         del self._unfinished[event]
@@ -108,7 +108,7 @@ class AuditLog:
         self._write(msgspec.json.encode({"created_at": now, "event_type": "audit", "payload": payload}).decode())
 
     def finish_all(self) -> None:
-        """Write the events of the requests that a stop has interrupted."""
+        """Write the events of all unfinished requests, when the server stops."""
         for event in list(self._unfinished):
             self.finish(event, 0)
 

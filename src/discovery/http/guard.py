@@ -36,7 +36,7 @@ class RequestGuard:
         """Whether callers can skip `admits`, because no request limit, blocked endpoint or list of writers is configured."""
 
     def find_refusal(self, method: str, route: Route, path: str, remote: str) -> str | None:
-        """Return the text of status 403 if the configuration forbids a request. `path` is decoded."""
+        """Return the error text for a 403 if the configuration forbids a request, else None. `path` is percent-decoded."""
         options = self._options
         if options.block_endpoints and route.is_blocked(path.removeprefix(route.path), options.block_endpoints):
             return "Endpoint is blocked by agent configuration"
@@ -46,9 +46,10 @@ class RequestGuard:
         return None
 
     def admits(self, method: str, route: Route | None, path: str, remote: str) -> bool:
-        """Return whether the fast path may answer a request, and count it if so.
+        """Return whether the fast path may answer a request. If so, count the request against the rate limit.
 
-        A cached response needs no `route`: it has passed `find_refusal`, and each configuration has its own cache.
+        `route` is None for a cache hit. It needs no check for blocked endpoints: the response was cached only after its request
+        had passed `find_refusal`, and a new configuration starts with an empty cache.
         """
         if route is not None and self.find_refusal(method, route, path, remote) is not None:
             return False

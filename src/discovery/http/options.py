@@ -12,7 +12,7 @@ DEFAULT_BODY_SIZE = 512 * KIB
 
 
 class HttpOptions(HttpConfig, frozen=True, kw_only=True):
-    """The section `http_config` with the other options that `HttpServer.reconfigure` replaces. Durations are in seconds."""
+    """Options that `HttpServer.reconfigure` replaces: the section `http_config` and related options. Durations are in seconds."""
 
     limits: Limits = Limits()
     """The configuration section `limits`. A reload does not change its `client_request_rate`, which is read only at the start."""
@@ -62,9 +62,10 @@ class HttpOptions(HttpConfig, frozen=True, kw_only=True):
         return _is_in_networks(client_address, self.allow_write_http_from)
 
     def limit_wait(self, requested_ns: int) -> int:
-        """Return the nanoseconds for which a blocking query may wait at a server or in a cache.
+        """Return the wait time to put into a blocking query, in nanoseconds: `requested_ns`, limited to `max_query_time`.
 
-        0 leaves the choice to the server, whose `default_query_time` applies unless this agent has its own.
+        If `requested_ns` is 0, use `default_query_time`. If this agent's options do not change the usual default, return 0
+        instead, so that the server applies its own `default_query_time`.
         """
         if requested_ns <= 0 and self.default_query_time == DEFAULT_WAIT_SECONDS <= self.max_query_time:
             return 0

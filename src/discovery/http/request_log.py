@@ -22,7 +22,7 @@ _LINES_PER_SECOND: Final = 100
 _FAILURES_AT_ONCE: Final = 10
 _MAX_TEXT_LENGTH: Final = 256
 _PATHS_WITHOUT_SECRETS: Final = ("/v1/kv/", "/v1/health/", "/v1/session/", "/v1/status/")
-"""Paths whose error texts are logged. Those of other paths may quote a secret from the request."""
+"""Paths for which the text of an error is logged. For other paths it is not, because it may quote a secret from the request."""
 FAILURES: Final = frozenset({403, 429, *range(500, 600)})
 """Statuses that an operator may have to act on."""
 
@@ -40,7 +40,7 @@ class RequestLog:
         """Requests in the current second."""
 
     def admit(self) -> bool:
-        """Count a request, and return whether the rate limit allows a call of `finished` for it."""
+        """Count a request, and return whether the limit of lines per second allows logging it with `finished`."""
         now = runtime.monotonic()
         if now >= self._second_ends:
             if self._count > _LINES_PER_SECOND:

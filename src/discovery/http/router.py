@@ -75,19 +75,20 @@ def list_routes(schema: Schema) -> list[Route]:
 
 
 class NotLoaded(Exception):
-    """The answer depends on the routes of `feature`. Call `Router.load`, and ask again."""
+    """Error for a path that may belong to `feature`, whose routes are not imported yet. Call `Router.load`, and try again."""
 
     def __init__(self, feature: Feature) -> None:
         self.feature = feature
 
 
 class Router:
-    """Routes of the core, and of those of `features` that were needed so far."""
+    """Table of the core's routes. The routes of each of `features` are added when a request first needs them."""
 
     def __init__(self, features: Iterable[Feature] = ()) -> None:
         self._exact: dict[str, Route] = {}
         self._with_subpath: dict[str, list[Route]] = {}
-        """Routes that match all paths below theirs, by resource prefix. The most specific one is first."""
+        """Routes that match all paths below their own, most specific first. The key is the path's first two segments (`/v1/kv/`).
+        """
         self._unloaded = list(features)
         self._unloaded_paths = tuple(path for feature in self._unloaded for path in feature.paths)
         self._with_pages = next((feature for feature in self._unloaded if feature.home), None)
@@ -104,7 +105,10 @@ class Router:
                 self._exact[route.path] = route
 
     async def load(self, feature: Feature) -> None:
-        """Add the routes of `feature`. Raises `ImportError`, `OSError`, and `ValueError` for a route that it cannot have."""
+        """Import and add the routes of `feature`. Raises `ImportError` or `OSError` if the import fails.
+
+        Raises `ValueError` if a route streams, or is not below the feature's `paths`.
+        """
         module = await load_module(f"{feature.package}.http")
         if feature not in self._unloaded:
             return

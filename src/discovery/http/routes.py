@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 Handler = Callable[[RequestContext], Awaitable["Reply | StreamResponse"]]
 Rule = Callable[[RequestContext], Awaitable[None]]
-"""Raises `PermissionDenied` or `TokenUnknown` unless the request may be handled. See `endpoints/access.py`."""
+"""Access rule of a route: a function that raises `PermissionDenied` or `TokenUnknown` to refuse a request.
+
+See `endpoints/access.py`.
+"""
 
 CATALOG_READS: Final = (
     "/v1/catalog/nodes", "/v1/catalog/node/", "/v1/catalog/services", "/v1/catalog/service/", "/v1/catalog/node-services/",
@@ -45,7 +48,8 @@ class Route(msgspec.Struct, frozen=True):
     streams: bool = False
     """Whether a handler of this route receives the body or sends the response in parts. Routes of features must not set this."""
     lists: tuple[str, ...] = ()
-    """Parameters that may have several values here, although other routes refuse that."""
+    """Query parameters that may be repeated with different values at this route, although other routes refuse such a repetition.
+    """
     originals: tuple[str, ...] = ()
     """For a route that Consul 1.8.7 lacks: the paths of Consul's routes that show the same data or have the same effect.
 
@@ -74,7 +78,7 @@ class Route(msgspec.Struct, frozen=True):
 
 
 def without_namespaces(*routes: Route) -> tuple[Route, ...]:
-    """Return `routes` with `refuses_namespace`."""
+    """Return copies of `routes` that refuse requests which name a namespace."""
     return tuple(msgspec.structs.replace(route, refuses_namespace=True) for route in routes)
 
 

@@ -59,7 +59,7 @@ _CONDITIONS: Final = frozenset({"cas", "acquire", "release"})
 _UNQUOTED: Final = "/$&+,:;=@!*'()~"
 
 FoundRoute = tuple[Route, str, str, str]
-"""Route, path, its part after the path of the route, and query string."""
+"""Result of routing: the route, the request's path, the part of that path after the route's path, and the query string."""
 
 
 class HttpServer:
@@ -263,7 +263,10 @@ class HttpServer:
         return EncodedResponse(data, keep_alive, (large_body,) if large_body else reply.parts if with_body else (), cached)
 
     async def _process(self, request: HttpRequest, found: FoundRoute | Reply | None) -> Reply | StreamResponse:
-        """Check the access rules, call the handler of `request`, and return its reply. `found` is None if not known yet."""
+        """Check the access rule, call the handler of `request`, and return its reply.
+
+        `found` is the result of `_find_route`, or None if the route still has to be found.
+        """
         while found is None:
             try:
                 found = self._find_route(request)
@@ -311,7 +314,10 @@ class HttpServer:
         return self._record(reply, request, route, context, started)
 
     async def _wait(self, route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:
-        """Execute a blocking query. Return the current value as soon as its permissions change or the server stops."""
+        """Run the handler of a blocking query.
+
+        If the token's permissions change or the server stops meanwhile, interrupt the handler, and run it again without waiting.
+        """
         if self._connections is None or not self._connections.is_stopping:
             # Some blocking queries wait in this agent, where the server does not end them.
             async with interrupted_by(partial(self._on_end_of_wait, context.token)):
@@ -322,7 +328,7 @@ class HttpServer:
         return await handler(context)
 
     def _on_end_of_wait(self, token: str, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` at a stop, and when the permissions of `token` change. Return a function that cancels this."""
+        """Call `callback` when the server stops or the permissions of `token` change. Return a function that unregisters it."""
         unwatch = self.api.identities.on_change(token, callback)
         self._waiting.add(callback)
 
@@ -396,7 +402,11 @@ class HttpServer:
         return route, path, subpath, query
 
     def _find_api_route(self, path: str, method: str) -> tuple[Route, str] | None:
-        """Return the route and the rest of `path`. A service can be read even if its ID is that of an action, like `register`."""
+        """Return the route for `path` and the part of `path` after the route's own path, or None if no route matches.
+
+        `GET /v1/agent/service/register` reads the service with the ID `register` if one exists, although that path has a route
+        for PUT. The same holds for the other actions below `/v1/agent/service/`.
+        """
         found = self._router.find(path)
         if found is not None and method == "GET" and method not in found[0].methods and path.startswith(_AGENT_SERVICE):
             service_id = path.removeprefix(_AGENT_SERVICE)
@@ -453,7 +463,7 @@ def _reply_without_handler(route: Route, method: str) -> Reply:
 
 
 def _redirect(path: str, query: str, method: str) -> Reply:
-    """Redirect a read. Refuse a write, because the new path may name other objects than the client has meant."""
+    """Redirect a read to `path`. Refuse a write instead, because the new path may name an object that the client did not mean."""
     location = quote(path, safe=_UNQUOTED)
     if method not in SAFE_METHODS:
         return text_reply(400, f"Invalid path: a write is not redirected. If you mean {location}, send the request there.")

@@ -28,10 +28,17 @@ class BridgedConnection(Protocol):
     """Connection that hands requests to aiohttp."""
 
     async def respond_through_aiohttp(self, aiohttp_request: BaseRequest) -> bool:
-        """Process the request that was handed to aiohttp. Return whether the connection remains open."""
+        """Run the handler of the current request and send the response. Return whether the connection remains open.
+
+        `aiohttp_request` is aiohttp's object for the same request, through which the handler can read the body or stream a
+        response.
+        """
 
     def on_aiohttp_close(self) -> None:
-        """Handle a close by aiohttp: close the connection if aiohttp has a request, and otherwise only detach aiohttp."""
+        """React when aiohttp closes its transport.
+
+        Close the client's connection if aiohttp is processing a request. Otherwise only drop the `AiohttpBridge`.
+        """
 
     def write(self, data: bytes) -> None: ...
 
@@ -40,7 +47,7 @@ class BridgedConnection(Protocol):
 
 
 class LazyServer:
-    """Protocol factory of aiohttp. The first request creates it, because importing aiohttp would delay the start."""
+    """Holder of the `aiohttp.web.Server`, which is created on first use, because importing aiohttp would delay the start."""
 
     def __init__(self, idle_timeout: float, tasks: BackgroundTasks) -> None:
         self._idle_timeout = idle_timeout
@@ -80,7 +87,7 @@ class _WaitingProtocol(asyncio.Protocol):
         self._writing_paused = False
 
     def replay(self, protocol: asyncio.Protocol) -> None:
-        """Pass the events to the protocol that has taken over the transport, and continue reading."""
+        """Pass the buffered data and any pause of writing on to `protocol`, which replaces this stand-in, and resume reading."""
         if self._writing_paused:
             protocol.pause_writing()
         if self._received and not self._transport.is_closing():
@@ -129,7 +136,7 @@ class AiohttpBridge(asyncio.Transport):
         self._protocol.resume_writing()
 
     def release(self) -> None:
-        """End the protocol, and cancel the request that it processes. The connection may remain open."""
+        """Tell aiohttp that its connection is lost, so that it cancels its request. The real socket may remain open."""
         self._is_closing = True
         asyncio.get_running_loop().call_soon(self._protocol.connection_lost, None)
 
@@ -170,7 +177,11 @@ async def _respond(request: BaseRequest) -> bool:
 
 
 def encode_start(request: HttpRequest, *, has_complete_body: bool) -> bytes:
-    """Return a head for aiohttp, which describes only the connection and the body, and the received part of the body."""
+    """Return the first bytes to feed to aiohttp for `request`: a minimal head, followed by the body as far as it has arrived.
+
+    The head states only the method, the HTTP version, whether to keep the connection open, and the length or chunking of the
+    body.
+    """
     head = request.head
     connection = b"keep-alive" if head.keep_alive else b"close"
     if has_complete_body:
@@ -183,7 +194,7 @@ def encode_start(request: HttpRequest, *, has_complete_body: bool) -> bytes:
 
 
 def encode_part(request: HttpRequest, part: bytes, *, is_last: bool) -> bytes:
-    """Encode a further part of an incomplete body."""
+    """Return the bytes to feed to aiohttp for the next `part` of the body: a chunk if the body is chunked, else `part` itself."""
     if not request.head.is_chunked:
         return part
     return (b"%x\r\n%b\r\n" % (len(part), part) if part else b"") + (_LAST_CHUNK if is_last else b"")

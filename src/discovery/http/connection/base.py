@@ -152,12 +152,12 @@ class BaseConnection(asyncio.Protocol, ABC):
 
     @abstractmethod
     def _on_deadline(self) -> None:
-        """Refuse the request, close the connection, or set another deadline."""
+        """Handle an expired deadline. A subclass refuses the request, closes the connection, or sets another deadline."""
 
     # --- Flow control ------------------------------------------------------------------------------------------------
 
     def _count_memory(self, size: int) -> None:
-        """Report `size` bytes of buffers to the budget, which may abort this connection."""
+        """Tell the shared memory budget that this connection buffers `size` bytes. The budget may abort the connection."""
         self._counted_bytes = size
         self._budget.update(self, size)
 

@@ -105,7 +105,7 @@ Response: TypeAlias = "EncodedResponse | StreamResponse"
 
 
 class ConnectionLimits:
-    """Limits that the connections of all listeners share. `exceeded` counts the connections that `quota` refuses."""
+    """Limits that the connections of all listeners share. `exceeded` is the metric of connections refused for being too many."""
 
     def __init__(self, exceeded: Counter) -> None:
         self.exceeded = exceeded
@@ -182,7 +182,7 @@ class Connection(BaseConnection):
         self._fast_path = shared.fast_path
         self._guard = shared.guard
         self._is_admitted = True
-        """Whether the connection is within the limit for its client."""
+        """False if the connection exceeds the limit on open connections, so that its first request gets a 429."""
         self._quota: ClientQuota | None = None
         """Quota in which the connection is counted."""
         self._body_bytes = 0
@@ -210,7 +210,7 @@ class Connection(BaseConnection):
         """Decoder for the body of the current request, while that body is still arriving."""
         self._blocking_query: BlockingQuery | None = None
         self._refreshing_for: Subscribers | None = None
-        """Blocking queries that will receive the response to the request in progress."""
+        """Blocking queries of other connections that wait for the same data, and will share the current response."""
         self._aiohttp: AiohttpBridge | None = None
         self._aiohttp_busy = False
         """Whether aiohttp processes the request in progress."""
@@ -352,7 +352,7 @@ class Connection(BaseConnection):
             self._guard.audit.finish(event, status)
 
     async def _audit(self, audit: AuditLog, request: HttpRequest, pending: Awaitable[Response]) -> Response:
-        """Return the response of a handler, after its event was written."""
+        """Await the handler's response (`pending`), write the request's audit event, and then return the response."""
         event, self._event, status = self._event or audit.begin(request), None, 0
         try:
             await audit.identify(event)
@@ -400,7 +400,7 @@ class Connection(BaseConnection):
         self._process(data)
 
     def _process(self, data: bytes) -> None:
-        """Process the body of the request in progress and further requests, as far as possible. Buffer the rest of `data`."""
+        """Consume `data`: first as the rest of the current request's body, then as further requests. Buffer what must wait."""
         self._unread = b""
         position = 0
         while position < len(data):
@@ -583,7 +583,10 @@ class Connection(BaseConnection):
             self.abort("the client reads a large response too slowly, and other responses need the memory")
 
     def _end_response(self, keep_alive: bool) -> bool:
-        """Continue after the response. Return whether the connection remains open."""
+        """Finish the request whose response was just sent. Return whether the connection remains open.
+
+        If the request's body is still arriving, the request ends only after the body.
+        """
         if not keep_alive:
             # aiohttp closes the connection itself, after the rest of the body has arrived.
             if not self._aiohttp_busy:
@@ -618,9 +621,9 @@ class Connection(BaseConnection):
         self._end_request()
 
     async def _send_large(self, head: bytes, body: bytes) -> None:
-        """Send a large response piece by piece.
+        """Send a large response piece by piece, as fast as the client reads it.
 
-        A single write would leave all of it in the transport's buffer, with TLS as a copy.
+        A single write would keep the whole response in the transport's buffer, and TLS would make an encrypted copy of it.
         """
         share = Share(self.remote)
         try:
@@ -657,7 +660,11 @@ class Connection(BaseConnection):
         request.body = b""
 
     async def respond_through_aiohttp(self, aiohttp_request: "BaseRequest") -> bool:
-        """Process the request in progress. Its body is that of `aiohttp_request`. Return whether the connection remains open."""
+        """Run the handler of the current request and send the response. Return whether the connection remains open.
+
+        aiohttp calls this method after `_pass_to_aiohttp`. There is only one request: `aiohttp_request` is aiohttp's object for
+        it, through which the handler can read the body or stream a response. This connection writes any other response itself.
+        """
         request = self._request
         assert request is not None
         request.aiohttp = aiohttp_request
@@ -665,7 +672,10 @@ class Connection(BaseConnection):
         return await charge(self.remote, request.endpoint, self._respond(request, response))
 
     def on_aiohttp_close(self) -> None:
-        """Handle a close by aiohttp: close the connection if aiohttp has a request, and otherwise only detach aiohttp."""
+        """React when aiohttp closes its transport.
+
+        Close the client's connection if aiohttp is processing a request. Otherwise only drop the `AiohttpBridge`.
+        """
         if self._aiohttp_busy:
             self.close()
         else:
@@ -690,7 +700,7 @@ class Connection(BaseConnection):
             self.read(request)
 
     def _maybe_serve_cached(self, request: HttpRequest, data: bytes | None = None) -> bool:
-        """Serve a GET request from the cache if possible, and return whether the cache has taken it.
+        """Try to serve a GET request from the cache. Return True if it was answered, or now waits to be answered from the cache.
 
         `data` has the request's raw bytes, if nothing else was received with them. The cache can then recognize them next time.
         """
@@ -768,7 +778,7 @@ class Connection(BaseConnection):
             subscribers.repeat_queries()
 
     def _take_subscribers(self) -> Subscribers | None:
-        """Return the blocking queries that wait for this request, and forget them: they are notified once."""
+        """Return the blocking queries that wait for this response, and forget them, so that they are notified only once."""
         subscribers, self._refreshing_for = self._refreshing_for, None
         return subscribers
 
@@ -817,7 +827,10 @@ class ThrottledConnection(Connection):
         return super()._receive_request(data, position) if self._reserve(data, position) else 0
 
     def _reserve(self, data: bytes, position: int = 0) -> bool:
-        """Count the request at `position` once, and return whether it may start now."""
+        """Return whether the client's rate limit lets the request at `position` start now.
+
+        Repeated calls for the same request count it against the limit only once.
+        """
         if self._has_reservation or not self.remote:
             return not self._is_waiting
         wait = self._rate_limit.reserve(self.remote, self._loop.time())

@@ -92,7 +92,7 @@ async def on_removed_check(context: RequestContext) -> None:
 
 
 def _refuses_unknown(context: RequestContext) -> bool:
-    """Return whether removing an unknown service or check is an error. As in Consul, it is one only while ACLs are enforced."""
+    """Return whether removing an unknown service or check fails. As in Consul, it fails only while ACLs are enforced."""
     return bool(context.subpath) and not context.api.access.report_only
 
 
@@ -137,7 +137,10 @@ class _LocalCatalog:
 
 
 async def create_permit(context: RequestContext) -> Permit:
-    """Return a function that applies the rules of the servers to a registration with this agent."""
+    """Return a function that checks whether the request's token may register given services and checks with this agent.
+
+    The function applies the same ACL rules as the servers do for the catalog.
+    """
     if not context.api.identities.enabled:
         return permit_all
     rules = RegistrationRules(await context.identify(), _LocalCatalog(context.api.services))
@@ -153,7 +156,7 @@ async def create_permit(context: RequestContext) -> Permit:
 
 
 async def readable_checks(context: RequestContext, checks: Mapping[str, HealthCheck]) -> Mapping[str, HealthCheck]:
-    """Return those of `checks` that the request may read."""
+    """Return the checks that the request's token may read."""
     if not context.api.identities.enabled:
         return checks
     authorizer, node = (await context.identify()).authorizer, context.api.agent.node_name
@@ -173,9 +176,9 @@ async def readable(context: RequestContext, resource: str, items: Iterable[T], n
 
 
 def filtered_header(context: RequestContext, present: Sized, readable: Sized) -> bytes:
-    """Return the header that says that ACLs have removed entries from a list, if they have.
+    """Return the header `X-Consul-Results-Filtered-By-ACLs` if `readable` has fewer entries than `present`, else empty bytes.
 
-    Requests without a token never get it.
+    Requests without a token never get the header.
     """
     return RESULTS_FILTERED if len(readable) < len(present) and context.token else b""
 

@@ -83,7 +83,10 @@ class AclObjects:
         return read
 
     def creator(self, summary: str, method: Method[Any, Any], refusal: str = "") -> AclHandler:
-        """Return a handler that creates an object. It raises `InvalidRequest` with `refusal` for a body with an ID."""
+        """Return a handler that creates an object.
+
+        If the body already has an ID, the handler raises `InvalidRequest` with the text `refusal`.
+        """
 
         @documented(summary, params=COMMON, body=self._kind, reply=self._kind)
         @requires_acl

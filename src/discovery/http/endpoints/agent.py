@@ -176,7 +176,7 @@ async def read_metrics(context: RequestContext) -> Reply:
 
 
 async def _create_read_test(context: RequestContext, resource: str) -> Callable[[str], bool]:
-    """Return a function that tells whether the request may read the node or service with a name."""
+    """Return a function that takes the name of a node or service (see `resource`), and tells whether the token may read it."""
     if not context.api.identities.enabled:
         return lambda _name: True
     authorizer = (await context.identify()).authorizer
@@ -267,7 +267,7 @@ async def _reply_when_synced(context: RequestContext) -> Reply:
 
 
 def _name_token(context: RequestContext) -> str:
-    """Return the request's token, or `WITHOUT_TOKEN`, as the author (`switched_by`) of a change of maintenance mode."""
+    """Return who to record (in `switched_by`) as having turned maintenance mode on or off: the token, or else `WITHOUT_TOKEN`."""
     return context.token or WITHOUT_TOKEN
 
 

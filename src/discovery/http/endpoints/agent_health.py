@@ -30,7 +30,10 @@ _SEVERITY: Final = (PASSING, WARNING, CRITICAL, MAINTENANCE)
 _TEXT: Final = b"Content-Type: text/plain\r\n"
 
 ChecksByService = dict[str, dict[int, HealthCheck]]
-"""Checks by service id and by their position among all checks of the agent. Checks of the node have an empty service id."""
+"""Maps a service ID to the service's checks. The inner key is a check's position among all checks of the agent.
+
+The node's own checks are under the empty service ID.
+"""
 
 
 class FullCheckDefinition(Record, frozen=True, kw_only=True):

@@ -74,9 +74,9 @@ async def register(context: RequestContext) -> Reply:
 
 
 def warn_of_owning_agent(context: RequestContext, request: RegisterRequest) -> None:
-    """Add a warning if the node has an agent, whose sync will undo this registration.
+    """Add a warning if the node has an agent, whose next sync will undo this registration.
 
-    The agent would keep only the tags of a service with `EnableTagOverride`.
+    A service with `EnableTagOverride` gets no such warning, because the agent keeps tags that were written to the catalog.
     """
     agent, service = context.api.agent, request.service
     has_records = not service.enable_tag_override if service else request.check or request.checks
@@ -204,9 +204,10 @@ async def read_gateway_services(context: RequestContext) -> IndexedGatewayServic
 async def read_merged(
     context: RequestContext, read: Callable[[Any], Awaitable[T]], request: ServiceSpecificRequest | NodeSpecificRequest
 ) -> T:
-    """Call `read`, with `?merge-central-config` if the request has it.
+    """Call `read(request)`, and set `merge_central_config` in `request` if the URL has `?merge-central-config`.
 
-    Servers of release 0.3.0 refuse that option. It is then ignored, as agents of that release ignore it.
+    Servers of release 0.3.0 refuse that option. The call is then repeated without it, because agents of that release ignore it
+    too.
     """
     if MERGE in context.params:
         try:

@@ -86,9 +86,9 @@ def _build_request(context: RequestContext) -> ChangesRequest:
 
 
 def _parse_last_index(context: RequestContext) -> int:
-    """Return the index after which the stream starts. 0: start with the next change.
+    """Return the index after which the stream starts, or 0 if it starts with the next change.
 
-    Browsers send the header `Last-Event-ID` when they reconnect.
+    The index may come from the header `Last-Event-ID`, which browsers send when they reconnect.
     """
     text = context.request.headers.get("Last-Event-ID", "") or context.params.get("index")
     try:

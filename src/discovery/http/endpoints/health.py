@@ -152,10 +152,10 @@ async def list_services(context: RequestContext) -> Reply:
 async def read_services(
     context: RequestContext, *, names: Sequence[str] = ()
 ) -> tuple[ReadResult, dict[str, list[CheckServiceNode]], list[str]]:
-    """Read all instances, and select those that the parameters ask for. `names` restricts them to these services.
+    """Read the instances of all services, and select those that match the query parameters and, if given, the service `names`.
 
-    Return the whole result, the selected instances by service name, and the names of the services in panic.
-    Raises `DiscoveryError`.
+    Return the unfiltered result, a map from service name to selected instances, and the names of the services in panic (so few of
+    their instances are healthy that unhealthy ones are returned too). Raises `DiscoveryError`.
     """
     folded_names = set(map(fold, names))
     filters = parse_key_value_pairs(context.params.get_all("node-meta"))

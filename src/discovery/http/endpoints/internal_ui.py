@@ -72,7 +72,10 @@ async def list_services(context: RequestContext) -> Reply:
 async def _read_summaries(
     context: RequestContext, options: dict[str, Any]
 ) -> tuple[list[ServiceSummary], QueryMeta, CachePolicy | None]:
-    """Return the summaries of all services. Consul's servers do not provide them, so compute them from all instances there."""
+    """Return the summaries of all services.
+
+    If the server lacks the RPC method for them, as Consul's servers do, read all instances and compute the summaries here.
+    """
     try:
         summaries, cache_policy = await context.read(methods.INTERNAL_SERVICE_SUMMARIES, QueryOptions(**options))
         return summaries.services, summaries, cache_policy

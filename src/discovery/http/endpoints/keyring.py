@@ -19,7 +19,11 @@ from .access import server_decides
 
 _KEY_SIZES: Final = (16, 24, 32)
 _MAX_RELAY_FACTOR: Final = 5
-"""Maximum number of nodes that forward each reply as well, for networks with packet loss."""
+"""Maximum value of `?relay-factor`.
+
+Each member sends its response to a keyring operation directly, and also relays it through that many other members, in case
+packets are lost.
+"""
 
 
 class KeyBody(Record, frozen=True, kw_only=True):

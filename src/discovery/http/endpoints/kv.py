@@ -1,4 +1,18 @@
-"""`/v1/kv/`: key-value store."""
+"""`/v1/kv/`: handlers that read, write and delete the keys of the key-value store.
+
+A handler turns an HTTP request into an RPC call, and the result of that call into an HTTP reply. It does not access the store or
+check the permissions for a key: the server that executes the call does both.
+
+Example: `PUT /v1/kv/a?cas=7` with the body `hello`.
+
+1. `ROUTES`, at the end of this file, leads to the handler `write`. The rest of the path, `a`, is the key.
+2. The parameters select the operation, here `cas` (check-and-set): write only if the key was last changed at index 7.
+3. `write` puts the operation, the key and the value into a `KVSRequest`, and calls the RPC method `KVS.Apply`. The call goes
+   through the delegate (`model/delegate.py`) to the leader, and returns when the write is committed and applied.
+4. The body of the reply is `true`, or `false` if the condition was not met.
+
+Most plain requests for a single key skip these handlers: `http/fastpath/` sends the same responses at a lower cost.
+"""
 
 import re
 from typing import Any, Final
@@ -27,7 +41,7 @@ _MISSING_KEY: Final = "Missing key name"
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _UNCONDITIONAL: Final = frozenset({"set", "delete", "delete-tree"})
 _CONDITIONAL_OPERATIONS: Final = {"cas": "cas", "acquire": "lock", "release": "unlock"}
-"""Conditional operations, by the query parameter that selects them."""
+"""Maps each query parameter that makes a write conditional to the name of its operation in `KVSRequest`."""
 
 
 @documented(
@@ -95,20 +109,26 @@ async def write(context: RequestContext) -> Reply:
 
 
 def require_addressable_key(context: RequestContext, key: str) -> None:
-    """Raise `InvalidRequest` for a key that clients could not address. Commands and Go's client remove a slash at the start."""
+    """Raise `InvalidRequest` for a key that clients could not name in later requests, such as `/a` or `a/../b`.
+
+    The command line and Consul's Go client remove a leading slash, so they would ask for `a` instead of `/a`.
+    """
     if key.startswith("/"):
         raise InvalidRequest(f"Invalid key {go_quote(key)}: it must not begin with a slash")
     context.require_addressable(key)
 
 
 async def _apply(context: RequestContext, request: KVSRequest) -> Reply:
-    """Execute `request`. Return true for unconditional operations, because Consul servers reply false to them."""
+    """Call `KVS.Apply`, and reply `true` or `false` to tell whether the write took effect.
+
+    An operation without a condition always gets `true`, although Consul's servers return false for it even if it succeeds.
+    """
     succeeded = await context.call(methods.KVS_APPLY, request)
     return context.boolean_reply(succeeded or request.op in _UNCONDITIONAL)
 
 
 def _parse_operation(context: RequestContext) -> tuple[str, dict[str, Any]]:
-    """Return the operation and the fields of the entry that the parameters of a PUT request select."""
+    """Parse the query parameters of a PUT request. Return the operation's name, and the `DirEntry` fields that they set."""
     params = context.params
     conditions = [name for name in _CONDITIONAL_OPERATIONS if name in params]
     if len(conditions) > 1:

@@ -26,7 +26,7 @@ from .access import server_decides
 
 _DEFAULT_LOCK_DELAY: Final = Duration.from_seconds(15)
 _MIN_NANOSECONDS: Final = 1000
-"""A number in `LockDelay` that is smaller than this is in seconds, otherwise in nanoseconds."""
+"""Threshold for the unit of a number in `LockDelay`: smaller numbers mean seconds, and all others mean nanoseconds."""
 
 
 class SessionBody(Record, frozen=True, kw_only=True):

@@ -140,7 +140,10 @@ def _count(operations: list[Operation]) -> int:
 
 
 def _require_addressable(context: RequestContext, operation: TxnOp) -> None:
-    """Refuse an operation that may create an object which clients could not address. Existing ones can be read and deleted."""
+    """Refuse an operation that may create an object whose name clients could not put into a URL, such as `a/../b`.
+
+    Operations that read or delete an existing object with such a name are allowed.
+    """
     if operation.kv is not None and operation.kv.verb in (*_CREATING, "lock"):
         require_addressable_key(context, operation.kv.dir_ent.key)
     elif operation.node is not None and operation.node.verb in _CREATING:

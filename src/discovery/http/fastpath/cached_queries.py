@@ -74,8 +74,8 @@ class RequestPermissions:
 class FastPath(msgspec.Struct):
     """State that all connections share, and the functions that the fast path calls.
 
-    `wait_seconds` converts the requested time of a blocking query, in nanoseconds, to the time to wait. The functions about the
-    leader are those of `model.delegate.Delegate`. `permissions` is None while ACLs are disabled.
+    `holds_lease`, `confirm_consistency` and `leader_contact` are methods of `model.delegate.Delegate`. `wait_seconds` converts a
+    blocking query's `?wait`, in nanoseconds, to the seconds that it really waits. `permissions` is None while ACLs are disabled.
     """
 
     cache: ResponseCache
@@ -85,7 +85,7 @@ class FastPath(msgspec.Struct):
     wait_seconds: Callable[[int], float]
     permissions: RequestPermissions | None = None
     repeated: BoundedMap[bytes, "RepeatedRequest"] = msgspec.field(default_factory=lambda: BoundedMap(_MAX_REPEATED))
-    """Token and cache key of recent requests, by their raw bytes. Used only with ACLs.
+    """Maps the raw bytes of recent requests to their token and cache key. Used only with ACLs.
 
     With ACLs, the bytes cannot lead directly to a response, because the token's permissions must be checked each time.
     """
@@ -153,10 +153,11 @@ class RepeatedRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class CachedQuery(msgspec.Struct, frozen=True, gc=False):
-    """What a GET request asks for, without `index` and `wait`.
+    """GET request, reduced to what the response cache needs.
 
-    Requests with the same `cache_key` and the same permissions have the same response. `index` is the one that the client knows,
-    0 for none. `wait_ns` is the requested time of a blocking query, 0 for the default. `token` is that of the request.
+    `cache_key` identifies the query apart from its `index`, `wait` and token. Requests with the same `cache_key` and the same
+    permissions have the same response. `index` is the value of `?index`, or 0 for a query that does not block. `wait_ns` is the
+    value of `?wait`, or 0 for the default.
     """
 
     target: str
@@ -229,7 +230,10 @@ class QueryClient(Protocol):
 
 
 class BlockingQuery:
-    """Blocking query that waits until a response or the permissions change, or the time is over. It is a `Subscriber`."""
+    """Blocking query that waits until a cached response changes, its token's permissions change, or its wait time is over.
+
+    Implements `Subscriber`.
+    """
 
     __slots__ = ("_client", "_fast_path", "_query", "_request", "_subscribers", "_timer", "_unwatch")
 

@@ -68,7 +68,10 @@ _OK: Final = b"HTTP/1.1 200 OK\r\n"
 
 
 class KeyClient(Protocol):
-    """Connection of a request. After `admit`, one of the other methods is called in a later event loop iteration."""
+    """Client connection, as the fast path for keys uses it.
+
+    Once `admit` has accepted a request, `send_response` or `restart_request` is called in a later event loop iteration.
+    """
 
     @property
     def remote(self) -> str:
@@ -106,7 +109,7 @@ class _Template(msgspec.Struct):
 
 
 _Write = tuple[KeyClient, _Template, KVSRequest, int]
-"""Client, template, request and Raft group."""
+"""Pending write: its connection, its template, its RPC request, and the number of its Raft group."""
 
 
 class KeyRequests:
@@ -138,7 +141,7 @@ class KeyRequests:
         self._writes: dict[bytes, _Template | None] = {}
         """Templates of writes, by the request's method and the rest of its head after the path. None means the normal path."""
         self._write_groups: dict[int, GroupCommit[_Write]] = {}
-        """Writes by their Raft group, so that a group without a leader delays no other."""
+        """Pending writes, batched for each Raft group, so that a group without a leader does not delay the other groups."""
 
     # --- Reads -------------------------------------------------------------------------------------------------------
 
@@ -186,7 +189,7 @@ class KeyRequests:
             self._send_reads(template, reads, started, is_allowed=True)
 
     def _divide(self, reads: list[_Read]) -> dict[int, list[_Read]]:
-        """Return the reads by the Raft group of their keys."""
+        """Group `reads` by the Raft group that stores their key. Return a map from the group's number to its reads."""
         router = self._keys.key_router
         if router is None:
             return {0: reads}
@@ -214,7 +217,10 @@ class KeyRequests:
                 self._loop.call_soon(client.restart_request, data)
 
     def _encode_reads(self, template: _Template, keys: Sequence[str]) -> list[bytes]:
-        """Return the response for each key. It is empty or missing if the read has to take the normal path."""
+        """Return the encoded response for each of `keys`, in order.
+
+        A read has to take the normal path if its response is empty bytes, or if the list ends before its position.
+        """
         contact = self._api.delegate.leader_contact() if template.stale else _AT_LEADER
         if contact is None:
             return []
@@ -268,7 +274,10 @@ class KeyRequests:
     async def _finish_read(
         self, template: _Template, client: KeyClient, key: str, pending: KeyOutcome | Awaitable[KeyOutcome], started: float
     ) -> None:
-        """Respond to a forwarded read that takes longer, has failed, or has no value or a long one."""
+        """Wait for the outcome of one read that was forwarded to a server, and send the response.
+
+        This method handles the uncommon cases: the read is slow, has failed, or has returned no value or a long value.
+        """
         outcome = await pending if isinstance(pending, Awaitable) else pending
         if not get_scheduler().has_time():
             await get_scheduler().wait()
@@ -366,7 +375,10 @@ class KeyRequests:
     # --- Templates ---------------------------------------------------------------------------------------------------
 
     def _find_template(self, templates: dict[bytes, _Template | None], name: bytes, head: bytes, rest: bytes) -> _Template | None:
-        """Return the template with this name, or create it from `head`. `rest` is what follows the path."""
+        """Return `templates[name]`, after creating it from the request's `head` if it is missing. None means the normal path.
+
+        `rest` is the part of the request after its path.
+        """
         if name not in templates:
             if not _AFTER_PATH.match(rest):
                 return None

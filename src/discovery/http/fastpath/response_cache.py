@@ -39,10 +39,10 @@ class CachedResponse(msgspec.Struct, gc=False):
 
 
 class ResponseCache:
-    """Encoded responses by cache key, or by the complete bytes of a request. The least recently used are evicted first.
+    """Cache of encoded responses. The key is a query's cache key, or the complete bytes of a request.
 
-    While the cache is full, a response is worth storing only if its request is repeated (`admits`). So reads that are spread over
-    many keys do not evict the responses that clients ask for again and again, and cost less.
+    The least recently used responses are evicted first. While the cache is full, it stores a response only if its request is
+    repeated (`admits`). So reads that are spread over many keys do not evict the responses that clients ask for again and again.
     """
 
     def __init__(self, *, max_entries: int, max_bytes: int) -> None:
@@ -66,7 +66,10 @@ class ResponseCache:
         return cached
 
     def admits(self, key: CacheKey) -> bool:
-        """Return whether to store the response to a request that the cache could not serve."""
+        """Return whether to store the response after a cache miss for `key`.
+
+        A full cache stores it only if `key` has already missed recently.
+        """
         entries = self._entries
         if len(entries) < entries.max_entries and entries.total_bytes < self._full_bytes:
             return True
@@ -93,7 +96,10 @@ class Subscriber(Protocol):
     """Blocking query of a client."""
 
     def repeat_query_for(self, subscribers: "Subscribers") -> None:
-        """Repeat the query, and pass its response to `publish`. Without a cacheable response, call `repeat_queries`."""
+        """Run the query again on behalf of all `subscribers`, and pass the response to `subscribers.publish`.
+
+        If the response cannot be cached, call `subscribers.repeat_queries` instead, so that each subscriber runs its own query.
+        """
 
     def receive_response(self, cached: CachedResponse, response: bytes) -> None:
         """Send `response`, which was encoded from `cached`, to the client."""

@@ -158,12 +158,12 @@ class RequestContext:
 
     @property
     def own_token(self) -> str:
-        """Token that the request itself contains."""
+        """Token that the client has sent as a parameter or header, or an empty string. It is never the agent's default token."""
         return self.params.get("token") or self.request.head.token
 
     @property
     def token_source(self) -> str:
-        """Where `token` came from, for the text of a refusal."""
+        """Origin of the token, such as `header X-Consul-Token`, for the text of a "Permission denied" error."""
         if self.params.get("token"):
             return "parameter token"
         if self.request.head.token:
@@ -171,11 +171,11 @@ class RequestContext:
         return "acl.tokens.default of the agent"
 
     async def identify(self) -> Identity:
-        """Return the token of the request with its permissions. Raises `TokenUnknown`."""
+        """Look up the request's token, and return its identity, which includes its permissions. Raises `TokenUnknown`."""
         return await self.wait_for_servers(self.api.identities.resolve(self.token))
 
     def request_fields(self) -> dict[str, Any]:
-        """Return the fields that every `Request` has."""
+        """Return the datacenter and the token, as keyword arguments for an RPC request."""
         if not self.params:
             api = self.api
             return {"datacenter": api.agent.datacenter, "token": self.request.head.token or api.access.tokens.default}
@@ -241,9 +241,10 @@ class RequestContext:
                 )
 
     async def read_body(self, limit: int | None = None, too_large: str = _TOO_LARGE) -> bytes:
-        """Read the body. Raises `TooLarge` as soon as it exceeds `limit` bytes, and the errors of `_require_writer`.
+        """Read and return the whole body. Raises `TooLarge` as soon as it exceeds `limit` bytes (default: `max_body_size`).
 
-        `too_large` is the text of this error, in which `{size}` and `{limit}` are replaced.
+        `too_large` is the message of `TooLarge`, with the placeholders `{size}` and `{limit}`. A large body also requires a token
+        with some write permission. Without such a token, this method raises `TokenUnknown` or `PermissionDenied`.
         """
         limit = self.api.options.max_body_size if limit is None else limit
         request = self.request
@@ -285,10 +286,10 @@ class RequestContext:
                 yield chunk
 
     async def _accept_body(self, limit: int, too_large: str) -> int:
-        """Raise an error if the announced body is too large for `limit` or the token.
+        """Check the body's announced size before the body is read, and send "100 Continue" if the client waits for it.
 
-        Otherwise send "100 Continue" if it is expected. Return the number of bytes that may be read before `_require_writer` must
-        check the token.
+        Raise `TooLarge` if the size exceeds `limit`. For a large body, check the token with `_require_writer`. Return the number
+        of bytes that may be read without a further check of the token.
         """
         request = self.request
         size = request.head.content_length or len(request.body)
@@ -355,10 +356,11 @@ class RequestContext:
         return (await self._call(method, request)).reply
 
     async def read(self, method: Method[QueryT, ReplyT], request: QueryT) -> tuple[ReplyT, CachePolicy | None]:
-        """Call a read method. Return its reply, and the cache policy of the response or None if it must not be cached.
+        """Call an RPC method that reads. Return its reply, and the response's cache policy, or None if it must not be cached.
 
-        Responses sorted by distance are not cached: no watch covers the network coordinates. Nor are those that another
-        datacenter has filtered, because the key of the response cache lacks the token. Raises `DiscoveryError`.
+        A response that is sorted by distance is not cached, because no watch reports changes of network coordinates. A response
+        to which another datacenter has applied its ACLs is not cached either, because the cache key does not contain the token.
+        Raises `DiscoveryError`.
         """
         watched = await self._call(method, request)
         reply, watch = self.apply_peer_filter(watched.reply) if self.params else watched.reply, watched.watch
@@ -395,7 +397,11 @@ class RequestContext:
         return self.api.agent.dev or "pretty" in self.params
 
     async def translate(self, value: T, datacenter: str = "") -> T:
-        """Apply `translate_wan_addrs` to records of `datacenter`, by default that of the request. Filters must precede this."""
+        """Return `value` with WAN addresses if `translate_wan_addrs` is on and the data comes from another datacenter.
+
+        `datacenter` is the origin of the data, by default the request's datacenter. Apply any `?filter` before calling this
+        method.
+        """
         if self.api.options.translate_wan_addrs and (datacenter or self.datacenter) != self.api.agent.datacenter:
             value = await translate_addresses(value, Pauses())
         return value
@@ -404,7 +410,7 @@ class RequestContext:
         return Reply(status, to_json(value, pretty=self.pretty), JSON, headers)
 
     async def long_json_reply(self, value: Any, *, status: int = 200, headers: bytes = b"") -> Reply:
-        """Return a reply like `json_reply`, with pauses if `value` is long."""
+        """Return a reply like `json_reply`, but let other tasks run while a long `value` is encoded."""
         reply = Reply(status, b"", JSON, headers)
         reply.set_body(await encode_json(value, pretty=self.pretty))
         return reply
@@ -492,10 +498,10 @@ class RequestContext:
         return self.path, permissions, *selection
 
     def not_found_reply(self, meta: QueryMeta, cache_policy: CachePolicy | None, text: str = "") -> Reply:
-        """Return a 404 that has the query headers (such as `X-Consul-Index`) only if the client accepts gzip, as in Consul.
+        """Return a 404 reply. As in Consul, it has the query headers (such as `X-Consul-Index`) only if the client accepts gzip.
 
-        At these endpoints, Consul sets the headers after the status. They get through only if it buffers the response to compress
-        it.
+        At the endpoints that use this method, Consul sets these headers too late, after it has written the status. They still
+        reach the client if Consul buffers the response in order to compress it.
         """
         if self.request.head.accepts_gzip:
             return raw_query_reply(text.encode(), ERROR_TEXT if text else NO_TYPE, meta, status=404, cache_policy=cache_policy)

@@ -11,11 +11,12 @@ if TYPE_CHECKING:
 
 
 class Headers(msgspec.Struct, frozen=True, gc=False):
-    """Headers of a request, and what they mean. Requests with equal headers share one object.
+    """Headers of a request, with the values that were parsed from them. Requests with equal headers share one object.
 
-    `content_length` is 0 without a body, and `is_chunked` means that its length is unknown. `response_variant` contains the
-    headers that may affect the response to a GET request, or is None if this response must not be cached. `is_from_browser` means
-    that the request names the origin of a web page. `token` and `namespace` are those of Consul.
+    `content_length` is 0 without a body, and `is_chunked` means that the body's length is unknown. `response_variant` contains
+    the headers that may affect the response to a GET request, or is None if the response must not be cached. `is_from_browser`
+    means that the request names the origin of a web page. `token` and `namespace` are the ACL token and the Consul namespace in
+    the headers.
     """
 
     fields: CIMultiDictProxy[str]

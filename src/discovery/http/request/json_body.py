@@ -257,7 +257,10 @@ def unwrap_optional(kind: Any) -> Any:
 def _record_converter(
     kind: type[msgspec.Struct], fields: Mapping[str, tuple[str, str, Converter]], rules: FieldRules
 ) -> Converter:
-    """Return the converter of a record. `fields` has attribute, JSON name and converter of each field, by accepted name."""
+    """Return a function that converts a JSON object to a record of the type `kind`.
+
+    `fields` maps each accepted lowercase name to the field's attribute name, JSON name and converter.
+    """
 
     def convert(value: Any, name: str) -> Any:
         if value is None:
@@ -459,7 +462,10 @@ def _parse_float(text: str) -> float:
 
 
 def _keep_object(value: dict[str, Any]) -> dict[str, Any]:
-    """Return `value`. This call of a Python function lets other threads run while a long body is parsed."""
+    """Return `value` unchanged. The JSON parser calls this hook for each object, which lets Python switch to other threads.
+
+    Without the hook, the parser's C code would hold the global interpreter lock until a long body is parsed.
+    """
     return value
 
 

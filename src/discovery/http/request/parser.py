@@ -26,7 +26,7 @@ MAX_LINE_BYTES: Final = 64 * 1024
 """Maximum size of the request line and of each header. Keys and filters may be long."""
 MAX_HEAD_BYTES: Final = 4 * MAX_LINE_BYTES
 _START_BYTES: Final = 16
-"""Number of bytes that suffice to recognize another protocol."""
+"""Number of bytes at the start of a request that suffice to tell that the client does not speak HTTP."""
 _MAX_HEADERS: Final = 128
 _CACHED_HEADERS_BYTES: Final = 4096
 """Maximum size of a request's header lines for which the parsed result is cached."""
@@ -123,7 +123,7 @@ def _escape(line: bytes) -> bytes:
 
 
 def _describe(error: HttpParserError | HttpParserUpgrade) -> MalformedRequest:
-    """Return the error for the client and the log. The texts of llhttp are constants."""
+    """Convert an error of httptools to `MalformedRequest`. Its text is safe to log, because llhttp never quotes the request."""
     if isinstance(error, HttpParserUpgrade):
         return MalformedRequest("method CONNECT not allowed", 405)
     if isinstance(error, HttpParserInvalidMethodError):
@@ -283,10 +283,10 @@ class ChunkedBody:
 
 
 def _possible_ends(data: bytes) -> Iterator[int]:
-    """Return the positions at which a body in chunks can end, then the end of `data`.
+    """Yield each position in `data` at which a chunked body might end, and finally the length of `data`.
 
-    httptools does not tell where a body ends. But it always ends with an empty line, so it ends after one in `data`, or within
-    the first three bytes.
+    httptools does not tell where a body ends, but a chunked body always ends with an empty line. So the candidates are the
+    positions after each empty line, and the first three positions, in case the empty line began in the previous data.
     """
     yield from range(1, min(4, len(data)))
     end = data.find(_END_OF_HEAD) + 4

@@ -21,7 +21,7 @@ FLAGS: Final = frozenset({
     "node-checks", "optional", "passing", "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
     "samples", "stale", "status-times", "wan", "with-start",
 })  # fmt: skip
-"""Parameters that are on or off."""
+"""Names of the boolean query parameters (flags), such as `?stale`."""
 _LISTS: Final = frozenset({"kind", "name", "node-meta", "tag"})
 """Parameters that may have several values."""
 

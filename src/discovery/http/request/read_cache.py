@@ -48,7 +48,7 @@ _CATCH_UP_SECONDS: Final = 2.0
 
 
 class CachedReply(msgspec.Struct, frozen=True):
-    """Reply, and its age in seconds. `age` is None if the reply is new."""
+    """Reply, and its age in seconds. `age` is None after a cache miss, when the reply was just read from a server."""
 
     reply: Any
     age: int | None
@@ -196,8 +196,8 @@ class ReadCache:
     async def _find_key(self, method: Method[Any, Any], request: QueryOptions) -> bytes:
         """Return the cache key for a request. Raise `TokenUnknown`.
 
-        With ACLs, the key has the token's permissions. It has the token itself only if these do not determine the reply, as for
-        another datacenter.
+        With ACLs, the key contains the token's permissions, so that tokens with equal permissions share a reply. If equal
+        permissions do not guarantee equal replies, as for a query to another datacenter, the key also contains the token itself.
         """
         if not self._identities.enabled:
             return _cache_key(method, request)
@@ -206,7 +206,7 @@ class ReadCache:
         return _cache_key(method, shared) + f" {permissions}".encode()
 
     def _find(self, key: bytes) -> _Entry | None:
-        """Return an entry, unless the token that it was read with has other permissions now."""
+        """Return the entry for `key`, or None. Drop an entry that was read with a token whose permissions have changed since."""
         entry = self._entries.get(key)
         if entry is not None and not self._is_current(key, entry):
             self._entries.pop(key)

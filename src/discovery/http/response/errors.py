@@ -21,8 +21,8 @@ def text_reply(status: int, text: str, *, headers: bytes = b"", close: bool = Fa
 def error_reply(error: DiscoveryError, *, with_meta: bool, token_source: str = "") -> Reply:
     """Return the reply for an expected error.
 
-    `with_meta`: include the query headers with zero values in errors of servers, as some of Consul's endpoints do.
-    A refusal names `token_source`.
+    With `with_meta`, a 403, 404 or 500 includes the query headers with zero values, as at some of Consul's endpoints.
+    `token_source` says where the request's token came from, and is added to the text of a "Permission denied" error.
     """
     if is_moved(error):
         # Its status is for routers. Clients repeat a request only after a status of 500 or more.

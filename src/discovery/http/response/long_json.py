@@ -79,7 +79,7 @@ def _encode_parts(value: Any, *, pretty: bool) -> Iterator[bytes]:
 
 
 def _count_rows(value: Any) -> int:
-    """Return the approximate number of rows that `value` contains. Stops to count when there are too many."""
+    """Return the approximate number of rows in `value`. Counting stops early once it is clear that the value is long."""
     if type(value) is list:
         if len(value) > _MAX_ROWS or not value or type(value[0]) is not NodeInfo:
             return len(value)
@@ -173,7 +173,7 @@ def _encode_record(record: Record, depth: int | None) -> Iterator[bytes]:
 
 
 def _format(data: bytes, depth: int | None) -> bytes:
-    """Return `data` as it appears at this depth, without the indentation of its first line."""
+    """Indent the JSON `data` for the nesting level `depth`, except for its first line. Return it unchanged if `depth` is None."""
     if depth is None:
         return data
     formatted = msgspec.json.format(b"[" * depth + data + b"]" * depth, indent=_INDENT)

@@ -37,7 +37,8 @@ _MAX_STORED_BYTES: Final = 1024
 It fits into one packet anyway, and starting a compressor would take longer than the rest of the request.
 """
 _LESS, _GREATER, _AMPERSAND = b"<>&"
-"""Characters that Go escapes. A search for a number is several times faster than that for a byte string."""
+"""Characters that Go escapes in JSON, as integers: searching bytes for an integer is several times faster than for a byte string.
+"""
 _LONG_BODY_BYTES: Final = 4 << 20
 """Minimum size of a body that stays in separate parts. Such a body is not joined into one bytes object, and is not cached."""
 _MIN_THREAD_BYTES: Final = 256 * 1024
@@ -58,11 +59,12 @@ class LazyParts:
 
 
 class Reply(msgspec.Struct, gc=False):
-    """Result of a handler.
+    """Result of a handler, before it is encoded as an HTTP response.
 
     A long body is in `parts`, and `body` is empty then. `content_type`, `headers` and `leader_headers` are complete header lines.
-    `leader_headers` state the current contact to the leader, so they are not cached. A reply with a `cache_policy` may be cached
-    as the response of `index`; the time of each request that it serves is recorded in `sample`.
+    `leader_headers` state the time since the last contact with the leader, so they are not cached. Only a reply with a
+    `cache_policy` may be cached. `index` is the state index of its data, and `sample` is the metric of request times that cache
+    hits update.
     """
 
     status: int = 200
@@ -174,7 +176,7 @@ async def compress_in_thread(reply: Reply) -> None:
 
 
 def _gzip_parts(parts: Iterable[bytes]) -> list[bytes]:
-    """Compress a body that consists of `parts`. The interpreter is free for other threads between the parts."""
+    """Compress a body that consists of `parts` with gzip. Other threads can run between the parts."""
     compressor = zlib.compressobj(_GZIP_LEVEL, zlib.DEFLATED, _GZIP_WBITS)
     return [*(compressor.compress(part) for part in parts), compressor.flush()]
 

@@ -266,7 +266,10 @@ def _find_converter(kind: type) -> Callable[[Any], Any] | None:
 
 
 def _has_view(annotation: Any, outer: tuple[type, ...]) -> bool:
-    """Return whether a field can contain a record with a view. `outer` are the records that contain the field."""
+    """Return whether a field of the type `annotation` can contain a record that has a view (a different form in the HTTP API).
+
+    `outer` lists the enclosing record types, so that the search ends for a type that contains itself.
+    """
     if not isinstance(annotation, type) or not issubclass(annotation, Record):
         return any(_has_view(part, outer) for part in get_args(annotation))
     if annotation in _CONVERTERS:

@@ -48,7 +48,7 @@ class _EncodedList:
         self.encoded_rows: dict[int, bytes] = {}
         self.body = self.compressed = b""
         self.candidates: tuple[int, list[Any]] = (0, [])
-        """Index and rows from which `selection` was made."""
+        """State index and unfiltered rows from which `selection`, the cached result of a filter, was computed."""
         self.selection = Selection([])
 
     async def update(self, rows: list[Any], index: int) -> bool:
@@ -87,13 +87,16 @@ class _EncodedList:
 
 
 class WatchedLists:
-    """Latest bodies by query. The least recently used are evicted first."""
+    """Cache with the latest encoded list of each query. The least recently used lists are evicted first."""
 
     def __init__(self) -> None:
         self._lists: BoundedMap[Hashable, _EncodedList] = BoundedMap(MAX_LISTS, MAX_BYTES)
 
     async def set_body(self, reply: Reply, key: Hashable, rows: list[Any], *, compress: bool) -> bool:
-        """Set the body of `reply` to the JSON of the immutable `rows`. Return False if they are too few or too long."""
+        """Set the body of `reply` to the JSON of the immutable `rows`, reusing the JSON that is cached under `key`.
+
+        Return False, and leave `reply` unchanged, if the list is too short or too large for this cache.
+        """
         if not MIN_ROWS < len(rows) <= MAX_ROWS:
             return False
         encoded = self._use(key)
