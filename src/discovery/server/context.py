@@ -278,7 +278,10 @@ class ServerContext(GroupContext):
     """
 
     def find_restriction(self) -> Restriction | None:
-        """Return the rule for callers of the server port, or None if they need no cluster id. At most one feature has one."""
+        """Return the rule that callers of the server port must present the cluster id, or None if the port is open to all.
+
+        At most one feature sets such a rule.
+        """
         for protection in self.protections:
             if restriction := protection.find_restriction():
                 return restriction

@@ -190,11 +190,11 @@ class Group(Generic[IdentitiesT]):
             raise
 
     async def _refuse_unless_local(self, method: Method[Any, Any]) -> None:
-        """Refuse a client's call of a method that is only for servers, even without ACLs, unless the method is never forwarded.
+        """Refuse a client's call of a method that is only for servers, if this server might forward the call.
 
-        If this server forwarded the call, the leader would take this server for the caller and accept it. In a range, such
-        methods could make two Raft groups serve the same key. A method that each server executes itself is checked by its own
-        rule.
+        This applies even without ACLs. The leader would accept a forwarded call, because it comes from a server. In a range, a
+        client could then make two Raft groups serve the same key. A method that is never forwarded passes here, and its own
+        access rule decides.
         """
         await self._load_method(method)
         endpoint = self.dispatcher.endpoints.get(method)

@@ -1,6 +1,11 @@
-"""Limits for the requests that a server executes for clients (`limits.request_limits` and `limits.client_request_rate`).
+"""Rate limits for the requests that a server executes for clients.
 
-The server's own requests are not limited: without them, the cluster would lose nodes.
+`limits.client_request_rate` limits each client address, and `limits.request_limits` limits all clients together. The server's own
+requests are not limited, because the cluster would lose nodes if they were refused.
+
+The limit for all clients is a token bucket. Its size is the *burst*: the number of requests that may arrive at once after a quiet
+period. Half of the bucket is a *reserve* for *moderate* clients, which are clients that use at most a quarter of the rate. So one
+fast client cannot take the last tokens from the other clients.
 """
 
 import asyncio
@@ -18,15 +23,19 @@ from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 _BURST_FACTOR: Final = 10
-"""Requests that may arrive at once, as a multiple of the rate. Consul has the same factor."""
+"""Size of the burst that all clients together may send at once, as a multiple of the rate per second.
+
+Consul has the same factor.
+"""
 _MODERATE_SHARE: Final = 0.25
-"""Largest fraction of the total rate that a client may use and still count as moderate. Only such clients use the reserve."""
+"""Maximum fraction of the total rate that one client may use before it loses access to the reserved half of the token bucket."""
 
 
 class _SharedRate:
-    """Rate limit for all clients together. Half of the allowed burst is reserved for clients that send few requests.
+    """Token bucket that limits the request rate of all clients together.
 
-    So one fast client cannot use up the whole limit.
+    Half of its tokens are reserved for clients that use at most `_MODERATE_SHARE` of the rate, so that one fast client cannot
+    empty the bucket.
     """
 
     def __init__(self, rate: float, now: float) -> None:
@@ -40,7 +49,10 @@ class _SharedRate:
         return self._bucket.try_acquire(now, 0 if is_moderate else self._reserve)
 
     def try_acquire_unreserved(self, address: str, now: float) -> bool:
-        """Count a request and return True, unless it would need the part of the burst that is reserved for moderate clients."""
+        """Take a token for a request and return True, unless only the reserved half of the bucket is left.
+
+        In that case, return False and do not count the request at all.
+        """
         if not self._bucket.try_acquire(now, self._reserve):
             return False
         if self._shares is not None:
@@ -49,7 +61,10 @@ class _SharedRate:
 
 
 class RequestLimits:
-    """Limits for all clients together. `exceeded` counts the requests above them."""
+    """Rate limits for the reads and for the writes of all clients together.
+
+    `exceeded` is the metric that counts the requests above these limits.
+    """
 
     def __init__(self, options: sections.RequestLimits, exceeded: Counter, log: logging.Logger) -> None:
         self._clock = runtime.current().clock
@@ -58,7 +73,7 @@ class RequestLimits:
         self._reset(options)
 
     def reconfigure(self, options: sections.RequestLimits) -> None:
-        """Apply new limits. A limit that has not changed keeps its count, so that a reload does not allow a new burst."""
+        """Apply new limits. If the options are unchanged, keep the token buckets, so that a reload does not refill them."""
         if options != self._options:
             self._reset(options)
 
@@ -70,15 +85,19 @@ class RequestLimits:
         self._writes = _SharedRate(options.write_rate, now)
 
     def check(self, method: Method[Any, Any], *, is_leader: bool, is_forwarded: bool = False) -> None:
-        """Count a request, and raise `RequestLimitExceeded` if it must be refused.
+        """Count a request towards the rate limit, or raise `RequestLimitExceeded` if the limit is enforced and used up.
 
-        `is_forwarded` says that the request comes from another server, which has already applied its limit for the client.
+        A refused request takes no token from the bucket that all clients share. `is_forwarded` says that the request comes from
+        another server. Such a request may use the reserved tokens, because that server has already limited the original client.
         """
         if self.is_enabled and not (method.servers_only or method.startswith("Status.")):
             self._count(method, None if is_forwarded else client_address.get(), write=method.write, is_leader=is_leader)
 
     def try_acquire(self, address: str, *, write: bool) -> bool:
-        """Count a request of the HTTP fast path, and return whether it is within the limits (`model.delegate.RequestLimit`)."""
+        """Count a request of the HTTP fast path and return True, if the rate limits let it pass (`model.delegate.RequestLimit`).
+
+        Otherwise count nothing and return False. The request then takes the normal path, where `check` accepts or refuses it.
+        """
         if self._options.mode == "enforcing":
             return (self._writes if write else self._reads).try_acquire_unreserved(address, self._clock.monotonic())
         if self.is_enabled:
@@ -97,7 +116,10 @@ class RequestLimits:
 
 
 async def wait_for_client(limit: ClientRateLimit, address: str, count: int = 1) -> int:
-    """Let `count` requests from `address` wait until their client is within the limit. Return how many may be executed."""
+    """Wait until the client at `address` may send `count` more requests. Return how many of these requests may be executed.
+
+    The caller must refuse the remaining requests, which would have had to wait too long.
+    """
     now = runtime.monotonic()
     waits = [wait for _ in range(count) if (wait := limit.reserve(address, now)) is not None]
     if waits and waits[-1] > 0:
@@ -106,7 +128,7 @@ async def wait_for_client(limit: ClientRateLimit, address: str, count: int = 1) 
 
 
 class PortLimits:
-    """The limit for each client and the limits for all clients together, applied to requests that arrive at the server port.
+    """Rate limits at the server port: first the limit for each client, and then the limits for all clients together.
 
     `is_server` returns whether an IP address belongs to a server.
     """
@@ -126,9 +148,9 @@ class PortLimits:
             raise refusal
 
     async def admit_many(self, method: Method[Any, Any], count: int, *, is_leader: bool) -> dict[int, DiscoveryError]:
-        """Count a batch of requests, and wait until their client is within its limit.
+        """Apply the rate limits to a batch of `count` requests, and wait if their client is sending too fast.
 
-        Return the errors of refused ones by position.
+        Return an error for each refused request. The key is the request's position in the batch.
         """
         refusals: dict[int, DiscoveryError] = {}
         if not self.is_enabled:
@@ -147,7 +169,7 @@ class PortLimits:
 
 
 class LimitedDelegate:
-    """Delegate for the clients of this server's own HTTP interface, whose requests are limited (`model.delegate.Delegate`)."""
+    """Wrapper of the server that applies the rate limits to calls from its own HTTP interface (`model.delegate.Delegate`)."""
 
     def __init__(self, server: Delegate, limits: RequestLimits) -> None:
         self._server = server

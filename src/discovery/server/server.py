@@ -102,9 +102,9 @@ __all__ = ["Gossip", "Server", "ServerOptions"]
 
 _MIN_TRANSFER_SECONDS: Final = 2.0
 _MIN_REMOVAL_SECONDS: Final = 3.0
-"""Minimum timeout for leaving the Raft configuration. The timeouts of a stop grow with the election timeout.
+"""Minimum seconds that a leaving server waits for its removal from the Raft configuration.
 
-The election timeout is long enough for three round trips.
+If the election timeout is longer, the server waits that long, which is enough for three round trips to a distant leader.
 """
 _REMOVAL_RETRY_SECONDS: Final = 0.1
 _DRAIN_TIMEOUT: Final = 3.0

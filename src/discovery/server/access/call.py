@@ -79,10 +79,7 @@ class Call(msgspec.Struct, frozen=True):
         return self.report_filtering(replace(reply, **fields), True)
 
     def report_filtering(self, reply: ReplyT, is_filtered: bool) -> ReplyT:
-        """Return `reply` with `results_filtered_by_acls` set to `is_filtered`.
-
-        For a request without a token it is always False.
-        """
+        """Return `reply` with `results_filtered_by_acls` set to `is_filtered`, or to False if the request has no token."""
         is_reported = is_filtered and not self.identity.is_anonymous
         return reply if reply.results_filtered_by_acls == is_reported else replace(reply, results_filtered_by_acls=is_reported)
 
@@ -141,9 +138,10 @@ OPERATOR_WRITE: Final = Rule(check=requires(OPERATOR, WRITE))
 
 
 def when_selecting(has_selector: Callable[[Any], object], *resources: str) -> Callable[[Call], bool | None]:
-    """Return a function for `Rule.may_hide`, which tells whether the token's rules could hide rows from a list of `resources`.
+    """Return a function for `Rule.may_hide`, for a method that lists objects of the types `resources`.
 
-    `has_selector` returns whether a request selects only a part of the list. For other requests the function returns None.
+    `has_selector` returns whether a request asks for only a part of the list, for example by node metadata. For such a request,
+    the returned function says whether the token lacks read access to any such object. For other requests, it returns None.
     """
     return lambda call: not call.sees_all(resources) if has_selector(call.request) else None
 

@@ -78,9 +78,10 @@ def may_hide_instances(call: Call) -> bool | None:
 
 
 def may_hide_on_node(call: Call) -> bool | None:
-    """Return what to report about hidden results for a query about one node, without revealing whether the node exists.
+    """Return the value of `results_filtered_by_acls` for a query about one node, without revealing whether a hidden node exists.
 
-    The request may name the node by a prefix of its ID. None means that the filter's own report is safe (see `Rule.may_hide`).
+    The request may name the node by a prefix of its ID. Return None if it is safe to report whether the filter has really removed
+    something (see `Rule.may_hide`).
     """
     name: str = call.request.node
     if not call.allows(NODE, READ, name):
@@ -119,7 +120,7 @@ async def filter_node_service_list(call: Call, reply: r.IndexedNodeServiceList) 
 
 
 async def filter_node_dump(call: Call, reply: r.IndexedNodeDump) -> r.IndexedNodeDump:
-    """Remove hidden nodes, and the hidden services and checks of the others."""
+    """Remove the nodes that the token may not see, and the hidden services and checks of the remaining nodes."""
     if call.sees_all((NODE, SERVICE)):
         return reply
     pauses = Pauses()

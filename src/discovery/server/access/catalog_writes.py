@@ -108,9 +108,10 @@ def require_node_change(call: Call, name: str, node_id: str) -> None:
 def _is_renamed(call: Call, node: Node, name: str) -> bool:
     """Return whether gossip shows that the agent of `node` has restarted under the unused name `name`.
 
-    The agent's token may cover only the new name, so it needs no permission for the old one. A forger gains no more by this than
-    by a false report that the agent has left: the node loses its services. Such a report has no effect on a running server, so
-    the result is False for servers, which only the leader renames.
+    Such a rename needs no permission for the old name, because the agent's token may cover only the new name.
+
+    Forged gossip could thus make a node lose its services. But a forger can already achieve that with a false report that the
+    agent has left. Only servers are protected against such reports, so the result is always False for a server.
     """
     catalog = call.store.catalog
     if not isinstance(call.request, r.RegisterRequest) or catalog.find_service(node.node, CONSUL_SERVICE) is not None:
@@ -141,7 +142,10 @@ def check_deregistration(call: Call) -> None:
 
 
 def require_deregistration(call: Call, node: str, service_id: str, check_id: str = "") -> None:
-    """Require write access to the node, or to the service that is removed or whose check is removed."""
+    """Require the permission to remove a node, a service or a check.
+
+    Write access to the node is always enough. For a service or one of its checks, write access to the service is enough too.
+    """
     check = call.store.catalog.find_check(node, check_id) if check_id and not service_id else None
     service = call.store.catalog.find_service(node, check.service_id if check is not None else service_id)
     if service is None or not call.allows(SERVICE, WRITE, service.service):

@@ -62,7 +62,7 @@ class Guard:
     async def execute(
         self, rule: Rule, run: Callable[..., Awaitable[WatchedReply[Any]]], method: Method[Any, Any], request: Any, *details: Any
     ) -> WatchedReply[Any]:
-        """Execute a request by `run(method, request, *details)` if the token permits it. Return what the token may see.
+        """Check the request's token, call `run(method, request, *details)`, and remove from the reply what the token may not see.
 
         Raises `TokenUnknown` and `PermissionDenied`.
         """
@@ -181,11 +181,13 @@ class Guard:
 async def _translate_index(
     run: Callable[..., Awaitable[WatchedReply[Any]]], method: Method[Any, Any], request: Any, changed_index: int, *details: Any
 ) -> Any:
-    """Adjust a blocking query whose index is at most `changed_index`, the index of the last change to its permissions.
+    """Return a blocking query that is adjusted to the last change of its token's permissions, which was at `changed_index`.
 
-    A query with a lower index has missed that change, so it returns at once. An equal index may come from the token and not from
-    the data, so the query waits with the data's index instead. Otherwise it could not share results with other queries, and would
-    seem to come from before a restore.
+    Filtered replies report at least `changed_index`, so a client's index may come from the token and not from the data.
+
+    - A query with a lower index has missed the change of the permissions. It is made to return at once.
+    - A query with exactly that index gets the data's own index, if that is lower. Otherwise the query could not share results
+      with other queries, and could be mistaken for one from before a restore.
     """
     at_once = replace(request, max_query_time=1)
     if request.min_query_index < changed_index:
@@ -201,7 +203,8 @@ async def _filter_once(
 ) -> tuple[Any, SharedResult | None]:
     """Filter a result that several queries share, and do so only once for all tokens with equal permissions.
 
-    Return the filtered reply, and the handle under which the encodings of its list are shared, or None if they are not.
+    Return the filtered reply, and the handle under which queries share the encodings of the filtered list. The handle is None if
+    the filter has left no rows.
     """
 
     async def compute() -> tuple[Any, SharedResult] | None:

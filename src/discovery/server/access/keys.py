@@ -124,9 +124,10 @@ def check_apply(call: Call) -> None:
 
 
 def limit_marker(call: Call) -> r.KVSRequest:
-    """Return the request, with a deregistration marker restricted to the service name that `check_apply` has permitted.
+    """Return the request to execute. If it writes a deregistration marker, add the service name that the token may remove.
 
-    On the agent, a different service may have the same ID, and the token must not remove that service.
+    A marker tells an agent to remove the service with a certain ID. On the agent, that ID may belong to a service with a
+    different name, for which the token has no permission. The added name keeps the agent from removing that service.
     """
     request: r.KVSRequest = call.request
     service = _find_limit(call, request.dir_ent)

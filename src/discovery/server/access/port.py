@@ -85,7 +85,7 @@ class PortGate:
         raise PermissionDenied(f"Permission denied: {rule.reason}")
 
     def end_refused_calls(self, rpc: RpcServer) -> bool:
-        """Disconnect waiting callers that lack the cluster id if a new restriction has begun. Return whether one has begun.
+        """Return whether a new restriction of the port has begun. If so, disconnect the waiting callers that lack the cluster id.
 
         Call this method whenever the restriction may have changed.
         """

@@ -103,7 +103,7 @@ class RemoteTokens:
             del self._refreshes[secret]
 
     def has_current_copies(self, secret: str) -> bool:
-        """Return whether `require_current_copies` has passed for a token within `acl.token_ttl`."""
+        """Return whether a token's copy was found equal to the primary datacenter's within the last `acl.token_ttl`."""
         known = self._compared.get(secret)
         return known is not None and self._is_fresh(known)
 

@@ -198,7 +198,7 @@ class ServerIdentityResolver:
         return _PermissionsWatch(find, self._store, secret, callback).cancel
 
     def _needs_bootstrap(self) -> bool:
-        """Return whether the ACLs still need a bootstrap. Always False outside the primary datacenter, which alone knows that."""
+        """Return whether the ACLs still need a bootstrap. A secondary datacenter cannot tell, and returns False."""
         return self._options.primary_datacenter in ("", self._datacenter) and not self._store.acl.bootstrap_index
 
     def identify(self, token: TokenRow) -> Identity:

@@ -166,7 +166,10 @@ class AclService:
         return token
 
     async def forward_to_primary(self, method: Method[RequestT, Reply], request: RequestT) -> Reply:
-        """Execute a request in the primary datacenter. After a write, wait for its copy, so that the client can read it here."""
+        """Execute a request in the primary datacenter.
+
+        After a write, wait until the change has been replicated to this datacenter, so that the client can read it here.
+        """
         assert self.server.primary is not None
         reply = await self.server.primary.call(method, request)
         if method.write and self.replicator is not None:
@@ -176,7 +179,7 @@ class AclService:
     async def query(
         self, request: QueryOptions, read: Callable[[Identity | None], QueryResult[T]], access: Access | None = READ
     ) -> QueryResult[T]:
-        """Run a blocking query, and check the caller's `access` to the ACLs before each read. With None, nothing is checked."""
+        """Run a blocking query, and check the caller's `access` to the ACLs before each read, unless `access` is None."""
 
         async def run() -> QueryResult[T]:
             identity = None if access is None else await self.authorize(request, access)

@@ -1,4 +1,4 @@
-"""`ACL.Policy*` and `ACL.Role*`. They belong to the primary datacenter, and the others replicate them."""
+"""`ACL.Policy*` and `ACL.Role*`. The primary datacenter owns all policies and roles, and the other datacenters copy them."""
 
 import asyncio
 from collections.abc import Iterable

@@ -69,8 +69,9 @@ def _read_reset_index(service: AclService, file: Path) -> int:
 async def _authorize(service: AclService, request: a.AuthorizeRequest) -> list[a.AuthorizationResult]:
     """Return whether a token has each of the requested permissions.
 
-    The token is the caller's own, unless the request names another one, for which the caller needs `acl:read`. In the mode that
-    only reports refusals instead of enforcing them, the results are the same, and are not recorded.
+    The token is the caller's own, unless the request names another token, for which the caller needs `acl:read`. The results show
+    what the rules say, even if this server is configured to report refusals without enforcing them. They are not recorded as
+    access decisions.
     """
     queries = request.requests or ()
     if len(queries) > a.MAX_AUTHORIZATIONS:

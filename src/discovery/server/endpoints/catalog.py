@@ -244,8 +244,9 @@ async def _register_by_transaction(server: ServerContext, command: c.Register) -
 def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
     """Raise `InvalidRequest` if an agent adds services to a node that has the agent's name but a different address.
 
-    After a false report that the agent has left, any member can take its name, and so can a token for that name in another letter
-    case. The error makes the agent register its node again.
+    Someone else may have taken the node: any gossip member after a false report that the agent has left, or a token for the same
+    name in another letter case. The services would then be listed at the wrong address. The error makes the agent register its
+    node again.
     """
     node = store.catalog.find_node(request.node)
     if node is None or not request.skip_node_update or request.address in ("", node.address):

@@ -48,7 +48,7 @@ FIRST_SECONDS: Final = 60.0
 """Time from an election to the first comparison."""
 INTERVAL_SECONDS: Final = 300.0
 _PAUSE_FACTOR: Final = 30
-"""Minimum pause after a comparison, as a multiple of the time that the comparison took."""
+"""Minimum pause between two comparisons of the servers' states, as a multiple of the time that the first one took."""
 _MAX_PAUSE_SECONDS: Final = 3600.0
 _MAX_ATTEMPTS: Final = 5
 _MAX_DIGEST_CALLS: Final = 120
@@ -102,8 +102,9 @@ class GroupComparer:
 
         Return the request that names the entry, and for each server an error text, which is empty on success.
 
-        While clients write, a server may already be past the leader's last entry when the request arrives. The next attempt then
-        names a later entry. If the log never reaches that entry, the writes have paused, and the last entry is used.
+        The first attempt names the leader's last entry. While clients write, a server may have applied later entries before the
+        request arrives. The next attempt then names a future entry. If the writes pause and the log does not reach that entry,
+        the following attempt names the last entry again.
         """
         replica, lead = self._replica, 0
         for _ in range(_MAX_ATTEMPTS):

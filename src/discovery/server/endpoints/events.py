@@ -136,7 +136,10 @@ def _identify(change: r.Change) -> tuple[str, str, str]:
 
 
 def _sees_change(call: Call, change: r.Change) -> bool:
-    """Return whether the token may see an event of the event stream. Events of deleted objects have only names."""
+    """Return whether the token may see an event of the event stream.
+
+    The event for a deleted object does not contain the object, so the names in the event decide.
+    """
     if change.kind == "key":
         return keys.sees_key(call, change.key)
     service = change.service_name

@@ -1,4 +1,17 @@
-"""`KVS.*` and `Txn.*`. The error texts are Consul's."""
+"""RPC methods of the key-value store (`KVS.*`) and of transactions (`Txn.*`).
+
+`install` adds each method with its access rule. A read is only a query of the store. A write has a handler, which runs on the
+leader after the token has been checked. For example, `_apply` handles `PUT /v1/kv/a`:
+
+1. `validate_kv` checks the request, and turns it into a `KV` command.
+2. `server.propose` appends the command to the Raft log, and waits until it is committed and applied (`replication/replica.py`).
+3. The command's result is the reply: True, or False if the condition of a check-and-set or a lock did not hold.
+
+All servers must get the same result from a command. So whatever depends on a clock is decided here, before the log. For example,
+the leader refuses a lock during a *lock-delay*, the waiting time after the session of the previous holder has ended.
+
+The error texts are Consul's.
+"""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -29,10 +42,16 @@ from .catalog import find_new_mistake, refuse_new_protections, validate_check_id
 
 KV_OPERATIONS: Final = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
 _FREE_REPEATS: Final = 4
-"""Number of times that a transaction may always return the same data. Beyond it, limits on the size apply."""
+"""Maximum number of times that a transaction may read the same data without a check of how large the repeated data is.
+
+It is also the maximum number of `get-tree` operations that may cover the same key.
+"""
 
 Prepare = Callable[[c.KV | c.Txn], Awaitable[Any]]
-"""Returns the command to propose for a lock or a transaction. The lock-delays are checked afterwards."""
+"""Hook with which a feature can replace the command for a lock or a transaction before the leader proposes it.
+
+The lock-delays are checked after the hook has returned.
+"""
 
 
 async def _keep(command: c.KV | c.Txn) -> c.KV | c.Txn:
@@ -125,9 +144,10 @@ async def _wait_for_holders(server: GroupContext) -> None:
 def _may_skip_delay(server: GroupContext, wanted: DirEntry, has_all_sessions: bool) -> bool:
     """Return whether a lock must be refused now, because proposing it could bypass a lock-delay.
 
-    Another session holds the key, and a write that is not applied yet may end that session. Lock-delays are not checked when the
-    log is applied, so the lock would then succeed at once. A lock for a session that does not exist is still proposed, and gets
-    its error when it is applied.
+    That is the case if another session holds the key while some writes are not applied yet. One of these writes may end that
+    session. Lock-delays are not checked when the log is applied, so the new lock would then succeed at once.
+
+    The result is False if the requesting session is known not to exist. Such a lock is proposed, and fails with the proper error.
     """
     entry, session = server.store.kv.rows.get(wanted.key), fold(wanted.session)
     if entry is None or entry.session in ("", session) or not session:
@@ -240,7 +260,7 @@ async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> 
 
 
 def _as_list_or_none(result: QueryResult[Any]) -> QueryResult[Any]:
-    """Convert an optional object to a list with the object, or None."""
+    """Wrap the result's value in a list with one item. A value of None stays None."""
     return QueryResult(result.index, None if result.value is None else [result.value], result.topics)
 
 

@@ -41,7 +41,10 @@ _HIDDEN: Final = "<hidden>"
 _NEAR_AGENT: Final = "_agent"
 _NEAR_ADDRESS: Final = "_ip"
 _MAX_SEARCHED: Final = 10
-"""Number of nearest instances that are searched for one on the `Near` node itself, which is then moved to the front."""
+"""Number of instances at the start of the sorted result that are searched for an instance on the `Near` node itself.
+
+If one is found, it is moved to the front.
+"""
 
 
 class PreparedQueryExecutor:
@@ -235,7 +238,7 @@ def _is_healthy(node: CheckServiceNode, wanted: QueryService, ignored: set[str])
 
 
 def _filter_matching(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:
-    """Return the instances with the tags and the metadata. A tag that begins with `!` must be absent."""
+    """Return the instances that have the tags and the metadata of `wanted`. A tag that begins with `!` must be absent."""
     required = {tag.lower() for tag in wanted.tags or () if not tag.startswith("!")}
     excluded = {tag.lstrip("!").lower() for tag in wanted.tags or () if tag.startswith("!")}
 

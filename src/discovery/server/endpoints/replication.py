@@ -20,10 +20,10 @@ from discovery.server.context import ServerContext, answer
 from discovery.server.leader.primary import NotPrimary, list_token_marks
 
 _PARTIAL: Final = "partial-"
-"""Prefix of the identifying mark of a datacenter that became the primary one before it had copied everything.
+"""Prefix of the mark that identifies a datacenter which was promoted to primary before it had copied all data.
 
-Such a datacenter must not pass for the former primary one. So it shows only this mark, and not that of its anonymous token, which
-may be a copy.
+Other datacenters must not mistake it for the former primary datacenter, or they would delete their copies of the data that it
+lacks. So it presents only this mark. It hides the mark of its anonymous token, which may be a copy from the former primary.
 """
 
 
@@ -36,7 +36,10 @@ def install(server: ServerContext) -> None:
 
 
 async def _read_origin(server: ServerContext, _request: Request) -> Origin:
-    """Return the marks by which secondary datacenters recognize this cluster. The first call stores them, for later backups."""
+    """Return the marks (identifying values) by which secondary datacenters recognize this cluster.
+
+    The first call stores the marks in the state, so that later backups contain them.
+    """
     if server.primary is not None:
         raise NotPrimary(server.primary.name)
     if (stored := server.store.origin.get()).is_partial:
@@ -53,7 +56,8 @@ async def _read_origin(server: ServerContext, _request: Request) -> Origin:
 def _mark_cluster(server: ServerContext) -> str:
     """Return a hash of the cluster id, by which secondary datacenters can recognize this cluster. The id itself is a secret.
 
-    The hash stays the same if this cluster restores a backup that has no stored mark.
+    A restore does not change the cluster id. So the cluster gets the same hash again after it has restored a backup from before
+    the hash was stored.
     """
     if not (cluster_id := server.replica.configuration.cluster_id):
         raise RequestFailed(f"the servers of {server.options.datacenter} have not created their cluster id yet")

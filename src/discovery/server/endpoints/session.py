@@ -131,7 +131,7 @@ def _check_session_renewal(call: Call) -> None:
 
 
 def _require_session(call: Call, session_id: str) -> None:
-    """Require write access to the sessions of the node. A session that does not exist needs no permission."""
+    """Require `session:write` for the node to which a session belongs. A session that does not exist needs no permission."""
     session = call.store.sessions.get(session_id).value
     if session is not None:
         call.require_stored(SESSION, WRITE, session.node)

@@ -31,14 +31,14 @@ from discovery.wire import consul_forms as forms
 from discovery.wire.consul_forms import Document
 
 _NO_FILTER: Final[Document] = {"Filter": ""}
-"""Fields that clear a request's filter. They are used if Consul's method ignores the filter, but ours would apply it."""
+"""Empty filter expression that overwrites the one in a request, for methods whose filter Consul ignores but we would apply."""
 _GO_TIME: Final = re.compile(rb"CreatedAt(?:\xaf|\xc4\x0f|\xd9\x0f)\x01")
 _NEWEST_KNOWN_RELEASE: Final = (1, 16, 4)
-"""Release that is assumed for a caller if no agent of this datacenter runs Consul."""
+"""Version of Consul that a calling Consul agent is assumed to run if gossip lists no Consul agent in this datacenter."""
 
 
 class _Call:
-    """One call of a Consul agent."""
+    """One RPC call that a Consul agent has sent to this server, with its encoded request in `body`."""
 
     def __init__(self, known: Mapping[str, Method[Any, Any]], body: bytes, dispatch: Dispatch) -> None:
         self._known = known
@@ -50,7 +50,10 @@ class _Call:
         return await _read(self.body, shape)
 
     async def execute(self, name: str, request: Document) -> Any:
-        """Execute one of our methods, and return the reply with Go's types. Raises `DiscoveryError` and `DecodeError`."""
+        """Execute our RPC method `name`, and return the reply as a document in the form that Consul's Go code expects.
+
+        Raises `DiscoveryError` and `DecodeError`.
+        """
         method = self._known.get(name)
         if method is None:
             raise InvalidRequest(f"rpc: can't find method {name}", kind=ErrorKind.UNKNOWN_METHOD)
@@ -133,7 +136,8 @@ class _ListAllRequest(msgspec.Struct, rename="pascal"):
 async def _list_all_entries(call: _Call) -> bytes:
     """Return the configuration entries of the requested kinds.
 
-    Consul 1.8 names no kinds, and fails on kinds that it does not know, so it gets only the kinds of that release.
+    A request of Consul 1.8 lists no kinds, and that version fails on kinds that it does not know. So a request without kinds gets
+    only the kinds that exist in Consul 1.8.
     """
     request = await call.read(_ListAllRequest) | _NO_FILTER
     kinds = set(request.get("Kinds") or consul_intentions.KINDS_OF_1_8)
@@ -195,11 +199,15 @@ async def _get_chain(call: _Call) -> Any:
 
 
 async def _list_intentions(has_tag_on_all_servers: Callable[[str], bool], call: _Call) -> Document:
-    """Return the intentions in the form that the caller's release of Consul expects.
+    """Return the intentions in the form that the calling version of Consul expects.
 
-    Since 1.9, a new secondary datacenter first asks for the old table of intentions, by setting `Legacy`. If that table is empty
-    at an index that its configuration entries have reached, it copies intentions as entries. So that request gets an empty list
-    with index 1. Requests that lack the field `Legacy` come from callers that store or show the old table, and get that form.
+    Consul 1.8 stores intentions in a table of their own. Later versions store them as configuration entries. The request's field
+    `Legacy` shows what the caller needs:
+
+    - The field is missing: the caller stores or shows the old table, and gets the intentions in that form.
+    - It is true: a new secondary datacenter asks for the old table. It gets an empty list with index 1, which makes it copy the
+      intentions as configuration entries instead.
+    - It is false: the caller gets the current form.
     """
     request = await call.read()
     if request.get("Legacy"):
@@ -230,7 +238,10 @@ async def _list_legacy_intentions(call: _Call, request: Document) -> Document:
 
 
 async def _find_by_derived_id(call: _Call, request: Document, intention_id: object) -> Document | None:
-    """Return the intention for an ID that we derived for Consul 1.8, because the intention has no ID of its own, or None."""
+    """Return the intention whose derived ID is `intention_id`, or None.
+
+    Consul 1.8 expects each intention to have an ID. So if an intention has none, we derive an ID for our replies to that version.
+    """
     if consul_intentions.may_be_derived(intention_id):
         query = {name: request.get(name, "") for name in ("Datacenter", "Token")}
         rows: list[Document] = (await call.execute("Intention.List", query))["Intentions"]
@@ -286,11 +297,13 @@ async def _get_intention(call: _Call) -> Any:
 
 
 async def _match_intentions(members: Callable[[], Iterable[Member]], call: _Call) -> Any:
-    """Return the intentions by which Consul's agents decide about connections.
+    """Return the intentions that a Consul agent uses to allow or deny connections.
 
-    The JWT requirement of a configuration entry is copied to each of its intentions, where the agents expect it. Intentions with
-    a source in another cluster are left out: no such source can connect, and releases before 1.13 would take it for a local
-    service. The request does not show which conditions the agent can enforce, so the agent's release is taken from gossip.
+    - The JWT requirement of a configuration entry is copied to each of its intentions, where Consul's agents expect it.
+    - Intentions whose source is in another cluster are left out. No such source can connect, and Consul before 1.13 would mistake
+      the source for a local service.
+    - Intentions with newer conditions are adapted to the caller's version of Consul. The request does not contain that version,
+      so it is taken from gossip.
     """
     request = await call.read()
     reply = await call.execute("Intention.Match", request)
@@ -354,7 +367,10 @@ async def _read_usage(own_datacenter: str, call: _Call) -> Document:
 
 
 async def _list_tokens(call: _Call) -> Any:
-    """Return the tokens with their secrets, if the caller may write them. Consul's agents have no field to request that."""
+    """Return the list of tokens, including their secrets if the caller may write tokens.
+
+    Our method returns secrets only on request. Consul's agents have no field for that request, so this function sets it for them.
+    """
     request = _to_request(await call.read() | {"IncludeSecrets": True}, a.TokenListRequest)
     return await call.dispatch(methods.ACL_TOKEN_LIST, request)
 
@@ -392,7 +408,7 @@ def create_translations(
     has_tag_on_all_servers: Callable[[str], bool] = lambda _tag: True,
     members: Callable[[], Iterable[Member]] = tuple,
 ) -> dict[str, Translation]:
-    """Return the translation for each of Consul's methods that needs one. `known` are our methods."""
+    """Return the translations by the name of Consul's RPC method. `known` has our own RPC methods by name."""
 
     def translate(
         handle: Callable[[_Call], Awaitable[object]], applies: Callable[[bytes], bool | None] = _is_consul_read

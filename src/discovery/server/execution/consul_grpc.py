@@ -39,7 +39,8 @@ async def _transfer_leader(transfer: Transfer, message: bytes, call: Call) -> by
 async def _list_trust_bundles(admit: Callable[[], Awaitable[None]], message: bytes, call: Call) -> bytes:
     """Return an empty list of trust bundles, because cluster peering is not supported. The call needs no token.
 
-    Consul's agents repeat this call without a pause for each sidecar, so a call with an index must wait before it returns.
+    A blocking call returns only after its wait time. Consul's agents repeat the call for each sidecar as soon as it returns, so
+    an immediate reply would cause a busy loop.
     """
     call.hold(len(message))
     with report_errors():

@@ -146,7 +146,10 @@ class Dispatcher:
         self._long_reads = LongReadLimit()
         self._shared = SharedResults()
         self._partial_reads = {read.method for read in store.schema.key_reads if read.merge and not read.is_feed}
-        """Read methods, such as lists by prefix, that return only this Raft group's part of the keys instead of raising `Moved`.
+        """Read methods that can cover keys of several Raft groups, such as a list by prefix.
+
+        The store answers them with only this group's keys, and does not raise `Moved`. So the dispatcher must ask the router
+        whether the reply is complete.
         """
         self.endpoints: dict[str, Endpoint] = {}
         self.key_router: KeyRouter | None = None
@@ -468,10 +471,10 @@ class Dispatcher:
         return WatchedReply(reply.reply) if replica.condition.is_frozen else reply
 
     async def _forward_while_frozen(self, method: Method[Any, Reply], request: Any) -> WatchedReply[Reply] | None:
-        """Forward a stale read to the leader, because this state cannot follow the log.
+        """Forward a stale read to the leader, because this server's state has stopped following the log.
 
-        Return None or raise `NoLeader` if there is no leader. Wait for an election only if the last leader continued to work
-        after this state stopped. Otherwise the state has missed nothing, and can answer the read.
+        Return None or raise `NoLeader` if there is no leader. The read waits for an election only if the last leader continued to
+        work after this server's state had stopped. Otherwise the state has missed no write, and can answer the read.
         """
         replica = self._replica
         seconds = min(replica.last_contact(), self._hold_time) - replica.measure_silence()
@@ -614,7 +617,7 @@ class Dispatcher:
 
 
 def _is_follower_read(request: Any) -> bool:
-    """Return whether a follower executes this consistent read itself."""
+    """Return whether a request is a consistent read that does not block. A follower executes such reads itself."""
     return bool(request.require_consistent and not request.min_query_index)
 
 

@@ -18,9 +18,10 @@ from discovery.server.replication.replica import Replica
 from discovery.tasks import BackgroundTasks, get_scheduler, runtime
 
 _TIMEOUT_SECONDS: Final = 0.5
-"""Maximum time that a follower tries to catch up before it forwards the waiting reads to the leader instead.
+"""Maximum seconds that a follower waits to reach the leader's commit index before it forwards the waiting reads instead.
 
-The time counts from the leader's reply. The duration of that call is added, so that distant followers get more time.
+The wait begins when the leader has returned that index. It is extended by the duration of that call, so that distant followers
+get more time.
 """
 _NOTIFIED_AT_ONCE: Final = 32
 _CHECK_SECONDS: Final = 1.0
@@ -52,7 +53,10 @@ class FollowerReads:
         self._is_checking = False
 
     def on_behind(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when this server neither leads nor keeps up with a leader. Return a function that cancels this."""
+        """Call `callback` once this server is a follower that has lost its leader or has fallen behind it.
+
+        Return a function that unregisters the callback.
+        """
         self._callbacks[callback] = None
         if not self._is_checking:
             self._is_checking = True

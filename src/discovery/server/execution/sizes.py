@@ -27,10 +27,15 @@ from discovery.tasks import run_in_steps
 _MIN_ROW_BYTES: Final = 256
 """Minimum size that is counted for a change of a node or its checks. Even a tiny change touches all instances of the node."""
 _FREE_NODE_BYTES: Final = 16_384
-"""Bytes of a node's data that do not count towards the limit, so that a usual check update passes with any number of instances.
+"""Bytes of a node's data that are exempt from the limit of `RepeatedData`, which multiplies them by the node's instances.
+
+The exemption lets a usual check update pass on a node with any number of instances.
 """
 _FREE_INSTANCES: Final = 1
-"""Number of new instances per node that do not count towards the limit, so that an agent can always register a service."""
+"""Maximum number of instances that a request may add to a node without counting the node's stored data for each of them.
+
+So the limit of `RepeatedData` never keeps an agent from registering a single service on an existing node.
+"""
 _MAX_REREAD_BYTES: Final = 64 << 20
 """Maximum bytes that a transaction may return by reading the same objects repeatedly.
 
@@ -52,7 +57,10 @@ def check_sizes(catalog: Catalog, request: Any) -> Generator[None, None, None]:
 
 
 def _list_stored_excess(catalog: Catalog, request: object) -> Generator[None, None, list[object]]:
-    """Return the oversized values that the catalog already has in the rows that a request names. The request may repeat them."""
+    """Return the values above the size limits that are already stored in the nodes, services and checks that a request names.
+
+    The request may contain these values without being refused.
+    """
     values: list[object] = []
     seen: set[int] = set()
     for each in _list_registrations(request):

@@ -23,11 +23,11 @@ async def propose(replica: Replica, command: Command) -> None:
 
 
 async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command]]) -> list[str]:
-    """Execute groups of commands in order, and return the errors of refused commands. A refusal does not stop the others.
+    """Execute groups of commands in order, and return the errors of refused commands. Later commands run despite a refusal.
 
-    Each group is in one log entry, so no reader and no later leader sees only a part of it. If all groups fit, they share one
-    entry: a rule that denies access may move from one object to another, and must not be missing in between. Raises `NoLeader`
-    and `OutcomeUnknown`.
+    Each group is in one log entry, so no reader and no later leader sees only a part of it. If all groups fit into one entry,
+    they share it. That matters when a rule that denies access moves from one policy to another: the rule must not be missing in
+    between. Raises `NoLeader` and `OutcomeUnknown`.
     """
     errors, proposed = [], []
     commands = [command for group in groups for command in group]
@@ -45,9 +45,9 @@ async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command]]) 
 
 
 def choose_copy_wait_ns(length: int) -> int:
-    """Return how long replication waits for a change of a list with `length` objects before it compares the whole list anyway.
+    """Return the wait time in nanoseconds for replication's blocking query on a list with `length` objects.
 
-    The list's index does not reveal everything. The primary datacenter may be restored between two queries, or the copies may
-    change.
+    After that time, replication compares the whole list with the copies even if its index is unchanged. The index misses some
+    differences: the primary datacenter may be restored between two queries, or the local copies may change.
     """
     return int(min(_MIN_COPY_WAIT_SECONDS + length / _COMPARED_PER_SECOND, _MAX_COPY_WAIT_SECONDS) * 1e9)

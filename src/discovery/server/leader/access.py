@@ -112,10 +112,13 @@ class AccessDuty:
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def close_bootstrap_if_set_up(self) -> None:
-        """Record a bootstrap if the ACLs were set up without one in this cluster. Raises `DiscoveryError`.
+        """Mark the ACL bootstrap as done if the ACLs were set up in another way. Raises `DiscoveryError`.
 
-        Otherwise any client could get a management token by calling the bootstrap. Afterwards, that needs the reset file. A
-        secondary datacenter records the bootstrap at once, because after a promotion its data may not show that it was set up.
+        Otherwise any client could get a management token by calling the bootstrap. Once the bootstrap is marked as done, calling
+        it requires the reset file.
+
+        A secondary datacenter always marks it as done. If that datacenter later becomes the primary one, its data may not show
+        that the ACLs were set up.
         """
         await self._replica.finish_entry()
         acl = self._store.acl
@@ -211,7 +214,7 @@ class AccessDuty:
 
 
 def _is_new(acl: AccessControl) -> bool:
-    """Return whether the state has only what the leader of a primary datacenter creates before the bootstrap."""
+    """Return whether the ACL data is still untouched: it has at most the objects that a leader creates by itself at the start."""
     if ANONYMOUS_ACCESSOR not in acl.tokens.rows:
         return not (acl.tokens.rows or acl.policies.rows or acl.roles.rows or acl.auth_methods.rows)
     initial = {policy.id for each in INITIAL_POLICIES.values() if (policy := acl.find_policy(each.name)) is not None}

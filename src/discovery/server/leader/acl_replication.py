@@ -66,7 +66,7 @@ class AclReplicator:
         self._primary = primary
         self._log = log
         self._waits_ns: dict[str, int] = {}
-        """Duration of the next blocking query of each list."""
+        """Wait time in nanoseconds for the next blocking query on each of the primary datacenter's lists."""
         self._compared: dict[str, int] = {}
         """Tokens whose copy was found up to date despite a different hash, so that they are not fetched again.
 
@@ -254,7 +254,7 @@ def _without_link_names(role: a.AclRole) -> a.AclRole:
 
 
 def _free_names(copies: Sequence[Linked], find_by_name: Callable[[str], Linked | None], deleted: set[str]) -> list[Linked]:
-    """Return the rows to store: first, renamed versions of other rows that hold the names of `copies`, and then `copies`.
+    """Return the policies or roles to store: `copies`, preceded by renamed versions of the local rows that occupy their names.
 
     A renamed row gets a name that no client can choose. It is not deleted, because it may deny access, and must keep that effect
     until its own new version is stored.
@@ -268,9 +268,9 @@ def _free_names(copies: Sequence[Linked], find_by_name: Callable[[str], Linked |
 
 
 def _add_known_secrets(hidden: Iterable[a.TokenRow], acl: AccessControl) -> Iterator[tuple[str, a.TokenRow]]:
-    """Yield the accessor and row of each token in `hidden` whose hidden secret can be filled in from its earlier copy.
+    """Fill in the secrets of tokens that arrived with a hidden secret, from their local copies. Yield each accessor and row.
 
-    This is safe because a token's secret never changes.
+    Tokens without a local copy are skipped. The copy's secret is still correct, because the secret of a token never changes.
     """
     for row in hidden:
         if (copy := acl.tokens.rows.get(row.accessor)) is not None and not copy.local and copy.created == row.created:
@@ -280,8 +280,11 @@ def _add_known_secrets(hidden: Iterable[a.TokenRow], acl: AccessControl) -> Iter
 def _identify_pair(original: a.AclToken | a.AclTokenStub, own_hash: bytes) -> int:
     """Return a fingerprint that changes if either a token of the primary datacenter or its local copy changes.
 
-    The tokens' own hashes are not enough. Consul's hash omits the secret, so the creation time is used in its place. And all
-    hashes include links to deleted policies and roles, which a copy does not get, and which a restore can make valid again.
+    The hashes of the two tokens are not enough, so the fingerprint also covers:
+
+    - the creation time, which stands in for the secret that Consul's hash omits;
+    - the ids of the linked policies and roles, because a restore can bring back a deleted policy without changing the token's
+      hash.
     """
     links = (tuple(link.id for link in each or ()) for each in (original.policies, original.roles))
     return hash((own_hash, original.hash, original.modify_index, int(original.create_time), *links))

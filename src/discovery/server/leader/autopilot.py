@@ -56,7 +56,7 @@ class AutopilotOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Time between two checks that may promote, demote or remove servers. A non-voter that becomes stable starts a check at once.
     """
     heartbeat_interval: float = 0.1
-    """Interval of Raft heartbeats. The last contact to a healthy follower may be this long ago."""
+    """Interval of Raft heartbeats. Even a healthy follower may have been silent for this long."""
 
 
 class _HealthRecord(msgspec.Struct):
@@ -150,7 +150,7 @@ class Autopilot:
     # --- Changes ---
 
     async def run(self) -> None:
-        """Run until cancelled. Each start resets the time for which the servers count as having been healthy."""
+        """Monitor, promote and remove servers until cancelled. Each start resets the stabilization time of all servers."""
         self._health.clear()
         if self._store.autopilot.get().value is None:
             await self._replica.propose(c.AutopilotChange(self._options.settings))

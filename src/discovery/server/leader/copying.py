@@ -57,7 +57,10 @@ class Replication:
         self.index = 0
         """Index of the last reply that was stored completely."""
         self.pause_seconds = 0.0
-        """Pause between two updates of the copies. Each update transfers the whole list, so `store` raises it for a long list."""
+        """Pause between two updates of the copies.
+
+        Each update transfers the whole list, so `Copier.store` sets a longer pause for a long list.
+        """
         self.last_success = self.last_error = 0
         self.last_error_message = ""
         self.has_copied = self._is_failing = False

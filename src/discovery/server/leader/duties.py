@@ -82,9 +82,12 @@ class LeaderTasks:
     async def reap_tombstones(self) -> None:
         """Delete tombstones, the records of deleted keys, after 15 minutes.
 
-        A tombstone gives blocking queries on a prefix a new index after a deletion. Every server runs this task, not only the
-        leader, for two reasons. A new leader then knows the age of the tombstones, however often the leader changes. And the call
-        of `has_tombstones` drops the records of keys that were written again, which no command removes on a follower.
+        A tombstone gives blocking queries on a prefix a new index after a deletion. Only the leader proposes their deletion, but
+        every server runs this task, for two reasons:
+
+        - A new leader then already knows the age of the tombstones, however often the leader changes.
+        - The task calls `has_tombstones`, which also drops the tombstones of keys that exist again. On a follower, nothing else
+          would.
         """
         await self._repeat(self._reap_tombstones)
 

@@ -1,25 +1,31 @@
-"""Link from a secondary datacenter to the primary one, which refuses replies from a different cluster with the same name.
+"""Calls from a secondary datacenter to the primary one, with a check that the primary datacenter is still the same cluster.
 
 A secondary datacenter copies data such as policies and tokens from the primary datacenter, and deletes the copies of whatever is
 missing there. If the primary datacenter loses its data and starts empty, the copies may be all that is left. Replication must not
 delete them.
 
-A *mark* is a value in the state that identifies a cluster. The *origin* (`Origin`) is the list of marks that a datacenter has
-stored. A secondary datacenter stores the marks of the primary one. There are three kinds:
+A *mark* is a value in the state that identifies a cluster. The primary datacenter has up to three kinds:
 
-- The time at which the anonymous token was created. Consul has it too, and so does every backup.
-- Without ACLs, a hash of the id of the Raft cluster, stored when a secondary datacenter first asks.
-- The trust domain of the mesh. It counts only if one side has no other mark, because the configuration can set it.
+- The time at which its anonymous token was created. Consul has this token too, and so does every backup.
+- Without ACLs, a hash of its Raft cluster id. The primary datacenter stores this hash in its own state when a secondary
+  datacenter first asks for its marks, so later backups contain the hash.
+- The trust domain of its mesh. Two clusters can be configured with the same domain, so the domains are compared only if one of
+  the two datacenters knows no other mark.
 
-The rule: a call to the primary datacenter counts only if that datacenter shows one of the stored marks. For example:
+A secondary datacenter that has no marks and no copies yet trusts the first cluster that replies. It stores the marks of that
+cluster as its *origin* (`Origin`).
 
-1. `dc2` replicates from `dc1`, and stores the mark of `dc1`.
+The rule: the secondary datacenter uses a reply only if the primary datacenter still has one of the marks in that origin. For
+example:
+
+1. `dc2` replicates from `dc1`, and stores the mark of `dc1` as its origin.
 2. `dc1` loses all its servers, and starts again empty. Its new anonymous token gives it a new mark.
-3. `dc2` finds no common mark. Its calls raise `PrimaryReplaced`, and it keeps its copies.
+3. `dc2` does not find the new mark in its origin. Its calls to `dc1` raise `PrimaryReplaced`, and it keeps its copies.
 4. The operator restores a backup in `dc1`. The old mark returns with the backup, and replication continues.
 
-Instead of step 4, the operator can accept the new cluster (`Primary.accept`), which loses the copies. Or the operator can promote
-`dc2` to be the primary datacenter. It then shows the stored marks as its own, if it has copied everything at least once.
+Instead of step 4, the operator can tell `dc2` to accept the new cluster (`Primary.accept`), which loses the copies. Or the
+operator can promote `dc2` to be the primary datacenter. If `dc2` has copied everything at least once, it then presents the marks
+of `dc1` as its own, so that the other secondary datacenters accept it.
 
 Comparing the ids of servers or the current id of the Raft cluster would not work, because a backup may be restored on new
 servers.
@@ -57,7 +63,10 @@ from .copying import Copier, Replication
 _DOMAIN: Final = "domain-"
 _BATCH: Final = 1000
 _OLDER_RELEASE_SECONDS: Final = 600.0
-"""Time for which `Internal.Origin` is not called again if the primary datacenter lacks it. Consul logs each such call."""
+"""Seconds for which this server avoids calling `Internal.Origin` after the primary datacenter did not know that method.
+
+Consul's servers do not know the method, and would log an error for each call.
+"""
 
 
 class PrimaryReplaced(RequestFailed):
@@ -87,9 +96,9 @@ class TrustDomains(Protocol):
 
 
 def list_token_marks(store: StateStore) -> list[str]:
-    """Return a list with the value that identifies this cluster by its anonymous token's creation time.
+    """Return the mark that identifies this cluster by the creation time of its anonymous token, as a list with one item.
 
-    Empty without that token.
+    Return an empty list if the store has no anonymous token.
     """
     token = store.acl.tokens.rows.get(ANONYMOUS_ACCESSOR)
     return [] if token is None else [_mark_token(token.created)]
@@ -100,7 +109,10 @@ def _mark_token(created: int) -> str:
 
 
 class Primary:
-    """Link to the primary datacenter. Calls raise `DiscoveryError`, and `PrimaryReplaced` if it is another cluster."""
+    """A secondary datacenter's link to the primary datacenter.
+
+    Calls raise `DiscoveryError`. The error is `PrimaryReplaced` if a different cluster now has the primary datacenter's name.
+    """
 
     def __init__(
         self,
@@ -142,8 +154,9 @@ class Primary:
         """Delete the copies of global tokens, on a leader that does not replicate tokens. Runs until it is cancelled.
 
         The copies are no longer updated, so revoked tokens would become valid again if this datacenter became the primary one.
-        The deletion waits until the primary datacenter is recognized. Otherwise a wrong `primary_datacenter` would delete the
-        originals.
+
+        The deletion waits until a check has confirmed that the copies came from the configured primary datacenter. Otherwise, if
+        the real primary datacenter were given a wrong `primary_datacenter`, it would delete its own tokens as copies.
         """
         self._origin_matched.clear()
         await self._origin_matched.wait()
@@ -166,8 +179,10 @@ class Primary:
         """Execute a request in the primary datacenter, and check that it is still the cluster from which the copies came.
 
         For a write, the check comes first. For a read, it comes afterwards, because the cluster may be replaced while the read
-        waits. After a failure, a read is checked beforehand too: an empty cluster could reply and then be restored before the
-        later check.
+        waits.
+
+        If the previous call has failed, a read is checked both before and after. Otherwise an empty cluster could answer the
+        read, be restored from a backup, and then pass the check.
         """
         if method.write or not self._is_confirmed:
             await self._check()

@@ -65,7 +65,10 @@ def decide(servers: Sequence[ServerStatus], *, zones: bool, cleanup: bool, min_q
 
 
 def _keep_majority(servers: Sequence[ServerStatus], demote: list[ServerId]) -> list[ServerId]:
-    """Return the servers of `demote` that can be demoted now. Healthy ones keep their vote if a healthy majority needs them."""
+    """Return the servers of `demote` that can be demoted now.
+
+    The healthy ones are left out if fewer than a majority of the remaining voters would be healthy without them.
+    """
     voters = [server for server in servers if server.voter]
     healthy = {server.id for server in voters if server.healthy or server.leader}
     leaving = healthy.intersection(demote)
@@ -96,9 +99,10 @@ def _choose_successor(servers: Sequence[ServerStatus]) -> ServerId | None:
 def _find_removable(servers: Sequence[ServerStatus], promoted: int, min_quorum: int) -> tuple[list[ServerId], str]:
     """Return the ids of the dead servers to remove, and the reason why other dead servers must stay.
 
-    The dead voters must be a minority, so that no committed entry is lost. At least `min_quorum` voters must remain, counting the
-    `promoted` servers that get their vote just before. Waiting for autopilot's next check instead would leave a time in which one
-    more failure costs the majority.
+    The dead voters must be a minority, so that no committed entry is lost. At least `min_quorum` voters must remain.
+
+    The `promoted` servers, which get their vote just before the removal, already count as voters. Otherwise a dead voter would
+    stay until autopilot's next check, and one more failure in that time could cost the majority.
     """
     voters = sum(server.voter for server in servers)
     dead_voters = [server.id for server in servers if server.dead and server.voter]
@@ -136,7 +140,7 @@ def _choose_zone_voters(servers: Sequence[ServerStatus]) -> set[ServerId]:
 
 
 def _is_usable(server: ServerStatus) -> bool:
-    """Return whether a server can vote. A short failure does not disqualify a current voter."""
+    """Return whether a server is fit to be chosen as a voter. A current voter remains fit during a short failure."""
     return not server.dead if server.voter else server.stable
 
 

@@ -208,9 +208,10 @@ class Reconciler:
         return min(wait_seconds, join_seconds or math.inf)
 
     async def _remove_unknown_node(self, node: Node) -> None:
-        """Deregister a node that gossip does not list, unless that would end one of its sessions before the TTL.
+        """Deregister a node that gossip does not list. If the node has a session with a TTL, only mark the node as failed.
 
-        The node may only have failed, because gossip does not tell a server about members that failed before the server started.
+        The node's programs may still run and rely on that session. A node that gossip does not list need not have left, because a
+        server never learns of members that failed before the server started.
         """
         if not has_ttl_session(self._store, node.node):
             self._log.info("deregistering node that is not a member", extra=fields(node=node.node))
@@ -522,9 +523,9 @@ class Reconciler:
         return self._address_of(server_id) or known.address
 
     def _owns_node(self, member: Member) -> bool:
-        """Return whether the node with the member's name belongs to this member, and not to one that took over the name.
+        """Return whether the node with the member's name belongs to this member, and not to a member that took over the name.
 
-        Gossip lists an agent that has changed the letter case of its name twice. The node then belongs to the new member.
+        For example, if the agent `web1` restarts as `WEB1`, gossip lists both members. The node then belongs to `WEB1`.
         """
         node = self._find_node(member.name)
         if node is None or node.node != member.name or node.id.lower() not in ("", id_of(member)):
@@ -546,9 +547,9 @@ class Reconciler:
     # --- Raft configuration ---
 
     async def _add_to_raft(self, server: ServerMember, member: Member) -> bool:
-        """Add a new server without a vote, or update the address of a known one.
+        """Add a new server to the Raft configuration as a non-voter, or update the address of a known server.
 
-        Return False if a living server prevents it.
+        Return False if the change is refused, for example because another server still replies at that address.
         """
         configuration = self._replica.configuration
         known = configuration.get(server.id)

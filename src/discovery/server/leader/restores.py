@@ -118,7 +118,10 @@ class Restores:
         return self._replica.propose(command)
 
     async def _discard_unfinished(self) -> None:
-        """Discard an unfinished restore that failed or that an earlier leader began. No server can compact its log until then."""
+        """Discard an unfinished restore that failed or that an earlier leader began.
+
+        As long as a restore is unfinished, no server can compact its log.
+        """
         if self._store.is_restoring and not self._lock.locked():
             # An empty snapshot is invalid, so all servers refuse it and forget the chunks before it.
             await self._replica.propose(c.RestoreChunk(runtime.create_uuid(), b"", last=True))

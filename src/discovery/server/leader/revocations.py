@@ -112,8 +112,8 @@ class Revocations:
     async def enforce(self) -> None:
         """Write again the revocation records that a restore has dropped, and delete configured tokens whose secret is revoked.
 
-        Such a token was created by a leader of an older release, or is an outdated copy in a secondary datacenter that was
-        promoted.
+        A token with a revoked secret can exist for two reasons. A leader of an older release has created it from its
+        configuration. Or it is an outdated copy in a secondary datacenter that has become the primary one.
         """
         await self._replica.finish_entry()
         dropped = [each for each in self._permanent.values() if each.id not in self._store.acl.roles.rows]

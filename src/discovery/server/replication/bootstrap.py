@@ -268,7 +268,7 @@ class Bootstrap:
             raise _NotReady(reason)
 
     async def _explain_presence(self, address: Address) -> str:
-        """Return why the server at `host:port` prevents a new cluster, or an empty text."""
+        """Ask the server at `address` whether it has data. Return why it prevents a new cluster, or else an empty text."""
         request = BootstrapRequest(datacenter=self._datacenter, servers=[])
         for target in await self._dialer.find_open_addresses(address, timeout=_PROPOSAL_TIMEOUT):
             try:

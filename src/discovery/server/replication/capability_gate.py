@@ -47,7 +47,10 @@ class CapabilityGate:
             self._available_until[capability.name] = now + _DISPOSABLE_VALID_SECONDS
 
     def _find_unprepared(self, capability: Capability) -> list[str]:
-        """Return the servers that may not know the capability. Failed peers count, because they read the log when they return."""
+        """Return the servers that may not support the capability.
+
+        Failed servers of the Raft configuration are checked too, because they must be able to read the log when they return.
+        """
         peers = {peer for peer in self._peers() if not is_placeholder(peer)}
         servers = [server for server in self._servers() if is_current(server, peers)]
         older = [server.name for server in servers if capability.name not in server.capabilities]

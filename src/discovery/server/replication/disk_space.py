@@ -45,7 +45,10 @@ _RECOVERY_FACTOR: Final = 1.25
 """Multiple of the reserve that must be free before a server that was low on space accepts all writes again."""
 _MIN_UNCHECKED_BYTES: Final = 64 << 10
 _MAX_SNAPSHOT_RESERVE: Final = 768 << 20
-"""Maximum bytes that are kept free for a snapshot. With this limit, the alert about a filling disk comes before any refusal."""
+"""Maximum bytes that are kept free for a snapshot.
+
+With a larger reserve, writes could be refused before the alert about a filling disk has warned the operator.
+"""
 _GROWING_OPERATIONS: Final = ("set", "cas", "lock")
 """Operations on keys, nodes and services that add data, or replace it by other data of any size."""
 

@@ -32,14 +32,17 @@ _SLOW_SECONDS: Final = 0.1
 """A disk whose writes take less than this time never counts as slow, however fast the other disks are."""
 _SLOW_FACTOR: Final = 5
 _PERIODS: Final = 10
-"""Number of recent periods from which a disk's speed is estimated. Each has a write, and lasts at least `_CHECK_SECONDS`."""
+"""Number of recent measuring periods from which a disk's speed is estimated.
+
+A period lasts at least `_CHECK_SECONDS`, and contains at least one write.
+"""
 _OUTLIERS: Final = 2
 _WRITE_BYTES: Final = 256 << 10
 """Size above which a write counts as several writes, so that a busy leader's large writes do not make its disk look slow."""
 _LAG_FACTOR: Final = 10
-"""A write time counts against the disk only if it exceeds the event loop's lag by this factor.
+"""Factor by which the duration of writes must exceed the event loop's lag before the disk is blamed for that duration.
 
-Below that, the write may just have waited for the processor or the interpreter lock.
+If the event loop lags too, the writes may just have waited for the processor or the interpreter lock.
 """
 _IDLE_SECONDS: Final = 600.0
 """Time without a write after which a disk no longer counts as slow. It may have been replaced or relieved since."""
@@ -159,7 +162,8 @@ class DiskWatch:
         self._earlier_commit = self._checked_commit = 0
         """Commit indexes at the last two checks.
 
-        A follower that lacks even the earlier index is really behind, not just far away.
+        A distant follower may lack the later index only because of its round trip. A follower that lacks the earlier one is
+        behind.
         """
         self._failed_at: dict[ServerId, float] = {}
         self._rest_seconds = 0.0

@@ -1,6 +1,17 @@
-"""Rules for the size of the log: when a snapshot is worth its cost, and how many entries remain behind it.
+"""Rules for the size of the Raft log: when to take a snapshot, and how many old entries to keep for slow followers.
 
-Operators configure numbers of commands, but an entry is a block of one to about a thousand commands, of any size.
+A snapshot lets the server delete its log, but it costs a write of the whole state. Operators configure a *threshold*: the number
+of commands after which a snapshot is taken. That number alone is not enough. A large state would be written again and again to
+delete a small log, and a few large commands could fill the disk.
+
+The rule: a snapshot is due when it frees about as many bytes as it writes. For example, with a state of 2 GiB:
+
+1. The threshold is reached with 10 MiB of log. The server takes no snapshot, because it would write 2 GiB to free 10 MiB.
+2. The log grows to about 2 GiB. Now the server takes a snapshot.
+
+The server takes a snapshot earlier if the state is small, the last snapshot is a day old, or disk space is short.
+
+The configured numbers count commands and not log entries, because one entry has between one and about a thousand commands.
 """
 
 from array import array
@@ -11,29 +22,41 @@ from typing import Final
 import msgspec
 
 SMALL_STATE: Final = 128 << 20
-"""Size of a state that is written in about a second. Up to this size, reaching the configured threshold causes a snapshot."""
-LARGE_LOG: Final = 256 << 20
-"""Minimum bytes that a snapshot must free to be taken before the configured number of commands is reached.
+"""Maximum bytes of a state for which reaching the configured number of commands always causes a snapshot.
 
-This case occurs with few but large commands.
+Such a snapshot is cheap: it is written in about a second.
+"""
+LARGE_LOG: Final = 256 << 20
+"""Minimum bytes that an early snapshot must free. A snapshot is early if the configured number of commands is not reached yet.
+
+Early snapshots are needed when the log has few but large commands.
 """
 COMMAND_COST: Final = 1024
-"""Bytes counted for each command in addition to its size, because a restart takes longer to apply it than to read it."""
-MIN_TRAILING_LIMIT: Final = 1 << 30
-"""Bytes of old entries that may stay in the log for slow followers, even if the snapshot is smaller than that."""
-_MAX_AGE: Final = 24 * 3600.0
-"""Age of the last snapshot from which the configured number of commands causes a new one, even if it seems to save little.
+"""Bytes that are added to the size of each command when the benefit of a snapshot is estimated.
 
-The estimate of the saving does not notice all deletions.
+They stand for the time that a restart needs to apply the command, which is longer than the time to read it.
+"""
+MIN_TRAILING_LIMIT: Final = 1 << 30
+"""Lowest value of the limit on the bytes of old log entries that are kept for slow followers, given enough disk space.
+
+If the snapshot is larger than this value, the limit is the size of the snapshot.
+"""
+_MAX_AGE: Final = 24 * 3600.0
+"""Seconds after which a snapshot counts as old, and is replaced as soon as the configured number of commands is reached.
+
+The new snapshot is taken even if it seems to free little space, because that estimate misses some deletions.
 """
 _SHORT_SPACE_DIVISOR: Final = 8
 MIN_DELETED: Final = 8 << 20
-"""Minimum bytes of deleted data for which a server with enough free space makes its files smaller."""
+"""Minimum bytes of data that must have been deleted before a server shrinks its files, unless its disk space is low."""
 MAX_SHRINK_COPY: Final = 8 << 20
-"""Maximum bytes of entries that are copied to make the log file smaller. Other writes wait during the copy."""
+"""Maximum bytes of log entries that may be copied to shrink the log file. The limit is low because writes wait for the copy."""
 _MIN_SAVED: Final = 1 << 20
 _RETRY_SHARE: Final = 0.8
-"""A failed snapshot is retried early if it now fits, and its size relative to the usable space has fallen by this factor."""
+"""Factor by which `Situation.share` (snapshot size / usable space) must fall before a failed snapshot is retried early.
+
+For example, after a failure at a share of 1.1, the server retries without a pause once the share is below 0.88.
+"""
 _ROW_BYTES: Final = 48
 """Bytes of a small row in a snapshot, apart from its key and value."""
 
@@ -53,7 +76,7 @@ class LastSnapshot(msgspec.Struct, frozen=True):
     time: float
 
     def estimate_remaining_bytes(self, state: StateSize) -> int:
-        """Estimate how many bytes of this snapshot's data are still part of a later `state`."""
+        """Estimate how many bytes of this snapshot's data have not been deleted since. `state` is the state's size now."""
         large_bytes = min(self.state.large_bytes, self.bytes)
         return int(
             large_bytes * _remaining_share(self.state.large_bytes, state.large_bytes)
@@ -61,7 +84,7 @@ class LastSnapshot(msgspec.Struct, frozen=True):
         )
 
     def estimate_next_bytes(self, state: StateSize) -> int:
-        """Estimate the size in bytes that a snapshot of a later `state` would have."""
+        """Estimate the bytes of a snapshot that would be taken now. `state` is the current size of the state."""
         added = max(0, state.large_bytes - self.state.large_bytes) + max(0, state.rows - self.state.rows) * _ROW_BYTES
         return self.estimate_remaining_bytes(state) + added
 
@@ -70,10 +93,11 @@ class LastSnapshot(msgspec.Struct, frozen=True):
     ) -> bool:
         """Return whether a new snapshot is worth its cost, that is, whether it frees about as many bytes as it writes.
 
-        A snapshot frees the log and the deleted data, which then take no disk space and need not be read at a restart. With this
-        rule, snapshots add a constant factor to the cost of writes, whatever the size of the state.
+        A new snapshot frees the disk space of the log, and of the deleted data that the old snapshot still contains. Under this
+        rule, the bytes written for snapshots stay proportional to the bytes written to the log, however large the state is.
 
-        `commands` and `log_bytes` measure the log after this snapshot. `free_bytes` is the disk space above the reserve.
+        `commands` and `log_bytes` measure the log that follows this snapshot. `free_bytes` is the free disk space, minus the
+        reserve that is kept for the log.
         """
         cost = self.estimate_remaining_bytes(state)
         saved = log_bytes + commands * COMMAND_COST + self.bytes - cost
@@ -92,23 +116,29 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
     last: LastSnapshot
     state: StateSize
     is_state_complete: bool
-    """False while a restarted server applies its log, or an entry is half applied. A small state then does not mean deletions."""
+    """Whether the store has all its data. False while a restarted server applies its log, or while an entry is half applied.
+
+    An incomplete state may be small although nothing was deleted, so its size must not cause the files to be shrunk.
+    """
     peak_bytes: int
     """Largest size of the state since disk space was last returned to the file system."""
     commands: int
     """Number of commands that were applied after the last snapshot. `log_bytes` is their size."""
     log_bytes: int
     measure_reclaimable_bytes: Callable[[], int]
-    """Returns the bytes of the log that only a new snapshot can return. It asks the disk, so it is called only if needed."""
+    """Returns the bytes of the log that only a new snapshot can free. It accesses the disk, so it is called only if needed."""
     threshold: int | None
-    """Configured number of commands that causes a snapshot. None if the configured interval for checking it has not passed."""
+    """Configured number of commands after which a snapshot is taken.
+
+    None means that the number is ignored this time, because it is checked only once in each configured interval.
+    """
     is_space_low: bool
     spare_bytes: int
     """Free disk space beyond the reserve that is kept for the log."""
     share: float
     """Estimated size of a new snapshot divided by the disk space that it may use. Below 1, the snapshot fits."""
     refresh_at: float
-    """Time from which an almost full disk causes a snapshot, even if no saving is expected."""
+    """Earliest time for the next snapshot that is taken only because the disk is almost full, without an expected saving."""
     retry_at: float
     """Time at which the pause after a failed snapshot ends. `failed_share` is the value that `share` had at that attempt."""
     failed_share: float
@@ -119,11 +149,15 @@ class Decision(msgspec.Struct, frozen=True):
     must_shrink: bool
     """Whether so much was deleted that the files must become smaller, with or without a new snapshot."""
     peak_bytes: int
-    """Next value of `Situation.peak_bytes`."""
+    """Largest size of the state in bytes, which the caller must pass as `Situation.peak_bytes` for the next decision."""
 
 
 def decide_snapshot(situation: Situation) -> Decision:
-    """Decide whether a snapshot is due. It never is without new commands, or during the pause after a failed snapshot."""
+    """Decide whether to take a snapshot now, and whether to shrink the files.
+
+    A snapshot needs at least one new command. After a failed snapshot, the next one waits until `retry_at`, unless it now fits on
+    the disk much better.
+    """
     last, state, now, commands = situation.last, situation.state, situation.now, situation.commands
     size, peak_bytes = last.estimate_next_bytes(state), situation.peak_bytes
     must_shrink = returns_space = False
@@ -166,10 +200,11 @@ def _remaining_share(before: int, now: int) -> float:
 
 
 def compute_trailing_limit(snapshot_bytes: int, available_bytes: int) -> int:
-    """Return the maximum bytes of entries to keep for slow followers although a snapshot covers them.
+    """Return the maximum bytes of old log entries to keep after a snapshot, so that slow followers can still get them.
 
-    `available_bytes` is the disk space that the log uses or could use. The limit grows with the snapshot, because only a follower
-    that lacks more than the snapshot's size catches up faster with the snapshot.
+    The limit is the size of the snapshot, because a follower that lacks fewer bytes catches up faster from the log than from the
+    snapshot. It is raised to `MIN_TRAILING_LIMIT`, and then capped at a quarter of `available_bytes`, the disk space that the log
+    uses or could use.
     """
     return min(max(MIN_TRAILING_LIMIT, snapshot_bytes), max(0, available_bytes) // 4)
 
@@ -200,8 +235,8 @@ class AppliedEntries:
     def count_by_bytes(self, end: int, size: int) -> int:
         """Return how many entries, counted backwards from the index `end`, together have at most `size` bytes.
 
-        If all recorded entries fit, the entries from before the server's start count too, because they met the limit at that
-        time.
+        The sizes of older entries, such as those from before the server's start, are unknown. If all entries of known size fit,
+        the older entries are assumed to fit too, because an earlier compaction has kept them.
         """
         position = self._find(end)
         first = bisect_left(self._bytes, self._bytes[position] - size, hi=position)

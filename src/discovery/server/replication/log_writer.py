@@ -135,7 +135,7 @@ class LogWriter:
     def _on_completed(self, done: Job) -> None:
         """Call `done` for a finished job, and start the next queued job at once.
 
-        Deferred jobs start after the replica has run.
+        A deferred job starts only in the next loop iteration, so that the replica can submit a normal job first.
         """
         if self._is_full:
             self._is_full = False

@@ -51,7 +51,8 @@ class ReplicationMetrics:
     def find_expected_index(self, follower: str) -> int:
         """Return the log index that a follower should have reached by now, allowing for its round trip. 0 if that is unknown.
 
-        It is the leader's last index at the newest heartbeat that the follower has answered, or has had time to answer.
+        Take the newest heartbeat that the follower has answered, or has had time to answer. The result is the index of the last
+        entry that the leader had when it sent that heartbeat.
         """
         pending = self._followers.get(follower)
         if pending is None:

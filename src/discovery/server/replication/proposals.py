@@ -166,8 +166,9 @@ class Proposals:
     def fail(self, error: DiscoveryError, is_committed: IsCommitted = nothing_committed) -> None:
         """Fail the waiting calls when this server no longer leads.
 
-        Commands that are not in the log fail with `NoLeader`, because they will not be applied. Commands in the log may still be
-        applied and fail with `error`. Committed ones will be applied, and their callers continue to wait.
+        - A command that is not in the log fails with `NoLeader`, because it will never be applied.
+        - An uncommitted command in the log fails with `error`. The next leader may still commit it.
+        - A committed command does not fail. Its caller continues to wait until it is applied.
         """
         self._fail_queued()
         for index, block in list(self._blocks.items()):

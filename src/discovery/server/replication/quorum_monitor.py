@@ -18,9 +18,9 @@ RECOVERY_ADVICE: Final = (
 )
 _INTERVAL_SECONDS: Final = 1.0
 _CHECKS_WITHOUT_CLIENTS: Final = 5
-"""Number of checks after which another voter should have connected to this server.
+"""Number of checks after which it is suspicious that no other voter has connected to this server.
 
-A running voter either pings this server too, or has a leader that sends heartbeats here.
+A running voter would cause a connection by then: it either pings this server too, or has a leader that sends heartbeats here.
 """
 
 

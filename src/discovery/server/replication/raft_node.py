@@ -134,9 +134,9 @@ class RaftNode:
         self.snapshots.start()
 
     def has_contact(self, server_id: ServerId) -> bool:
-        """Return whether another server still sends Raft messages to this one, whatever gossip says about it.
+        """Return whether a server has recently sent a Raft message to this server, whatever gossip says about it.
 
-        The limit is the time after which a leader without contact to a majority steps down.
+        "Recently" means within the timeout after which a leader without contact to a majority steps down.
         """
         return self.replica.seconds_since_contact(server_id) <= self._contact_timeout
 

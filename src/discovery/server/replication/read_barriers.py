@@ -59,7 +59,10 @@ class ReadBarriers:
         self._metrics.raft_verify_leader.inc()
 
     def process(self, ready: Ready) -> None:
-        """Process the rounds that were confirmed or that failed."""
+        """Process Raft's results for the rounds of heartbeats.
+
+        The barrier of a confirmed round now waits for its index to be applied. The barrier of a failed round gets `NoLeader`.
+        """
         for token, index in ready.reads:
             barrier = self._unconfirmed.pop(token, None)
             if barrier is not None:

@@ -234,7 +234,7 @@ def plan_recovery(
 
 
 def plan_salvage(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage] | None:
-    """Plan the repair of damaged logs for a Raft group that then changes its configuration by itself.
+    """Plan the repair of damaged logs without a change of the Raft configuration, which is left to the running Raft group.
 
     Return the first survivor as `apply_salvage` will leave it, and a description of what is lost. Return None if nothing is
     damaged, or if the intact logs are a quorum. Raises `RecoveryRefused`.
@@ -285,7 +285,7 @@ def _combine(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage]:
 
 
 def _check_snapshots(survivors: Sequence[Survivor], best: Survivor) -> None:
-    """Refuse snapshots that contradict the newest log."""
+    """Raise `RecoveryRefused` if a survivor's snapshot ends with an entry that the newest log (`best`) does not have."""
     for survivor in survivors:
         term = best.term_at(survivor.snapshot_index)
         if survivor.snapshot_index > best.last_index or (term is not None and term != survivor.snapshot_term):

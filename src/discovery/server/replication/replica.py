@@ -171,9 +171,9 @@ _UNKNOWN_AGE_SECONDS: Final = 365 * 86_400.0
 _CATCH_UP_SECONDS: Final = 30.0
 """Time within which a follower usually receives the entries that it has missed while it was stopped or cut off."""
 _OUTLAST_SECONDS: Final = 3.0
-"""Time for which a leader must keep working after this state has frozen until we assume that the state lacks writes.
+"""Seconds after which a frozen state, one that cannot follow the log, is assumed to lack writes if a leader is still working.
 
-A state is frozen when it cannot follow the log. A leader that fails at the same log entry stops sooner than this.
+The delay is needed because the leader may fail at the same log entry. It then stops within this time, and nothing was missed.
 """
 _MIN_FINISH_WRITES_SECONDS: Final = 1.0
 _MAX_REPLAY_STALL_SECONDS: Final = 7.0
@@ -345,7 +345,10 @@ class Replica:
 
     @property
     def is_left_behind(self) -> bool:
-        """Whether the state cannot follow the log while the cluster moves on: there is a leader, or one has worked on since."""
+        """Whether this state cannot follow the log and may have missed writes.
+
+        It may have missed writes if there is a leader now, or if a leader has continued to work after the state stopped.
+        """
         return self.condition.is_frozen and (self.known_leader or self._is_outlasted)
 
     def find_token_source(self) -> Source:
@@ -639,8 +642,8 @@ class Replica:
     async def finish_replay(self) -> None:
         """Wait until a restarted server has applied its log as far as it can, and no entry is half applied.
 
-        Raises `NoLeader` if the server has stopped or makes no progress. Without that limit the wait could be endless: a disk can
-        hang, and a server without a vote never forgets its leader, even if that leader cannot commit.
+        Raises `NoLeader` if the server has stopped or makes no progress. The wait could otherwise be endless: the disk may hang,
+        or a non-voter may keep waiting for a leader that cannot commit.
         """
         applied, deadline = -1, math.inf
         while self.condition is Condition.CATCHING_UP or self._has_unapplied_old_entries():
@@ -818,15 +821,19 @@ class Replica:
         self._run_once()
 
     def _run_if_needed(self) -> None:
-        """Run an iteration now if there is work and none is scheduled.
+        """Run an iteration of the replica now if there is work and none is scheduled.
 
-        The callers of a committed entry then continue before the event loop reads the replies of slower followers.
+        Running it at once lets the callers of a committed entry continue before the event loop reads the replies of slower
+        followers.
         """
         if not self._scheduled and self._has_work():
             self._run_once()
 
     def _has_work(self) -> bool:
-        """Return whether an iteration is needed. Most replies of followers need none: a quorum had replied before."""
+        """Return whether the replica has something to propose, store, send or apply, or a change of leadership to handle.
+
+        Most replies of followers cause no work, because a quorum has already acknowledged the entry.
+        """
         return (
             self._raft.has_ready(write=not self._writer.busy, apply=not self._failure)
             or self._proposals.waiting

@@ -75,7 +75,8 @@ class ServerAddresses:
     def find(self, server_id: ServerId) -> Address:
         """Return the address of a server, or an empty string if it is unknown.
 
-        If another server's recorded address now belongs to this server, that address is outdated and counts as unknown.
+        If the address that is recorded for another server is our own address, the record is outdated, and the result is empty
+        too.
         """
         if server_id == self._own_id:
             return self._own_address

@@ -98,7 +98,7 @@ class Snapshots:
         self._refresh_at = runtime.monotonic() + _LOW_SPACE_INTERVAL
         """Monotonic time from which an almost full disk causes a snapshot, even if no saving is expected."""
         self._failed_share = 0.0
-        """Result of `_estimate_share` at the start of the last failed snapshot."""
+        """Estimated size of the last failed snapshot, divided by the disk space that it was allowed to use."""
         self._peak_bytes = max(self._last.bytes, replica.compaction.unused_bytes)
         """Largest size of the state since disk space was last returned to the file system.
 
@@ -177,7 +177,8 @@ class Snapshots:
     def _estimate_reserve(self) -> int:
         """Return the bytes to keep free for a snapshot: half of the state's largest size, but at most its current size.
 
-        The size before deletions counts, so that new writes cannot take the space before the snapshot is written.
+        Using the largest size keeps the reserve from shrinking after a deletion. Otherwise new writes could take the space before
+        the snapshot that frees the deleted data is written.
         """
         size = self._estimate_bytes()
         return min(size, max(size, self._peak_bytes) // 2)

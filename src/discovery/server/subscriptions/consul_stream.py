@@ -30,7 +30,10 @@ That costs little, and it helps the client, which forgets its last error only wh
 _FORMAT: Final = Format(health_events.encode_update, health_events.encode_events)
 _MESSAGES_PER_STEP: Final = 256
 _COPIES_OF_REQUEST: Final = 4
-"""Copies of a request that count as its memory use. The subscription, its topic and the store's watch each keep the name."""
+"""Factor by which the size of a request is multiplied to estimate the memory that its subscription uses.
+
+The subscription, its topic and the store's watch each keep a copy of the service name.
+"""
 
 
 def create_router(publisher: Publisher, admit: Callable[[], Awaitable[None]]) -> Router:

@@ -65,7 +65,10 @@ class _Cursors:
         return permissions + self._hash(f"{permissions} {digest} {self._name}")
 
     def is_complete(self, cursor: str) -> bool:
-        """Return whether a cursor was made in this cluster with no instance hidden, and the token may still see all nodes."""
+        """Return whether a cursor shows that its subscriber has received all instances, and its token may still see all of them.
+
+        A cursor from another cluster gives False.
+        """
         return self._sees_service and cursor.startswith(self._complete)
 
     def _hash(self, text: str) -> str:
@@ -207,7 +210,7 @@ class Subscription:
 
 
 def _find_visibility(call: Call) -> Visibility | None:
-    """Return the test for which instances the token may see, or None if it may see all of them."""
+    """Return the filter that says which instances the token may see, or None if the token may see all of them."""
     if call.sees_all((NODE, SERVICE)):
         return None
     if call.request.connect and not sees_service(call, call.request.service_name):
@@ -275,7 +278,7 @@ class Publisher:
             raise NoLeader(_CUT_OFF)
 
     async def _require_state(self, index: int) -> None:
-        """Wait until the store is not older than what a subscriber has. Raises `NoLeader`."""
+        """Wait until this server's store has reached `index`, which a subscriber already has. Raises `NoLeader`."""
         server = self._server
         await server.replica.finish_replay()
         # Without a leader, a subscriber that has no instances still gets those of a stale read.

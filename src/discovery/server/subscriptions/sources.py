@@ -60,7 +60,10 @@ async def follow_store(server: ServerContext, topic: Topic, name: str, *, connec
 
 
 class _StoreReader:
-    """Finds how the store's instances of a service differ from the published ones. The change feed shows which to read again."""
+    """Finds the differences between a service's instances in the store and its published instances.
+
+    The store's change feed shows which instances must be read again.
+    """
 
     def __init__(self, store: StateStore, topic: Topic, name: str, connect: bool) -> None:
         self._store = store
@@ -142,7 +145,7 @@ def find_missed(store: StateStore, topic: Topic, name: str, index: int, may_read
 
 
 async def follow_datacenter(server: ServerContext, topic: Topic, request: ServiceSpecificRequest) -> None:
-    """Publish what blocking queries at the leader of another datacenter return. Raises `DiscoveryError`."""
+    """Keep a topic up to date by sending blocking queries to another datacenter. Raises `DiscoveryError`."""
 
     async def read(min_index: int) -> int:
         query = replace(request, min_query_index=min_index, max_query_time=_REMOTE_WAIT_NS)

@@ -1,4 +1,8 @@
-"""Instances of one service, and their latest changes. All subscribers of the service share these and their encodings."""
+"""Topics: the instances of one service and their latest changes, which all subscribers of that service share.
+
+A subscriber receives *updates*. An update is either a *snapshot* with all instances, or a *change* with only the instances that
+were added, changed or removed. Each instance is encoded once for each protocol, however many subscribers receive it.
+"""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -18,14 +22,21 @@ from discovery.wire import go_msgpack
 HISTORY_CHANGES = 512
 _HISTORY_INSTANCES: Final = 4096
 _HISTORY_SECONDS: Final = 60.0
-"""Maximum age of the changes in a topic's history, which also has limits for the number of changes and of instances.
+"""Maximum seconds for which a topic keeps a change, so that a subscriber that has lost its server can resume.
 
-A subscriber that has lost its server resumes within seconds. Without the limit on age, each topic would grow to megabytes.
+Such a subscriber returns within seconds. With only the limits on the number of changes and instances, the history of each topic
+would grow to megabytes.
 """
 _MAX_SAMPLES: Final = 64
-"""Maximum number of service names in an update whose visibility is checked without pausing for other tasks."""
+"""Maximum number of distinct service names in an update for which permissions are checked once per name, without a pause.
+
+An update with more names is checked instance by instance, with pauses for other tasks.
+"""
 _MAX_ENCODINGS: Final = 32
-"""Maximum number of encodings that one update caches. Each format and each set of visible instances needs its own."""
+"""Maximum number of encoded versions that one update caches.
+
+Subscribers need different versions if they use different protocols, or if their tokens may see different instances.
+"""
 
 
 class Format(msgspec.Struct, frozen=True, eq=False):
@@ -38,14 +49,20 @@ class Format(msgspec.Struct, frozen=True, eq=False):
 
 
 class Visibility(msgspec.Struct, frozen=True):
-    """Test for which instances a subscriber may see. `by_service` is True if `includes` depends only on the service's name."""
+    """Permissions of a subscriber: `includes` returns whether the subscriber may see an instance.
+
+    `by_service` is True if the result depends only on the name of the instance's service, and not on its node.
+    """
 
     includes: Callable[[CheckServiceNode], bool]
     by_service: bool
 
 
 class Entry(msgspec.Struct, gc=False):
-    """Instance in a topic or an update. `growth` is 1 if the instance is new, 0 if it has changed, and -1 if it was removed."""
+    """One service instance in a topic or an update, with its hash (`digest`) and its cached encodings.
+
+    `growth` is the effect on the number of instances: 1 if the instance is new, 0 if it has changed, and -1 if it was removed.
+    """
 
     instance: CheckServiceNode
     digest: int = 0
@@ -54,17 +71,17 @@ class Entry(msgspec.Struct, gc=False):
 
 
 def create_entry(instance: CheckServiceNode | None) -> Entry | None:
-    """Return the entry to publish for an instance, or None if the instance is None because it does not exist."""
+    """Wrap an instance in an `Entry` with its hash. Return None if `instance` is None, which stands for a removed instance."""
     if instance is None:
         return None
     return Entry(instance, int.from_bytes(blake2b(go_msgpack.encode(instance), digest_size=12).digest()))
 
 
 class Update:
-    """Message content for subscribers: either all instances of a service (a snapshot), or only the changed instances.
+    """Data that is sent to subscribers: either all instances of a service (a snapshot), or only the changed instances.
 
-    After applying it, a subscriber has what an ordinary read at `index` returns. `digest` is the hash of the topic's instances
-    after the update, and `former_digest` is their hash before a change.
+    After applying the update, a subscriber has what an ordinary read at `index` returns. `digest` is the hash of all the
+    service's instances after the update. `former_digest` is their hash before the update, or None for a snapshot.
     """
 
     def __init__(self, index: int, entries: list[Entry], digest: int, *, former_digest: int | None = None) -> None:
@@ -80,16 +97,17 @@ class Update:
 
     @cached_property
     def _samples(self) -> list[CheckServiceNode]:
-        """One instance for each distinct service name in this update.
+        """One instance for each distinct service name in this update, so that permissions can be checked once per name.
 
-        Names can differ in letter case, and proxies have their own.
+        An update can have several names, because instances may spell the name in different letter case, and because a proxy has a
+        service name of its own.
         """
         return list({entry.instance.service.service: entry.instance for entry in self._entries}.values())
 
     async def find_hidden(self, visibility: Visibility | None) -> bytes:
-        """Return one byte for each entry: 1 if the subscriber may not see it, and else 0.
+        """Return a mask of the instances that a subscriber may not see: one byte for each entry, 1 if hidden and 0 if visible.
 
-        Return empty bytes if all are visible.
+        Return empty bytes if all instances are visible.
         """
         if visibility is None:
             return b""
@@ -101,11 +119,17 @@ class Update:
         return bytes(hidden) if 1 in hidden else b""
 
     def count_growth(self, hidden: bytes) -> int:
-        """Return by how much this update changes the number of instances that the subscriber may not see."""
+        """Return how many hidden instances this update adds, minus those that it removes. For a snapshot, count all hidden ones.
+
+        `hidden` is the mask from `find_hidden`, which marks the instances that a subscriber may not see.
+        """
         return hidden.count(1) if self.is_snapshot else sum(entry.growth for entry in compress(self._entries, hidden))
 
     async def encode(self, form: Format, hidden: bytes, lowest_index: int = 0) -> Sequence[bytes]:
-        """Encode this update without the `hidden` instances, with an index of at least `lowest_index`. Removals come first."""
+        """Return the encoded messages of this update, without the instances that the mask `hidden` marks.
+
+        Removed instances come first. The messages have the index of the update, or `lowest_index` if that is higher.
+        """
         index = max(self.index, lowest_index)
         key = (form, hidden, index)
         if key in self._messages:
@@ -138,16 +162,19 @@ class Topic:
         self.digest = 0
         """Hash of the instances.
 
-        The index is not enough to identify them, because a restore can reuse it for different instances.
+        The index does not identify the instances: after a restore, the same index can occur again with different instances.
         """
         self.is_filtered = False
-        """Whether the servers of another datacenter report hidden instances."""
+        """Whether the last reply from another datacenter had `results_filtered_by_acls` set. False for a local service."""
         self.history: dict[int, Update] = {}
-        """Latest changes, oldest first. The key is the index that a subscriber must have for the change to be its next one."""
+        """Latest changes, oldest first. The key is the topic's index before the change.
+
+        So a subscriber that has reached index `i` finds its next change in `history[i]`.
+        """
         self.reads = 0
-        """Number of times that the task which updates this topic has called `publish`."""
+        """Number of calls of `publish` so far. A new subscriber to an outdated topic waits until this number rises."""
         self.is_current = False
-        """Whether no change of the instances has been noticed since the last call of `publish`."""
+        """Whether the published instances are up to date. False from a change in the store until the next call of `publish`."""
         self.subscribers: OrderedSet[asyncio.Event] = OrderedSet()
         """One event for each subscriber. The events are set whenever the topic is updated or fails."""
         self.error: DiscoveryError | None = None
