@@ -44,7 +44,10 @@ Files = dict[Path, bytes]
 
 
 def check_names(servers: Sequence[str], clients: Sequence[str], datacenter: str) -> None:
-    """Raise `UsageError` without servers, and `CommandError` for a repeated host or an invalid datacenter."""
+    """Check the names of the hosts and of the datacenter.
+
+    Raises `UsageError` if `servers` is empty, and `CommandError` for a repeated host or an invalid datacenter.
+    """
     if not servers:
         raise UsageError("Missing HOST: name the IP addresses or DNS names of all servers")
     hosts = [*servers, *clients]
@@ -99,10 +102,9 @@ def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
 def create_tls_files(
     cluster: Cluster, authority: Authority, folder: str, role: str, days: int, *, for_browser: bool = False
 ) -> Files:
-    """Return the TLS files to write to a host's folder.
+    """Return the TLS files to write to a host's folder. Raises `CommandError`.
 
-    Raises `CommandError`. These are the authority's certificate and, unless the folder already has them, a new key and
-    certificate.
+    The files are the authority's certificate, and a new key with its certificate if the folder has none yet.
     """
     key_path, certificate_path = Path(folder, "tls/agent-key.pem"), Path(folder, "tls/agent.pem")
     files = {Path(folder, "tls/ca.pem"): encode_certificate(authority.certificate)}

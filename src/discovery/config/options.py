@@ -289,7 +289,10 @@ class KubernetesSync(Section, frozen=True, kw_only=True):
     service_prefix: str = ""
     add_namespace_suffix: bool = True
     shared_names: tuple[str, ...] = ()
-    """Patterns of service names that may be shared. Any other name belongs either to one namespace or to other nodes."""
+    """Patterns of service names that several sources may use together: several namespaces, or Kubernetes and other nodes.
+
+    Any other name is used by only one of these sources.
+    """
     node_port_address: str = "ExternalFirst"
     load_balancer_endpoints: bool = False
 

@@ -144,7 +144,7 @@ class Certificates:
         return None if interface.options.awaits_certificate and self._issued is None else interface.incoming
 
     def checks(self) -> CheckContexts:
-        """Return the contexts for the next run of a check."""
+        """Return the current TLS contexts for health checks. A reload replaces them, so call this before each run of a check."""
         return self._contexts.checks
 
 

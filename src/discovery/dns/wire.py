@@ -351,7 +351,7 @@ def encode_head(query: Query, flags: int, *, answers: int, additional: int) -> b
 
 @functools.lru_cache(maxsize=MAX_CACHED_NAMES)
 def encode_name(name: Name) -> bytes:
-    """Encode `name` in full."""
+    """Encode all labels of `name`, without compression pointers."""
     return b"".join([len(label).to_bytes() + label for label in name]) + b"\0"
 
 

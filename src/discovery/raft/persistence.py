@@ -33,7 +33,11 @@ class Persistence:
         return bool(self._messages) or self._log.has_unwritten() or hard_state != self._submitted
 
     def start(self, ready: Ready, hard_state: HardState, *, with_entries: bool) -> None:
-        """Move everything that must be written into `ready`. Send waiting messages at once if nothing needs to be written."""
+        """Start the next write: put the changed term and vote into `ready`, and with `with_entries` also the new log entries.
+
+        Messages that wait for this write become `ready.messages_after_persist`. If there is no write to wait for, they become
+        `ready.messages`, which the caller sends at once.
+        """
         messages, self._messages = self._messages, []
         new_state = hard_state != self._submitted
         new_entries = with_entries and self._log.has_unwritten()

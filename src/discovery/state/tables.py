@@ -451,7 +451,8 @@ class Topics:
 MIN_INDEX: Final = 1
 """State index of data that has never changed. It is not 0, because a blocking query for index 0 returns at once."""
 START: Final = ("start",)
-"""Topic whose index is the minimum that any read returns.
+"""Name under which the store keeps the lowest index that a read may report.
 
-Only a state that was migrated from Consul has this topic, because its clients already know Consul's higher indexes.
+Only a state that was migrated from Consul has this index. Its clients already know Consul's high indexes, and must not see them
+go backwards.
 """

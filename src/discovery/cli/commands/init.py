@@ -537,7 +537,10 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
 
 
 def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Authority, Files]:
-    """Return the secrets and the authority in this directory, and the files for those that had to be created."""
+    """Return the cluster's secrets, its certificate authority, and the files that must be written to store both.
+
+    `former` is the record of an earlier `init` in the working directory. If it is None, the secrets are new.
+    """
     if former is None:
         tokens = {name: runtime.create_uuid() for name in _TOKENS}
         record = _Record(cluster.datacenter, cluster.domain, create_gossip_key(), tokens, cluster.config_dir, cluster.backup_dir)

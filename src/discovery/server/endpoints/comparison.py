@@ -275,7 +275,8 @@ def _include(comparison: StateComparison, other: OtherComparison) -> StateCompar
 def select_for_repair(comparison: StateComparison, name_or_id: str) -> ComparedServer:
     """Return the comparison result of the server to repair.
 
-    Raises `InvalidRequest` unless it differs from an agreeing majority.
+    A repair needs two things: a majority of the voters has the same state, and this server's state differs from it. Raises
+    `InvalidRequest` otherwise.
     """
     target = next((each for each in comparison.servers if fold(name_or_id) in (fold(each.id), fold(each.node))), None)
     if target is None:

@@ -78,7 +78,8 @@ class _Cursors:
 class Subscription:
     """One subscriber's position in the changes of a service.
 
-    `call` has the subscriber's permissions. It is None if another datacenter filters the instances instead.
+    `call` has the subscriber's permissions, which decide which instances the subscriber may see. `call` is None if the service is
+    in another datacenter, whose servers have already applied the permissions.
     """
 
     def __init__(self, topic: Topic, call: Call | None, cluster_id: str) -> None:

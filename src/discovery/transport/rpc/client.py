@@ -377,7 +377,9 @@ class _Stream:
         self.reply: asyncio.Future[msgpack_rpc.Message] | None = None
         self.share: Share | None = None
         self.query: tuple[str, bytes] | None = None
-        """Method and encoded request of the current call, if its reply counts in the agent's limit for response memory."""
+        """Method and encoded request of the current call. None if the agent's limit for response memory does not apply to its
+        reply.
+        """
 
 
 class ReplyReader(Generic[Reply]):
