@@ -42,8 +42,9 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
         """Return the maximum size in bytes of a UDP response to the IP address `client`.
 
         An attacker can forge a victim's address in small queries, so that the victim is flooded with large responses. So the
-        limit for public addresses is low, by default the size that RFC 9715 recommends. Private addresses have a separate limit
-        that can be higher, because some clients, such as HAProxy, do not retry over TCP after a truncated response.
+        limit for public addresses is low, and its default is within the limit that RFC 9715 recommends. Private addresses have a
+        separate limit that can be higher, because some clients, such as HAProxy, do not retry over TCP after a truncated
+        response.
         """
         return self.udp_size_limit if is_public(client) else self.udp_size_limit_private
 

@@ -106,7 +106,8 @@ class Sessions:
         """Create a session, and return its id.
 
         Raises `RequestFailed` (status 500) if the node or a check is missing, or if a check is critical. The status is not 400,
-        because this situation is normal just after an agent has started, and clients retry only after status 500.
+        because this situation is normal just after an agent has started, and clients retry only after status 500. A session check
+        that waits for a session with this name may be critical, because the new session makes it pass.
         """
         if not session.id:
             raise InvalidRequest("Missing session ID")

@@ -14,8 +14,8 @@ The rule: while space is low, the server refuses commands that may add data. It 
 health checks, so that clients do not use failed instances. For example, on a single server with 200 MiB of data:
 
 1. The free space falls below 164 MiB (64 + 100). Writes of keys now fail with "no space for new data".
-2. The operator deletes 150 MiB of keys. The deletions fit into the reserve.
-3. The server writes a snapshot of the remaining 50 MiB, and deletes the older snapshots and the log.
+2. The operator deletes 100 MiB of keys. The deletions fit into the reserve, but free no disk space yet.
+3. The server writes a snapshot of the remaining 100 MiB, and deletes the older snapshots and the log.
 4. More than the snapshot reserve and 1.25 times the reserve is free, so all writes are accepted again.
 
 A check once a second would not be enough, because fast writers can use up the reserve between two checks. So the accepted

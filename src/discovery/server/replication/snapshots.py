@@ -177,8 +177,8 @@ class Snapshots:
     def _estimate_reserve(self) -> int:
         """Return the bytes to keep free for a snapshot: half of the state's largest size, but at most its current size.
 
-        Using the largest size keeps the reserve from shrinking after a deletion. Otherwise new writes could take the space before
-        the snapshot that frees the deleted data is written.
+        Because the largest size counts, the reserve does not shrink until more than half of the data is deleted. Otherwise new
+        writes could take the space before the snapshot that frees the deleted data is written.
         """
         size = self._estimate_bytes()
         return min(size, max(size, self._peak_bytes) // 2)
