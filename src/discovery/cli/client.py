@@ -292,7 +292,7 @@ def create_client(args: Arguments) -> Client:
 
 @contextlib.contextmanager
 def error_context(text: str, code: int = 1) -> Iterator[None]:
-    """Turn a `RequestError` within this context into a `CommandError` whose text starts with `text`."""
+    """Catch a `RequestError` within this context, and raise a `CommandError` whose text starts with `text`."""
     try:
         yield
     except RequestError as error:

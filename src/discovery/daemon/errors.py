@@ -18,7 +18,7 @@ class StartFailed(Exception):
 
 @contextmanager
 def opening(listener: str) -> Iterator[None]:
-    """Turn an error from opening the listener named `listener` within this context into `StartFailed`."""
+    """Raise `StartFailed` if the code within this context cannot open the listener named `listener`."""
     try:
         yield
     except OSError as error:
