@@ -328,9 +328,9 @@ tests:
   interval: 1m
   input_series:
   - series: consul_tls_certificate_days_left{job="discovery",instance="bad"}
-    values: 13+0x30
+    values: 29.9+0x30
   - series: consul_tls_certificate_days_left{job="discovery",instance="good"}
-    values: 90+0x30
+    values: 31+0x30
   promql_expr_test:
   - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
     eval_time: 20m

@@ -150,13 +150,13 @@ groups:
       description: Check the load of the machine, and that port 8301 is open for UDP and TCP.
   # Certificates from auto_encrypt are always short-lived, and the agent renews them.
   - alert: DiscoveryCertificateExpiring
-    expr: '{job="discovery",__name__=~"consul_(.+_)?tls_certificate_days_left",file!="auto_encrypt"} < 14'
+    expr: '{job="discovery",__name__=~"consul_(.+_)?tls_certificate_days_left",file!="auto_encrypt"} < 30'
     for: 10m
     labels:
       severity: warning
     annotations:
-      summary: A certificate expires within 14 days
-      description: Renew the certificate in the label "file", and reload the agent.
+      summary: A certificate expires within 30 days
+      description: Renew the certificate in the label "file" with "discovery tls cert renew". If it is the authority, change the authority.
   - alert: DiscoveryMeshRootExpiring
     expr: '{job="discovery",__name__=~"consul_(.+_)?mesh_active_root_ca_expiry"} != 0 < 30 * 86400'
     for: 10m
