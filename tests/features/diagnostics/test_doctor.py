@@ -152,6 +152,14 @@ def test_expired_certificate_is_found_in_file_metrics_and_handshake(tmp_path: Pa
     until(lambda: "error certificates" in doctor(f"-http-addr={agent.address}:{HTTP_PORT}"), "the metric of the certificate")
 
 
+def test_root_of_the_mesh_is_announced_30_days_before_its_end(tmp_path: Path, start: Start) -> None:
+    settings = '-hcl=connect { ca_config { root_cert_ttl="700h" intermediate_cert_ttl="300h" } }'
+    agent = start(Agent(tmp_path, "mesh", "-dev", settings))
+    until(lambda: agent.status_of("GET", "/v1/agent/connect/ca/leaf/web")[0] == 200, "the root")
+    report = doctor(f"-http-addr={agent.address}:{HTTP_PORT}")
+    assert report["warning certificates"].startswith("The root of the mesh expires in 29.2 days. Rotate it")
+
+
 @pytest.mark.parametrize("trusts_server", [False, True])
 def test_client_of_other_authority_is_found_on_both_sides(tmp_path: Path, start: Start, trusts_server: bool) -> None:
     def configure(trusted: Authority, pair: tuple[str, str]) -> str:
