@@ -18,6 +18,8 @@ DOCS = ROOT / "docs"
 CLUSTER_PAGE = DOCS / "running-a-cluster.md"
 CREDENTIALS_PAGE = DOCS / "credentials.md"
 DATACENTERS_PAGE = DOCS / "datacenters.md"
+RECOVERY_SECTION = "Recover from expired certificates"
+"""Section of `CREDENTIALS_PAGE` that needs expired certificates, so only `test_years.py` runs it."""
 CONTINUATIONS = {
     "Open the web interface": [("ui.md", "Open it over HTTPS")],
     "Collect metrics": [("monitoring.md", "Prometheus and Grafana")],

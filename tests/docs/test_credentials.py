@@ -7,7 +7,16 @@ import pytest
 
 from tests.cluster.network import network
 
-from .pages import CLUSTER_PAGE, CREDENTIALS_PAGE, ROOT, add_programs_to_path, needs_namespaces, read_sections, run_commands
+from .pages import (
+    CLUSTER_PAGE,
+    CREDENTIALS_PAGE,
+    RECOVERY_SECTION,
+    ROOT,
+    add_programs_to_path,
+    needs_namespaces,
+    read_sections,
+    run_commands,
+)
 from .test_datacenters import SERVERS, provide_program
 from .test_running_a_cluster import prepare_machines
 
@@ -93,6 +102,7 @@ for host in $servers; do ssh root@$host 'echo "performance { raft_multiplier = 5
 def test_each_credential_is_replaced_while_an_application_works(tmp_path: Path) -> None:
     provide_program(tmp_path / "work")
     sections = read_sections(CREDENTIALS_PAGE)
+    del sections[RECOVERY_SECTION]
     assert RESULTS.keys() <= sections.keys()
     start = read_sections(CLUSTER_PAGE)["Secure and start"]
     steps = [f"repository={shlex.quote(str(ROOT))}", SERVERS, SLOW_MACHINES, start, APPLICATION, HELPERS]

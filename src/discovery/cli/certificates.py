@@ -137,7 +137,12 @@ def sign_certificate(
     public_key: CertificatePublicKeyTypes,
     days: int,
 ) -> x509.Certificate:
-    """Create a certificate for an agent or a user. Raise `CommandError` if the authority may not sign `names`."""
+    """Create a certificate for an agent or a user. Raise `CommandError` if the authority has expired or may not sign `names`."""
+    if (end := authority.certificate.not_valid_after_utc) <= runtime.now():
+        raise CommandError(
+            f"The authority expired on {end:%Y-%m-%d}, so agents would refuse its certificates. "
+            'See "Recover from expired certificates" in docs/credentials.md.'
+        )
     _check_constraints(authority.certificate, names)
     issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(
         cast(ec.EllipticCurvePublicKey, authority.certificate.public_key())

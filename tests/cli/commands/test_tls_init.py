@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 
 from discovery.cli.commands.init import INIT
 from discovery.cli.commands.tls import TLS
+from discovery.tasks import runtime
 from tests.config.helpers import load_fragments
 
 SERVERS = ("fd00::10", "fd00::11", "db.example.com")
@@ -156,6 +157,16 @@ def test_renew_can_select_certificates_by_their_expiry(folder: Path, capsys: pyt
     capsys.readouterr()
     assert TLS(["cert", "renew", "-expires-within=30"]) == 0
     assert capsys.readouterr().out == "==> No certificate expires within 30 days\n"
+
+
+def test_renew_refuses_an_expired_authority(
+    folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before, end = read_all(folder), load_certificate(folder / "consul-agent-ca.pem").not_valid_after_utc
+    monkeypatch.setattr(runtime, "now", lambda: end + datetime.timedelta(days=1))
+    assert TLS(["cert", "renew"]) == 1
+    assert capsys.readouterr().err.startswith(f"The authority expired on {end:%Y-%m-%d}")
+    assert read_all(folder) == before
 
 
 @pytest.mark.parametrize(
