@@ -381,3 +381,27 @@ def test_sidecar_of_an_older_agent_keeps_only_its_own_check(tmp_path: Path) -> N
         await local.close()
 
     simulate(scenario())
+
+
+@pytest.mark.parametrize("folder", ["checks/state", "checks/alive"])
+def test_damaged_status_is_deleted_without_an_alarm(tmp_path: Path, folder: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def before() -> None:
+        local = start_local_state(tmp_path)
+        local.add_service(ServiceSpec(name="web", check=CheckSpec(ttl=TTL)))
+        local.update_ttl("service:web", "passing", "fine")
+        await local.close()
+
+    async def after() -> None:
+        local = start_local_state(tmp_path)
+        # Without the heartbeat, the result may be from before a reboot.
+        assert [(check.type, check.status) for check in local.checks().values()] == [("ttl", "critical")]
+        await local.close()
+
+    simulate(before())
+    [damaged] = (tmp_path / folder).iterdir()
+    damaged.write_bytes(b"")
+    with caplog.at_level(logging.WARNING):
+        simulate(after())
+    assert caplog.records == []
+    assert set(read_files(tmp_path)) == {f"services/{file_name('web')}", f"checks/{file_name('service:web')}"}
+    assert not list(tmp_path.rglob("*.corrupt"))

@@ -8,6 +8,7 @@ Those releases of Consul rename them back.
 
 Files are replaced atomically but not fsynced: a crash of the process loses nothing, and the event loop never waits for the
 disk. If a power failure damages a file, the agent renames it and logs it. A critical check takes the place of a lost one.
+A damaged result of a check is only deleted, because the check reports again.
 """
 
 import hashlib
@@ -125,8 +126,10 @@ class RegistrationStore:
         """Create the folders. Raises `OSError`."""
         self.services: Folder[SavedService] = Folder(data_dir and data_dir / "services", SavedService)
         self.checks: Folder[SavedCheck] = Folder(data_dir and data_dir / "checks", SavedCheck)
-        self.states: Folder[SavedState] = Folder(data_dir and data_dir / "checks" / "state", SavedState)
-        self.heartbeats: Folder[SavedHeartbeat] = Folder(data_dir and data_dir / "checks" / "alive", SavedHeartbeat)
+        self.states: Folder[SavedState] = Folder(data_dir and data_dir / "checks" / "state", SavedState, is_disposable=True)
+        self.heartbeats: Folder[SavedHeartbeat] = Folder(
+            data_dir and data_dir / "checks" / "alive", SavedHeartbeat, is_disposable=True
+        )
         self.ports: Folder[SavedPort] = Folder(data_dir and data_dir / "checks" / "ports", SavedPort)
         self.drains: Folder[SavedDrain] = Folder(data_dir and data_dir / "services" / "draining", SavedDrain)
         self.tags: Folder[SavedTags] = Folder(data_dir and data_dir / "services" / "tags", SavedTags)
@@ -148,10 +151,14 @@ class RegistrationStore:
 
 
 class Folder(Generic[T]):
-    """Records of one type, each in its own file."""
+    """Records of one type, each in its own file.
 
-    def __init__(self, path: Path | None, record_type: type[T]) -> None:
+    `is_disposable` says that the agent replaces a lost record without an operator, as it does with the result of a check.
+    """
+
+    def __init__(self, path: Path | None, record_type: type[T], *, is_disposable: bool = False) -> None:
         self._path = path
+        self._is_disposable = is_disposable
         self._encoder = msgspec.json.Encoder(enc_hook=_encode_duration)
         self._record_type: type[T] = record_type
         if path is not None:
@@ -184,6 +191,10 @@ class Folder(Generic[T]):
     def remove(self, key: str) -> None:
         if self._path is not None:
             _remove_file(self._path, file_name(key))
+
+    def has_file(self, key: str) -> bool:
+        """Return whether a file exists for `key`, even if it is damaged."""
+        return self._path is not None and (self._path / file_name(key)).exists()
 
     def load(self, key: str) -> T | None:
         if self._path is None:
@@ -230,6 +241,10 @@ class Folder(Generic[T]):
         try:
             return self._decode(path.read_bytes())
         except (OSError, msgspec.DecodeError, ValueError) as error:
+            if self._is_disposable:
+                _log.info("damaged file was deleted; the agent replaces it by itself", extra=fields(file=path, error=error))
+                path.unlink()
+                return None
             _log.error(
                 "damaged file was renamed to .corrupt; if it contained a service or check, register that again",
                 extra=fields(file=path, error=error),

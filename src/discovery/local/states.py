@@ -38,9 +38,11 @@ class CheckStates:
         self._wall = wall_clock
         self._saved_statuses: dict[str, str] = {}
         self._boot_id = _read_boot_id()
+        has_run_before = self._heartbeats.has_file(_HEARTBEAT_KEY)
         heartbeat = self._heartbeats.load(_HEARTBEAT_KEY)
         self._is_short_restart = heartbeat is not None and 0 <= self._wall() - heartbeat.at <= MAX_DOWNTIME_SECONDS
-        if heartbeat is not None and heartbeat.boot != self._boot_id:
+        # A damaged heartbeat is the sign of a power failure, and so of a reboot.
+        if has_run_before and (heartbeat is None or heartbeat.boot != self._boot_id):
             self.remove_except(())
 
     def load_valid(self, spec: CheckSpec) -> tuple[str, str] | None:
