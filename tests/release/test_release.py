@@ -111,6 +111,14 @@ def test_release_names_missing_programs_before_any_work(tmp_path: Path) -> None:
     assert not (tmp_path / "dist").exists()
 
 
+def test_debian_package_needs_neither_helm_nor_rpm(tmp_path: Path) -> None:
+    for program in ("bash", "dirname", "sed", "uname"):
+        (tmp_path / program).symlink_to(str(shutil.which(program)))
+    environment = {"PATH": str(tmp_path), "PYTHON": sys.executable}
+    done = subprocess.run([PROJECT / "scripts/release", "--deb"], env=environment, capture_output=True, text=True)
+    assert done.stderr == "Missing programs: objdump strip dpkg-deb dpkg-query. Install Debian's packages binutils and dpkg.\n"
+
+
 def test_release_refuses_a_folder_with_files(dist: Path) -> None:
     done = subprocess.run([PROJECT / "scripts/release", dist], capture_output=True, text=True, check=False)
     assert done.returncode == 1
