@@ -45,6 +45,9 @@ jobs:
       options: --privileged
     steps:
       - uses: actions/checkout@v5
+        with:
+          # A long test builds the Debian package of the previous release from its commit.
+          fetch-depth: 0
       - uses: actions/setup-go@v6
         with:
           go-version: stable

@@ -34,13 +34,19 @@ def prepare_targets(build: Path, suite: str, mirror: str) -> None:
     run(sys.executable, "-m", "pip", "wheel", "--requirement", lock, "--wheel-dir", build / "installers/wheels")
 
 
-def build_release(folder: Path) -> None:
-    """Put the release into `dist`, next to the results of `prepare_targets`."""
-    require("helm", "mmdebstrap", "objdump", "rpmbuild", "unshare")
+def require_debian() -> tuple[str, str]:
+    """Return the suite and the mirror for `bootstrap`, or skip the test if this machine cannot create a Debian system."""
+    require("mmdebstrap", "unshare")
     if os.getuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
         pytest.skip("mmdebstrap needs root and mount namespaces")
     suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "stable")
-    mirror = find_mirror(suite) or pytest.skip("apt has no Debian mirror")
+    return suite, find_mirror(suite) or pytest.skip("apt has no Debian mirror")
+
+
+def build_release(folder: Path) -> None:
+    """Put the release into `dist`, next to the results of `prepare_targets`."""
+    require("helm", "objdump", "rpmbuild")
+    suite, mirror = require_debian()
     with package_registries(), ThreadPoolExecutor() as threads:
         targets = threads.submit(prepare_targets, folder, suite, mirror)
         run(

@@ -1,4 +1,4 @@
-"""The limits of the systemd unit. Tests cannot run systemd, so they compare the limits with the system calls of a server."""
+"""The limits of the systemd unit. These tests compare the limits with the system calls of a server, without running the unit."""
 
 import json
 import re
