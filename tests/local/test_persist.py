@@ -405,25 +405,3 @@ def test_damaged_status_is_deleted_without_an_alarm(tmp_path: Path, folder: str,
     assert caplog.records == []
     assert set(read_files(tmp_path)) == {f"services/{file_name('web')}", f"checks/{file_name('service:web')}"}
     assert not list(tmp_path.rglob("*.corrupt"))
-
-
-def test_registrations_and_removals_are_synced_but_results_are_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    synced: list[int] = []
-    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
-
-    async def scenario() -> None:
-        local = start_local_state(tmp_path)
-        services, checks = tmp_path / "services", tmp_path / "checks"
-        synced.clear()
-        local.add_service(ServiceSpec(name="web", check=CheckSpec(ttl=TTL)))
-        paths = [checks / file_name("service:web"), checks, services / file_name("web"), services]
-        assert synced == [path.stat().st_ino for path in paths]
-        synced.clear()
-        local.update_ttl("service:web", "passing", "fine")
-        local.add_service(ServiceSpec(name="web", check=CheckSpec(ttl=TTL)))
-        assert synced == []
-        local.remove_service("web")
-        assert synced == [services.stat().st_ino, checks.stat().st_ino]
-        await local.close()
-
-    simulate(scenario())

@@ -6,11 +6,9 @@ The layout and the field names are Consul's, so that both can use the same data 
 Consul since 1.9.11 names the files after the SHA-256 of the ID. They are renamed at the start, so that each record has one file.
 Those releases of Consul rename them back.
 
-Files are replaced atomically. Registrations and their removals are fsynced, so that they survive a power failure. The event loop
-waits for the disk meanwhile. If such a file is damaged anyway, the agent renames it and logs it. A critical check takes the place
-of a lost one.
-
-Results of checks change too often for an fsync. A damaged result is only deleted, because the check reports again.
+Files are replaced atomically but not fsynced: a crash of the process loses nothing, and the event loop never waits for the
+disk. If a power failure damages a file, the agent renames it and logs it. A critical check takes the place of a lost one.
+A damaged result of a check is only deleted, because the check reports again.
 """
 
 import hashlib
@@ -29,7 +27,7 @@ from discovery.model.definitions import CheckSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.naming import always, new_dict, null
 from discovery.model.records import HealthCheck, NodeService, Record
-from discovery.storage.files import atomic_write, fsync_dir, make_directory
+from discovery.storage.files import atomic_write
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -156,7 +154,6 @@ class Folder(Generic[T]):
     """Records of one type, each in its own file.
 
     `is_disposable` says that the agent replaces a lost record without an operator, as it does with the result of a check.
-    Changes of such records are not fsynced.
     """
 
     def __init__(self, path: Path | None, record_type: type[T], *, is_disposable: bool = False) -> None:
@@ -165,7 +162,7 @@ class Folder(Generic[T]):
         self._encoder = msgspec.json.Encoder(enc_hook=_encode_duration)
         self._record_type: type[T] = record_type
         if path is not None:
-            make_directory(path)
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def rename_foreign_files(self, key_of: Callable[[T], str]) -> None:
         """Rename files with Consul's newer names (SHA-256) to our names (MD5 of the record's key). Raise `OSError`.
@@ -189,11 +186,11 @@ class Folder(Generic[T]):
         """Write `record`, replacing an earlier one with the same key. Raises `OSError`."""
         if self._path is None:
             return
-        atomic_write(self._path / file_name(key), self._encoder.encode(record), is_durable=not self._is_disposable)
+        atomic_write(self._path / file_name(key), self._encoder.encode(record), is_durable=False)
 
     def remove(self, key: str) -> None:
-        if self._path is not None and _remove_file(self._path, file_name(key)) and not self._is_disposable:
-            fsync_dir(self._path)
+        if self._path is not None:
+            _remove_file(self._path, file_name(key))
 
     def has_file(self, key: str) -> bool:
         """Return whether a file exists for `key`, even if it is damaged."""
@@ -275,13 +272,10 @@ def list_file_names(key: str) -> tuple[str, str]:
     return file_name(key), hashlib.sha256(key.encode()).hexdigest()
 
 
-def _remove_file(folder: Path, name: str) -> bool:
-    """Remove a file, and return whether it existed."""
+def _remove_file(folder: Path, name: str) -> None:
     # To build a `Path` takes longer than the system call.
     with suppress(FileNotFoundError):
         os.unlink(f"{folder}/{name}")
-        return True
-    return False
 
 
 def _encode_duration(value: Any) -> int:
