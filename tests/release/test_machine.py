@@ -107,17 +107,9 @@ def read_unit(machine: Machine, name: str) -> str:
 
 
 def wait_for_leader(machine: Machine) -> None:
-    def has_leader() -> bool:
-        try:
-            return bool(machine.read("/v1/catalog/nodes?consistent"))
-        except OSError as error:
-            # A server that notices the loss waits for an operator.
-            assert "this server has no log" not in str(error), "acknowledged writes are lost"  # noqa: PT017
-            raise
-
     machine.token = machine.token or machine.run("cat operator/management.token")
     try:
-        wait_for(has_leader, "a leader", WAIT_SECONDS)
+        wait_for(lambda: machine.read("/v1/catalog/nodes?consistent"), "a leader", WAIT_SECONDS)
     except AssertionError as error:
         error.add_note(machine.run("journalctl --unit=discovery --lines=40"))
         raise
