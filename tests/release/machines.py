@@ -55,9 +55,9 @@ def prepare_system(folder: Path) -> None:
     """Create a Debian system in `root`, and the Debian packages of this tree and of release 0.3.0 in `current` and `previous`."""
     require(_QEMU, "git", "mkfs.ext4", "objdump")
     if platform.machine() != "x86_64":
-        pytest.skip("the packages must be built for the architecture of the emulated machine")
+        pytest.skip("the emulated machine is x86-64, and packages can be built only for the host's architecture")
     if subprocess.run(["git", "cat-file", "-e", PREVIOUS_COMMIT], cwd=PROJECT, capture_output=True, check=False).returncode:
-        pytest.skip("the clone lacks the commit of release 0.3.0")
+        pytest.skip("the clone lacks the commit of release 0.3.0, from which the old package is built; run git fetch --unshallow")
     suite, mirror = require_debian()
     source = folder / "previous-source"
     source.mkdir()
