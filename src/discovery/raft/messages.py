@@ -16,7 +16,7 @@ import msgspec
 from discovery.model.identifiers import Address, ServerId
 
 Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
-"""Index, term or sequence number. The maximum leaves room below the signed 64-bit numbers that the log stores."""
+"""Index, term or sequence number. The maximum is well below the largest signed 64-bit number, which the log can store."""
 
 
 class EntryKind(enum.IntEnum):

@@ -81,7 +81,7 @@ _LOGGED_AT_ONCE: Final = 5
 """Maximum number of refused connections that are logged in a burst. It is more than 1 because their reasons may differ."""
 
 _MIN_SILENCE_SECONDS: Final = 1.0
-"""Minimum age at which a connection without a complete message may be closed to make room for a new connection.
+"""Minimum age at which a connection without a complete message may be closed, so that a new connection can be accepted.
 
 The listener does this only if both connections come from the same client, and that client is at its connection limit.
 """

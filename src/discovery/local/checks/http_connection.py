@@ -96,7 +96,7 @@ class HttpConnection(asyncio.Protocol):
             await self._loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=name)
         except OSError:
             others = [address for address in addresses if address != used] if used in addresses else addresses[1:]
-            # If the others fail too, report this handshake: it tells more than a refusal by an address that nobody listens on.
+            # If the others fail too, report this handshake: its error is more useful than a refused connection.
             if others:
                 with suppress(OSError):
                     await self._connect(others, context, name)
