@@ -206,6 +206,12 @@ def read_synced(folder: Path) -> dict[Path, bytes]:
         return {path: bytes(content.synced) for path, content in files.items()}
 
 
+def read_renamed(folder: Path) -> dict[Path, bytes]:
+    """Return the files as `read_synced` does, but for a disk that has written all changes of the directories early."""
+    with _lock:
+        return {path: bytes(_find_content(path).synced) for path in _list_files(folder)}
+
+
 def replace_files(folder: Path, files: dict[Path, bytes]) -> None:
     """Give a folder the files that `read_synced` has returned, and no others."""
     for path in _list_files(folder):

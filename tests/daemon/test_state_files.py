@@ -172,6 +172,7 @@ def test_lost_check_is_critical_until_it_is_registered_again(tmp_path: Path, dam
         local.add_check(CheckSpec(name="disk", ttl=TTL))
         local.set_service_maintenance("web", True, "")
         check_ids = set(local.checks())
+        await local.wait_until_stored()
         damage(tmp_path / "checks" / file_name(check_id))
         for _ in range(2):
             await local.close()

@@ -55,7 +55,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Event loop with virtual time. It does not support sockets, processes and threads."""
+    """Event loop with virtual time. It does not support sockets and processes, and does the work of threads itself."""
 
     def __init__(self) -> None:
         self._virtual = _Selector()
@@ -63,6 +63,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         return self._virtual.now
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+        async def call() -> T:
+            return func(*args)
+
+        return self.create_task(call())
 
 
 def simulate(scenario: Coroutine[Any, Any, T]) -> T:

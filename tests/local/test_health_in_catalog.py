@@ -628,12 +628,12 @@ def save_old_registration(store: RegistrationStore, name: str, service_id: str, 
 
 
 def test_agent_starts_with_colliding_ids_on_disk(tmp_path: Path) -> None:
-    store = RegistrationStore(tmp_path)
-    for row in [("a", "a", "Alive"), ("b", "b", "alive"), ("c", "c", "SERFHEALTH"), ("d", "pay", "1"), ("e", "PAY", "2")]:
-        save_old_registration(store, *row, CheckSpec(ttl=TTL))
-    save_old_registration(store, "f", "f", "script", CheckSpec(args=["true"], interval=TTL))
-
     async def scenario() -> None:
+        store = RegistrationStore(tmp_path)
+        for row in [("a", "a", "Alive"), ("b", "b", "alive"), ("c", "c", "SERFHEALTH"), ("d", "pay", "1"), ("e", "PAY", "2")]:
+            save_old_registration(store, *row, CheckSpec(ttl=TTL))
+        save_old_registration(store, "f", "f", "script", CheckSpec(args=["true"], interval=TTL))
+        await store.pending.flush()
         servers = Servers()
         for _ in range(2):
             async with run_agent(servers, data_dir=tmp_path) as local:

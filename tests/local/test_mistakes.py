@@ -83,7 +83,9 @@ async def test_similar_definitions_are_accepted() -> None:
 
 @pytest.mark.parametrize("spec", [spec for spec, _ in MISTAKES])
 async def test_stored_service_is_restored(tmp_path: Path, spec: ServiceSpec) -> None:
-    RegistrationStore(tmp_path).services.save("s", SavedService(service=create_node_service(spec)))
+    store = RegistrationStore(tmp_path)
+    store.services.save("s", SavedService(service=create_node_service(spec)))
+    await store.pending.flush()
     local = create_local_state(data_dir=tmp_path)
     local.start([], [])
     assert "s" in local.services()

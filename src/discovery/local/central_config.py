@@ -68,9 +68,7 @@ class CentralConfig:
         """Create the folder in the data directory. Raises `OSError`."""
         self._settings = settings
         self._delegate = delegate
-        self._folder: Folder[SavedDefaults] = Folder(
-            data_dir and data_dir / "services" / "defaults", SavedDefaults, is_disposable=True
-        )
+        self._folder: Folder[SavedDefaults] = Folder(data_dir and data_dir / "services" / "defaults", SavedDefaults)
         self._tasks = tasks
         self._on_change = on_change
         self._watches: dict[_Key, _Watch] = {}

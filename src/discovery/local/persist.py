@@ -6,9 +6,10 @@ The layout and the field names are Consul's, so that both can use the same data 
 Consul since 1.9.11 names the files after the SHA-256 of the ID. They are renamed at the start, so that each record has one file.
 Those releases of Consul rename them back.
 
-Files are replaced atomically but not fsynced: a crash of the process loses nothing, and the event loop never waits for the
-disk. If a power failure damages a file, the agent renames it and logs it. A critical check takes the place of a lost one.
-A damaged result of a check is only deleted, because the check reports again.
+Registrations and their removals reach the disk in the background, in a way that survives a power failure (`pending_files.py`).
+If such a file is damaged anyway, the agent renames it and logs it. A critical check takes the place of a lost one.
+
+Results of checks change too often for an fsync. A damaged result is only deleted, because the check reports again.
 """
 
 import hashlib
@@ -27,8 +28,10 @@ from discovery.model.definitions import CheckSpec
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.naming import always, new_dict, null
 from discovery.model.records import HealthCheck, NodeService, Record
-from discovery.storage.files import atomic_write
+from discovery.storage.files import TEMPORARY_FILES, atomic_write, make_directory
 from discovery.telemetry import fields
+
+from .pending_files import PendingFiles
 
 _log = logging.getLogger(__name__)
 
@@ -124,16 +127,16 @@ class RegistrationStore:
 
     def __init__(self, data_dir: Path | None) -> None:
         """Create the folders. Raises `OSError`."""
-        self.services: Folder[SavedService] = Folder(data_dir and data_dir / "services", SavedService)
-        self.checks: Folder[SavedCheck] = Folder(data_dir and data_dir / "checks", SavedCheck)
-        self.states: Folder[SavedState] = Folder(data_dir and data_dir / "checks" / "state", SavedState, is_disposable=True)
-        self.heartbeats: Folder[SavedHeartbeat] = Folder(
-            data_dir and data_dir / "checks" / "alive", SavedHeartbeat, is_disposable=True
-        )
-        self.ports: Folder[SavedPort] = Folder(data_dir and data_dir / "checks" / "ports", SavedPort)
-        self.drains: Folder[SavedDrain] = Folder(data_dir and data_dir / "services" / "draining", SavedDrain)
-        self.tags: Folder[SavedTags] = Folder(data_dir and data_dir / "services" / "tags", SavedTags)
-        self._consul_defaults = data_dir and data_dir / "services" / "configs"
+        services, checks = data_dir and data_dir / "services", data_dir and data_dir / "checks"
+        self.pending = PendingFiles(services)
+        self.services: Folder[SavedService] = Folder(services, SavedService, self.pending)
+        self.checks: Folder[SavedCheck] = Folder(checks, SavedCheck, self.pending)
+        self.states: Folder[SavedState] = Folder(checks and checks / "state", SavedState)
+        self.heartbeats: Folder[SavedHeartbeat] = Folder(checks and checks / "alive", SavedHeartbeat)
+        self.ports: Folder[SavedPort] = Folder(checks and checks / "ports", SavedPort, self.pending)
+        self.drains: Folder[SavedDrain] = Folder(services and services / "draining", SavedDrain, self.pending)
+        self.tags: Folder[SavedTags] = Folder(services and services / "tags", SavedTags, self.pending)
+        self._consul_defaults = services and services / "configs"
         self.services.rename_foreign_files(attrgetter("service.id"))
         self.checks.rename_foreign_files(attrgetter("check.check_id"))
         self.states.rename_foreign_files(attrgetter("check_id"))
@@ -153,16 +156,20 @@ class RegistrationStore:
 class Folder(Generic[T]):
     """Records of one type, each in its own file.
 
-    `is_disposable` says that the agent replaces a lost record without an operator, as it does with the result of a check.
+    With `pending`, changes are made a little later and survive a power failure. `load` and `has_file` see them only then.
+    Without `pending`, changes are made at once and never synced. That suits records that the agent replaces without an operator,
+    such as the result of a check.
     """
 
-    def __init__(self, path: Path | None, record_type: type[T], *, is_disposable: bool = False) -> None:
+    def __init__(self, path: Path | None, record_type: type[T], pending: PendingFiles | None = None) -> None:
         self._path = path
-        self._is_disposable = is_disposable
+        self._pending = pending
         self._encoder = msgspec.json.Encoder(enc_hook=_encode_duration)
         self._record_type: type[T] = record_type
         if path is not None:
-            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            make_directory(path)
+            for temporary in path.glob(TEMPORARY_FILES):
+                temporary.unlink()
 
     def rename_foreign_files(self, key_of: Callable[[T], str]) -> None:
         """Rename files with Consul's newer names (SHA-256) to our names (MD5 of the record's key). Raise `OSError`.
@@ -186,11 +193,19 @@ class Folder(Generic[T]):
         """Write `record`, replacing an earlier one with the same key. Raises `OSError`."""
         if self._path is None:
             return
-        atomic_write(self._path / file_name(key), self._encoder.encode(record), is_durable=False)
+        path, data = self._path / file_name(key), self._encoder.encode(record)
+        if self._pending is None:
+            atomic_write(path, data, is_durable=False)
+        else:
+            self._pending.write(path, data)
 
     def remove(self, key: str) -> None:
-        if self._path is not None:
+        if self._path is None:
+            return
+        if self._pending is None:
             _remove_file(self._path, file_name(key))
+        else:
+            self._pending.remove(self._path / file_name(key))
 
     def has_file(self, key: str) -> bool:
         """Return whether a file exists for `key`, even if it is damaged."""
@@ -216,6 +231,8 @@ class Folder(Generic[T]):
         `substitute` gets the name of a damaged file, and returns the key and the record that take its place.
         """
         for path in self._list_files():
+            if self._pending is not None and not self._pending.will_exist(path):
+                continue
             if (record := self._read(path, substitute)) is not None:
                 yield record
 
@@ -241,7 +258,7 @@ class Folder(Generic[T]):
         try:
             return self._decode(path.read_bytes())
         except (OSError, msgspec.DecodeError, ValueError) as error:
-            if self._is_disposable:
+            if self._pending is None:
                 _log.info("damaged file was deleted; the agent replaces it by itself", extra=fields(file=path, error=error))
                 path.unlink()
                 return None

@@ -161,6 +161,16 @@ class LocalState:
             _stop_runner(entry.runner)
         await self._tasks.cancel_all()
         self._states.save_heartbeat()
+        # A failure is logged, and must not prevent the rest of the shutdown.
+        await self._store.pending.flush()
+
+    async def wait_until_stored(self) -> None:
+        """Wait until all earlier changes of registrations would survive a power failure. Raises `RequestFailed`."""
+        if error := await self._store.pending.flush():
+            raise RequestFailed(
+                f"the change is in effect, but a restart would undo it, because the data directory failed: {error.strerror}."
+                " Repeat the request when the disk works again"
+            )
 
     def reconfigure(self, settings: Settings) -> None:
         """Use `settings` for all later registrations and check results."""
@@ -400,7 +410,9 @@ class LocalState:
         _log_unusable([], [prepared])
         return list(find_check_warnings(prepared, self._settings.check_output_max_size))
 
-    def _put_check(self, spec: CheckSpec, source: str, *, restored: bool = False, unset_duration: str = "") -> None:
+    def _put_check(
+        self, spec: CheckSpec, source: str, *, restored: bool = False, save: bool = True, unset_duration: str = ""
+    ) -> None:
         previous = self._registry.checks.get(spec.check_id)
         if previous is not None and previous.spec == spec and previous.source == source:
             if isinstance(previous.runner, TtlCheck):
@@ -416,7 +428,7 @@ class LocalState:
         output = "" if self._settings.discard_check_output else output
         check = self._create_health_check(spec, get_check_type(spec), status or CRITICAL, output, unset_duration)
         runner = self._create_runner(spec, status, output, source)
-        self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None))
+        self._store_check(CheckEntry(check, spec, spec.token, source, runner, is_result_restored=stored is not None), save=save)
         if previous is not None and _has_new_target(spec, previous):
             self._states.remove(spec.check_id)
             if isinstance(runner, Periodic) and not spec.initial_delay:
@@ -517,9 +529,10 @@ class LocalState:
             reroute=self._exposed.reroute,
         )
 
-    def _store_check(self, entry: CheckEntry) -> None:
+    def _store_check(self, entry: CheckEntry, *, save: bool = True) -> None:
         check_id = entry.check.check_id
-        self._save_check(entry)
+        if save:
+            self._save_check(entry)
         for name in list_file_names(check_id):
             self.remove_check(LOST_CHECK_PREFIX + name)
         previous = self._registry.checks.get(check_id)
@@ -755,7 +768,7 @@ class LocalState:
                 service_id=self._registry.services.spelling(check.service_id),
                 service_tags=check.service_tags or [],
             )
-            self._store_check(CheckEntry(restored, None, saved.token, saved.source))
+            self._store_check(CheckEntry(restored, None, saved.token, saved.source), save=False)
             return
         spec = msgspec.structs.replace(
             saved.chk_type,
@@ -777,8 +790,9 @@ class LocalState:
                 self._registry.put_check(CheckEntry(failed, None, spec.token, REMOTE), asyncio.get_running_loop().time())
             return
         unset_duration = _ZERO_DURATION if _ZERO_DURATION in (check.interval, check.timeout) else ""
-        self._put_check(spec, REMOTE, restored=True, unset_duration=unset_duration)
-        if spec.check_id != check.check_id:
+        is_renamed = spec.check_id != check.check_id
+        self._put_check(spec, REMOTE, restored=True, save=is_renamed, unset_duration=unset_duration)
+        if is_renamed:
             self._store.checks.remove(check.check_id)
 
     # --- Services that stay critical ---------------------------------------------------------------------------------

@@ -22,6 +22,8 @@ SNAPSHOTS: Final = "snapshots"
 """Name of the snapshot directory, in the server's Raft directory."""
 INFO_FILE: Final = "peers.info"
 """Name of a file in the Raft directory that the first start writes after creating the log. It proves that a log has existed."""
+TEMPORARY_FILES: Final = ".*.tmp"
+"""Pattern of the files that a crash can leave in the middle of an atomic write."""
 SYNC_BYTES: Final = 4 << 20
 """Number of bytes that are written to a `LargeFile` between two calls of fsync."""
 RELEASE_BYTES: Final = 32 << 20
@@ -115,7 +117,12 @@ def has_had_log(directory: Path) -> bool:
 
 def fsync_dir(directory: Path) -> None:
     """Make created, renamed and removed files in `directory` durable."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    fsync_file(str(directory))
+
+
+def fsync_file(path: str) -> None:
+    """Make the content of a closed file durable."""
+    descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:
@@ -164,6 +171,27 @@ def atomic_write(
     raise `FileExistsError`. If `is_durable` is false, skip fsync: a power loss may then damage the file, and its reader must
     handle that.
     """
+    temporary = write_temporary_file(path, data, mode, like=like, is_durable=is_durable)
+    try:
+        if not may_replace and os.path.lexists(path):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
+        os.replace(temporary, path)
+    except BaseException as error:
+        _abandon(temporary, path, error)
+        raise
+    if is_durable:
+        # A user may be allowed to create files in a directory, but not to open it.
+        with contextlib.suppress(PermissionError):
+            fsync_dir(path.parent)
+
+
+def write_temporary_file(
+    path: Path, data: bytes, mode: int = 0o600, *, like: os.stat_result | None = None, is_durable: bool = False
+) -> str:
+    """Write the next content of `path` to a new file beside it, and return the path of that file. Raise `OSError`.
+
+    The new name matches `TEMPORARY_FILES`. The arguments are those of `atomic_write`.
+    """
     # Each update of a TTL check gets here, so this avoids the cost of `Path` objects and of a buffered file.
     folder, slash, name = str(path).rpartition("/")
     temporary = f"{folder}{slash}.{name:.50}.{os.urandom(4).hex()}.tmp"
@@ -181,19 +209,18 @@ def atomic_write(
                 os.fsync(descriptor)
         finally:
             os.close(descriptor)
-        if not may_replace and os.path.lexists(path):
-            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
-        os.replace(temporary, path)
     except BaseException as error:
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
-        if isinstance(error, OSError):
-            error.filename = str(path)
+        _abandon(temporary, path, error)
         raise
-    if is_durable:
-        # A user may be allowed to create files in a directory, but not to open it.
-        with contextlib.suppress(PermissionError):
-            fsync_dir(path.parent)
+    return temporary
+
+
+def _abandon(temporary: str, path: Path, error: BaseException) -> None:
+    """Remove the temporary file of a failed write, and let the error name the file that the user knows."""
+    with contextlib.suppress(OSError):
+        os.unlink(temporary)
+    if isinstance(error, OSError):
+        error.filename = str(path)
 
 
 def read_surviving_text(path: Path) -> str:

@@ -99,6 +99,7 @@ class CommandReceiver:
             self._require_owner(stored)
             result = a.CommandResult(check=await self._execute(stored.command, COMMAND_PREFIX + stored.id))
             await self._agent.syncer.wait_for_sync()
+            await self._services.wait_until_stored()
         except DiscoveryError as error:
             result = a.CommandResult(error=error.text, status=error.status)
         except OSError as error:

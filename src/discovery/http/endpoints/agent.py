@@ -254,7 +254,15 @@ async def reload(context: RequestContext) -> Reply:
 @documented("Starts or ends the maintenance mode of the agent's node.", params=("enable", "reason"))
 async def set_node_maintenance(context: RequestContext) -> Reply:
     context.api.services.set_node_maintenance(_parse_enable(context), context.params.get("reason"), _name_token(context))
-    return await _reply_when_synced(context)
+    return await _reply_when_stored(context)
+
+
+async def _reply_when_stored(context: RequestContext) -> Reply:
+    """Reply as `_reply_when_synced` does, but not before the changed registration is on the disk."""
+    # The disk works meanwhile. In the other order, a sync that had begun but not ended would not be awaited.
+    reply = await _reply_when_synced(context)
+    await context.api.services.wait_until_stored()
+    return reply
 
 
 async def _reply_when_synced(context: RequestContext) -> Reply:
@@ -351,7 +359,7 @@ async def register_service(context: RequestContext) -> Reply:
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
     context.warn(context.api.services.add_service(spec, replace_existing_checks=replace, permit=await create_permit(context)))
-    return await _reply_when_synced(context)
+    return await _reply_when_stored(context)
 
 
 @documented("Deregisters a service from the agent.", subpath="{service}")
@@ -359,7 +367,7 @@ async def deregister_service(context: RequestContext) -> Reply:
     if context.subpath not in context.api.services.services():
         raise unknown_id_error("service", context.subpath)
     context.api.services.remove_service(context.subpath)
-    return await _reply_when_synced(context)
+    return await _reply_when_stored(context)
 
 
 @documented("Starts or ends the maintenance mode of a service.", subpath="{service}", params=("enable", "reason"))
@@ -367,7 +375,7 @@ async def set_service_maintenance(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
     enable = _parse_enable(context)
     context.api.services.set_service_maintenance(service_id, enable, context.params.get("reason"), _name_token(context))
-    return await _reply_when_synced(context)
+    return await _reply_when_stored(context)
 
 
 # --- Checks --------------------------------------------------------------------------------------------------------
@@ -392,7 +400,7 @@ async def register_check(context: RequestContext) -> Reply:
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
     context.warn(context.api.services.add_check(spec, permit=await create_permit(context)))
-    return await _reply_when_synced(context)
+    return await _reply_when_stored(context)
 
 
 @documented("Deregisters a check from the agent.", subpath="{check}")
@@ -400,7 +408,7 @@ async def deregister_check(context: RequestContext) -> Reply:
     if context.subpath not in context.api.services.checks():
         raise unknown_id_error("check", context.subpath)
     context.api.services.remove_check(context.subpath)
-    return await _reply_when_synced(context)
+    return await _reply_when_stored(context)
 
 
 @documented("Sets a TTL check to passing.", subpath="{check}", params=("note",))
@@ -463,6 +471,7 @@ async def drain_service(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
     wait = parse_drain_seconds(context.params.get("wait"))
     context.api.services.drain_service(service_id, wait, context.params.get("reason"), _name_token(context))
+    await context.api.services.wait_until_stored()
     return DONE
 
 
