@@ -1,9 +1,12 @@
-"""The Debian package and its unit on a machine with systemd: the steps of docs/install.md."""
+"""The Debian package and its unit on a machine with systemd: the steps of docs/install.md, and power failures."""
 
+import itertools
 import json
+import random
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -17,6 +20,12 @@ from .machines import ADDRESS, WAIT_SECONDS, Machine, create_disk, prepare_syste
 INSTALL_PAGE = (PROJECT / "docs/install.md").read_text()
 SETTINGS = {"addresses": {"http": "0.0.0.0"}, "enable_local_script_checks": True}
 """Additions to the configuration of `init`. The test sends its requests from outside the machine."""
+FREQUENT_SNAPSHOTS = {
+    "raft_snapshot_threshold": 10,
+    "raft_snapshot_interval": "5s",
+    "raft_trailing_logs": 10,
+    "backup": {"interval": "5s"},
+}
 SCRIPTS = {
     "Write to another folder": "touch /mnt/backups/file",
     "Listen on a port below 1024": "perl -MIO::Socket::INET -e 'IO::Socket::INET->new(LocalPort => 54, Listen => 1) or die $!'",
@@ -38,6 +47,10 @@ groupadd docker
 install -m 640 -g docker /dev/null /srv/docker-file
 echo 'discovery ALL=NOPASSWD: /usr/bin/true' >/etc/sudoers.d/discovery
 """
+EXPECTED_WARNINGS = re.compile(
+    "event loop was blocked|slow request|BootstrapExpect is set to 1|bootstrap = true|gossip snapshot is incomplete"
+)
+"""Warnings that are true: the emulated machine is slow, it is the only server, and the list of gossip members is not synced."""
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
@@ -107,9 +120,17 @@ def read_unit(machine: Machine, name: str) -> str:
 
 
 def wait_for_leader(machine: Machine) -> None:
+    def has_leader() -> bool:
+        try:
+            return bool(machine.read("/v1/catalog/nodes?consistent"))
+        except OSError as error:
+            # A server that notices the loss waits for an operator.
+            assert "this server has no log" not in str(error), "acknowledged writes are lost"  # noqa: PT017
+            raise
+
     machine.token = machine.token or machine.run("cat operator/management.token")
     try:
-        wait_for(lambda: machine.read("/v1/catalog/nodes?consistent"), "a leader", WAIT_SECONDS)
+        wait_for(has_leader, "a leader", WAIT_SECONDS)
     except AssertionError as error:
         error.add_note(machine.run("journalctl --unit=discovery --lines=40"))
         raise
@@ -196,3 +217,105 @@ def test_upgrade_restarts_the_agent_with_its_data(system: Path, tmp_path: Path) 
         check_data(machine)
         assert f"discovery-{__version__} " in machine.run(". operator/env.sh; discovery members")
         assert read_unit(machine, "UnitFileState") == "enabled"
+
+
+class Load:
+    """Clients of a server, and the changes that the server has acknowledged to them."""
+
+    def __init__(self, server: Machine) -> None:
+        self.server = server
+        self.keys: set[str] = set()
+        self.services: set[str] = set()
+        self.deregistered: set[str] = set()
+        self._numbers = itertools.count()
+        self._is_cut = False
+
+    def _write(self) -> None:
+        key = f"key-{next(self._numbers)}"
+        self.server.request("PUT", f"/v1/kv/load/{key}", key)
+        self.keys.add(key)
+
+    def _register(self) -> None:
+        """Register two services with a passing check each, and deregister the second one."""
+        for _ in range(2):
+            name = f"service-{next(self._numbers)}"
+            self.server.request("PUT", "/v1/agent/service/register", {"Name": name, "Check": {"TTL": "1h"}})
+            self.services.add(name)
+            self.server.request("PUT", f"/v1/agent/check/pass/service:{name}")
+        self.services.remove(name)
+        self.server.request("PUT", f"/v1/agent/service/deregister/{name}")
+        self.deregistered.add(name)
+
+    def _repeat(self, step: Callable[[], object]) -> None:
+        try:
+            while True:
+                step()
+        except OSError:
+            if not self._is_cut:
+                raise
+
+    def run_until_power_cut(self, writes: int) -> None:
+        """Run the clients, and cut the power while they work, after at least `writes` more writes and two registrations."""
+        keys, services = len(self.keys) + writes, len(self.services) + 2
+        steps = [self._write, self._write, self._register, lambda: self.server.request("GET", "/v1/snapshot")]
+        self._is_cut = False
+        with ThreadPoolExecutor(len(steps)) as threads:
+            clients = [threads.submit(self._repeat, step) for step in steps]
+            try:
+                wait_for(
+                    lambda: (len(self.keys) >= keys and len(self.services) >= services) or any(one.done() for one in clients),
+                    "writes and registrations",
+                    WAIT_SECONDS,
+                )
+            finally:
+                self._is_cut = True
+                self.server.cut_power()
+        for client in clients:
+            client.result()
+
+    def check(self) -> None:
+        """Check that the server has all acknowledged changes."""
+        keys = {key.removeprefix("load/") for key in self.server.read("/v1/kv/?keys&consistent")}
+        assert not self.keys - keys, "acknowledged writes are lost"
+        services = set(self.server.read("/v1/agent/services"))
+        checked = {check["ServiceID"] for check in self.server.read("/v1/agent/checks").values() if check["Type"] == "ttl"}
+        assert not self.services - (services & checked), "acknowledged registrations are lost"
+        assert not self.deregistered & services, "acknowledged deregistrations are lost"
+        wait_for(lambda: set(self.server.read("/v1/catalog/services")) == {"consul", *services}, "the catalog", WAIT_SECONDS)
+
+
+def cut_power_repeatedly(server: Machine, cuts: int) -> None:
+    """Cut the power under load. After each boot, the agent must start at the first attempt, with all data and no alarm."""
+    load, rng = Load(server), random.Random(0)
+    alarms: list[str] = []
+    for _ in range(cuts):
+        load.run_until_power_cut(rng.randint(15, 45))
+        server.boot()
+        wait_for_leader(server)
+        load.check()
+        assert read_unit(server, "NRestarts") == "0"
+        log = server.run("journalctl --boot --unit=discovery --output=cat")
+        print(log)
+        assert "[INFO]" in log
+        alarms += [line for line in re.findall(r".*\[(?:WARN|ERROR)\].*", log) if not EXPECTED_WARNINGS.search(line)]
+    assert alarms == []
+
+
+def test_power_cuts_lose_nothing_that_was_acknowledged(server: Machine) -> None:
+    configure(server, "snapshots", FREQUENT_SNAPSHOTS)
+    override_unit(server)
+    server.run("sync")
+    cut_power_repeatedly(server, 10)
+    files = server.run("find /var/lib/discovery -type f").split()
+    assert {".snapshot", ".snap"} <= {Path(file).suffix for file in files}, "the server has saved no snapshot, or no backup"
+
+
+@pytest.mark.parametrize(("call", "lost"), [("fdatasync", "writes"), ("fsync", "registrations")])
+def test_power_cuts_reveal_a_missing_sync(server: Machine, call: str, lost: str) -> None:
+    """SQLite syncs the Raft log with fdatasync, and the agent syncs its other files with fsync."""
+    # The call now does nothing, and reports success.
+    override_unit(server, "SystemCallFilter=", f"SystemCallFilter=~{call}:0")
+    server.request("PUT", "/v1/kv/greeting", "hello")
+    server.run("sync")
+    with pytest.raises(AssertionError, match=f"acknowledged {lost} are lost"):
+        cut_power_repeatedly(server, 3)
