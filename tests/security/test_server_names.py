@@ -112,9 +112,27 @@ async def test_authority_of_the_mesh_names_only_clients(tmp_path: Path, depth: i
             if change == "reload":
                 port.certificates.replace(port.read())
             elif change == "rotation":
-                port.trust(successor, port.root)
+                port.trust(successor, mesh, port.root)
             assert [await port.find_roles(pair) for pair in (*forged, padded)] == [("client", "refused")] * 3
             assert await port.find_roles(port.pair) == ("server", "server")
+
+
+@pytest.mark.parametrize("source", ["ca_file", "ca_path"])
+@pytest.mark.parametrize("depth", [0, 1])
+async def test_removed_root_of_the_mesh_is_refused_without_a_reload(tmp_path: Path, depth: int, source: str) -> None:
+    port = Port(tmp_path, depth=depth, source=source)
+    retired, active = Authority(tmp_path / "mesh", "retired"), Authority(tmp_path / "mesh", "active")
+    stolen = create_context(retired.issue("stolen", SERVER))
+    port.trust(active, retired)
+    async with port.listen():
+        role, session, _ = await port.call(stolen, RPC)
+        assert role == "client"
+        # The operator is about to replace this file, which must not keep the root trusted.
+        await asyncio.to_thread(Path(port.root.file).unlink)
+        port.trust(active)
+        assert [(await port.call(stolen, RPC, each))[0] for each in (None, session)] == ["refused", "refused"]
+        assert await port.find_roles(active.issue("agent", SERVER)) == ("client", "refused")
+        assert await port.find_roles(port.pair) == ("server", "server")
 
 
 @pytest.mark.parametrize("name", ["ca", "issuer", " Issuer"])

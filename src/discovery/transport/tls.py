@@ -227,8 +227,11 @@ class Tls:
     def trust(self, authorities: str) -> None:
         """Also accept client agents whose certificates are from these authorities, given in PEM.
 
-        Authorities from earlier calls remain trusted until the next `replace`.
+        They replace those of the previous call. Open connections stay open.
         """
+        if self.trusted and authorities != self.trusted:
+            # OpenSSL cannot remove an authority from a context. The files are not read again, because they may be unusable now.
+            self.incoming = self.portable.create_contexts().incoming
         self.trusted = authorities
         if authorities and self.incoming is not None:
             self.incoming.add_authorities(authorities)
