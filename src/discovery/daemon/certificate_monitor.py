@@ -144,7 +144,8 @@ class CertificateMonitor:
 
 
 def _read_all(files: Iterable[str], issued: str) -> list[Expiry]:
-    return [expiry for file in files for expiry in read_expiry(Path(file))] + _parse_expiry(issued.encode(), _ISSUED)
+    # After the first issued certificate come retired roots, or the chain with a retired root's signature. These may expire.
+    return [expiry for file in files for expiry in read_expiry(Path(file))] + _parse_expiry(issued.encode(), _ISSUED)[:1]
 
 
 def read_expiry(path: Path) -> list[Expiry]:

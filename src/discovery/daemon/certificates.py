@@ -114,7 +114,8 @@ class Certificates:
     def without_files(self) -> str:
         """Certificates that come from `auto_encrypt` instead of from files, in PEM.
 
-        On a client agent, this is the certificate that a server has issued. On a server, these are the trusted root certificates.
+        On a client agent, this is the certificate that a server has issued, followed by its chain. On a server, these are the
+        trusted root certificates, of which the active one is first.
         """
         return self._issued.certificate if self._issued is not None else self.rpc.trusted
 

@@ -82,7 +82,7 @@ def check_certificates(target: Target) -> Findings:
     gauges = target.read_gauges("tls.certificate.days_left")
     for gauge in gauges:
         file = gauge["Labels"]["file"]
-        # On a server, `auto_encrypt` stands for the roots of the mesh, of which only the active one matters.
+        # On a server, `auto_encrypt` stands for the root of the mesh, which is rated below.
         if file not in files and not (file == "auto_encrypt" and target.is_server):
             yield _rate_reported_certificate(file, gauge["Labels"]["subject"], gauge["Value"])
     # Only servers have this gauge. It is 0 while the mesh has no root.

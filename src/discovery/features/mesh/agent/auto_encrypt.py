@@ -130,7 +130,8 @@ async def trust_issued_certificates(delegate: Delegate, certificates: Certificat
     async def read(index: int) -> int:
         query = DCSpecificRequest(allow_stale=True, min_query_index=index, max_query_time=int(_MAX_WAIT_SECONDS * 1e9))
         reply = await delegate.call(CONNECT_CA_ROOTS, query)
-        certificates.trust("".join(root.root_cert for root in reply.roots or ()))
+        active_first = sorted(reply.roots or (), key=lambda root: not root.active)
+        certificates.trust("".join(root.root_cert for root in active_first))
         return reply.index
 
     await follow(read, _TRUST_PACING, _log_unread_roots)
