@@ -5,8 +5,6 @@ import socket
 import ssl
 from pathlib import Path
 
-import pytest
-
 from tests.transport.certificates import Authority
 
 from .agents import SERVER_PORT, Agent, until
@@ -16,8 +14,7 @@ HTTPS_PORT = 8501
 VERIFY = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"
 
 
-@pytest.fixture
-def agents(tmp_path: Path) -> "tuple[Agent, Agent]":
+def create_agents(tmp_path: Path) -> tuple[Agent, Agent]:
     """Return a server that issues certificates, and a client with the same settings, but without a certificate."""
     authority = Authority(tmp_path)
     server_files = files(authority, authority.issue("server", SERVER_NAME))
@@ -37,8 +34,8 @@ def is_refusal_logged(server: Agent, context: ssl.SSLContext) -> bool:
     return "certificate of a service, expected that of an agent" in server.log()
 
 
-def test_client_agent_gets_a_certificate_that_services_cannot_replace(agents: tuple[Agent, Agent], tmp_path: Path) -> None:
-    server, client = agents
+def test_client_agent_gets_a_certificate_that_services_cannot_replace(tmp_path: Path) -> None:
+    server, client = create_agents(tmp_path)
     try:
         server.start()
         client.start().ready()

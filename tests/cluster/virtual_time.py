@@ -100,14 +100,17 @@ class _Selector(selectors.DefaultSelector):
 class VirtualClock:
     """All clocks of a runtime, derived from the monotonic one that `read` returns. Work and `sleep` take no time."""
 
+    calendar_shift = 0
+    """Seconds that all calendars differ from their usual time. A change does not affect the monotonic clocks."""
+
     def __init__(self, read: Callable[[], float]) -> None:
         self.monotonic = self.perf_counter = self.thread_time = read
 
     def time(self) -> float:
-        return START_TIME + (self.monotonic() - START_SECONDS)
+        return START_TIME + self.calendar_shift + (self.monotonic() - START_SECONDS)
 
     def time_ns(self) -> int:
-        return START_TIME * 10**9 + round((self.monotonic() - START_SECONDS) * 1e9)
+        return (START_TIME + self.calendar_shift) * 10**9 + round((self.monotonic() - START_SECONDS) * 1e9)
 
     def sleep(self, seconds: float) -> None:
         pass

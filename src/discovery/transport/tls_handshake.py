@@ -61,7 +61,7 @@ _REASONS: Final = {
         "the peer refuses this agent's certificate, whose authority it does not know", "cert_file, and ca_file of the peer"
     ),
     "SSLV3_ALERT_BAD_CERTIFICATE": TlsFailure(
-        "the peer refuses this agent's certificate, which does not contain the expected name", "cert_file"
+        "the peer refuses this agent's certificate, which is not valid yet or does not contain the expected name", "cert_file"
     ),
 }
 

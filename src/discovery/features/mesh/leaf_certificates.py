@@ -41,11 +41,15 @@ class _Subject(NamedTuple):
 
 
 class _Entry:
-    """Certificate of a service. `token` is the one of the last request, which signs the next certificate."""
+    """Certificate of a service. `token` is the one of the last request, which signs the next certificate.
 
-    def __init__(self, certificate: IssuedCertificate, root_id: str, renew_at: float) -> None:
+    `received_at` and `renew_at` are seconds since 1970. The other times are from the monotonic clock.
+    """
+
+    def __init__(self, certificate: IssuedCertificate, root_id: str, received_at: float, renew_at: float) -> None:
         self.certificate = certificate
         self.root_id = root_id
+        self.received_at = received_at
         self.renew_at = renew_at
         self.issued_at = self.used_at = runtime.monotonic()
         self.token = ""
@@ -116,7 +120,7 @@ class LeafCertificates:
 
     async def _create_entry(self, subject: _Subject, token: str) -> _Entry:
         certificate, root_id = await self._issue(subject, token)
-        entry = _Entry(certificate, root_id, choose_renewal_time(certificate, self._rng) / 1e9)
+        entry = _Entry(certificate, root_id, self._clock(), choose_renewal_time(certificate, self._rng) / 1e9)
         entry.token = token
         if expired := self._entries.get(subject):
             self._remove(subject, expired)
@@ -160,7 +164,7 @@ class LeafCertificates:
                     report_failure("certificate not renewed", error)
                 await asyncio.sleep(delay)
                 continue
-            entry.certificate, entry.issued_at = certificate, runtime.monotonic()
+            entry.certificate, entry.issued_at, entry.received_at = certificate, runtime.monotonic(), self._clock()
             entry.renew_at = choose_renewal_time(certificate, self._rng) / 1e9
             entry.changed.set()
             entry.changed = asyncio.Event()
@@ -173,6 +177,9 @@ class LeafCertificates:
         """Wait until the time of the renewal, or until a random moment after a change of the root."""
         roots = await self._read_roots()
         while roots.active_root_id == entry.root_id:
+            if self._clock() < entry.received_at:
+                # The clock was set back, so the certificate may not be valid yet.
+                entry.renew_at = min(entry.renew_at, self._clock())
             remaining = entry.renew_at - self._clock()
             if remaining <= 0:
                 return

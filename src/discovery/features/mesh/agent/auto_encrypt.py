@@ -108,11 +108,15 @@ class CertificateRequester:
 
     async def _wait_until_due(self, reply: AgentCertificate) -> None:
         """Wait until the time of the renewal, or until a random moment after a change of the root."""
-        known = reply.connect_ca_roots
+        known, received_at = reply.connect_ca_roots, runtime.time()
         renew_at = choose_renewal_time(reply.issued_cert, self._rng) / 1e9
+        if renew_at <= received_at:
+            # With a wrong clock, or just before the authority expires, each new certificate is due at once.
+            await asyncio.sleep(ROTATION_SECONDS)
 
         async def read(index: int) -> int | None:
-            if (remaining := renew_at - runtime.time()) <= 0:
+            # If the clock was set back, the certificate may not be valid yet.
+            if (remaining := renew_at - runtime.time()) <= 0 or runtime.time() < received_at:
                 return None
             query = DCSpecificRequest(min_query_index=index, max_query_time=int(min(remaining, _MAX_WAIT_SECONDS) * 1e9))
             roots = await self._delegate.call(CONNECT_CA_ROOTS, query)
