@@ -337,6 +337,21 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryCertificateExpiring",instance="bad"}'
       value: 1
+- name: DiscoveryTokenExpiring
+  interval: 1m
+  input_series:
+  - series: consul_acl_token_days_left{job="discovery",instance="bad"}
+    values: 29.9+0x30
+  - series: consul_acl_token_days_left{job="discovery",instance="good"}
+    values: 31+0x30
+  - series: consul_acl_token_days_left{job="discovery",instance="none"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryTokenExpiring",instance="bad"}'
+      value: 1
 - name: DiscoveryMeshRootExpiring
   interval: 1m
   input_series:

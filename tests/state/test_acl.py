@@ -174,6 +174,20 @@ def test_token_needs_at_most_one_kilobyte(store: StateStore) -> None:
     assert row.policies[0] is store.acl.policies.rows[POLICY.id].id
 
 
+def test_only_tokens_for_more_than_30_days_without_a_login_are_long_lived() -> None:
+    store, day = StateStore(SCHEMA), 86400 * 10**9
+    rows = [
+        TokenRow("forever", "a", created=day),
+        TokenRow("short", "b", created=day, expires=31 * day),
+        TokenRow("login", "c", created=day, expires=90 * day, auth_method="jwt"),
+        TokenRow("long", "d", created=day, expires=90 * day),
+    ]
+    store.apply([c.AclSet(tokens=rows)])
+    assert (len(store.acl.expiring), store.acl.long_lived) == (3, {"long": 90 * day})
+    store.apply([c.AclDelete(tokens=["long"])])
+    assert store.acl.long_lived == {}
+
+
 @given(st.lists(acl_commands, max_size=12))
 def test_indexes_match_the_rows_after_any_commands(history: list[c.Command]) -> None:
     """Failed commands are undone, also in the indexes by secret and by name."""

@@ -19,6 +19,7 @@ from discovery.server.execution.datacenters import WanPool
 from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 
@@ -92,9 +93,14 @@ class ServerMode:
         metrics.state_services.read = lambda: store.usage().services
         metrics.state_service_instances.read = lambda: store.usage().instances
         metrics.state_kv_entries.read = lambda: store.usage().keys
+        metrics.token_days_left.read = self._count_token_days_left
         metrics.list_health_series = partial(list_health_series, store, self._options.datacenter)
         metrics.members_servers.read = lambda: gossip.count_alive(servers=True)
         metrics.members_clients.read = lambda: gossip.count_alive(servers=False)
+
+    def _count_token_days_left(self) -> float:
+        ends = self._server.store.acl.long_lived.values()
+        return (min(ends) / 1e9 - runtime.time()) / 86400 if ends else 0.0
 
     @property
     def client_delegate(self) -> Delegate:

@@ -41,6 +41,7 @@ ROLES: Final = ("acl-roles",)
 AUTH_METHODS: Final = ("acl-auth-methods",)
 BINDING_RULES: Final = ("acl-binding-rules",)
 _DELETIONS: Final = ("acl-deletions",)
+_LONG_LIFETIME_NS: Final = 30 * 86400 * 10**9
 """Topic of the last deletion of a policy or role."""
 
 ANONYMOUS_SECRET: Final = "anonymous"
@@ -79,6 +80,8 @@ class AccessControl:
         self.version = object()
         self.expiring: dict[str, int] = {}
         """Expiry time in nanoseconds since 1970 for each token that expires, by accessor ID."""
+        self.long_lived: dict[str, int] = {}
+        """The part of `expiring` that an operator must replace: tokens for more than 30 days that are not from a login."""
         self._accessors: dict[str, str] = {}
         """Accessor ID of each token, by its secret."""
         self._policy_ids: dict[str, str] = {}
@@ -106,6 +109,10 @@ class AccessControl:
             self.expiring[accessor] = new.expires
         else:
             self.expiring.pop(accessor, None)
+        if new is not None and new.expires - new.created > _LONG_LIFETIME_NS and not new.auth_method:
+            self.long_lived[accessor] = new.expires
+        else:
+            self.long_lived.pop(accessor, None)
 
     def _make_name_observer(self, ids: dict[str, str]) -> Callable[[str, Any, Any], None]:
         def update(row_id: str, old: AclPolicy | AclRole | None, new: AclPolicy | AclRole | None) -> None:

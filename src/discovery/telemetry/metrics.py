@@ -383,6 +383,7 @@ class Metrics:
         self.state_services = self._gauge("state.services", "Names of services in the catalog")
         self.state_service_instances = self._gauge("state.service_instances", "Service instances in the catalog")
         self.state_kv_entries = self._gauge("state.kv_entries", "Keys in the KV store")
+        self.token_days_left = self._gauge("acl.token.days_left", "Days until the first long-lived token expires; 0 without one")
 
     def _declare_agent(self, version: str) -> None:
         self.acl_blocked_service_registration = self._acl_blocked("service", "registration")

@@ -125,3 +125,23 @@ def test_recovery_that_the_servers_refuse_is_an_error(server: Agent, client: Age
         assert "ok services" in examine(client, f"-token={ROOT}")
     finally:
         client.http("PUT", f"/v1/agent/service/deregister/pay?token={ROOT}")
+
+
+def test_tokens_that_expire_soon_are_named(server: Agent, client: Agent) -> None:
+    def create(ttl: str) -> Any:
+        return server.http(
+            "PUT", f"/v1/acl/token?token={ROOT}", {"Policies": [{"Name": "global-management"}], "ExpirationTTL": ttl}
+        )
+
+    late, soon, own = create("744h"), create("696h"), create("24h")
+    assert "warning tokens" not in diagnose(client, {"agent": late["SecretID"]}, caller=late["SecretID"])
+    assert "warning tokens" not in examine(server, f"-token={ROOT}")
+    report = diagnose(client, {"agent": soon["SecretID"], "dns": soon["SecretID"]}, caller=own["SecretID"])
+    assert f"{soon['AccessorID']} (acl.tokens.agent, acl.tokens.dns) expires in 29.0 days" in report["warning tokens"]
+    assert f"{own['AccessorID']} (given to this command) expires in 1.0 days" in report["warning tokens"]
+
+    long_lived = create("720h1s")
+    text = until(lambda: examine(server, f"-token={ROOT}").get("warning tokens", ""), "the warning of the server")
+    assert text.startswith("A long-lived token of this datacenter expires in 30.0 days")
+    server.http("DELETE", f"/v1/acl/token/{long_lived['AccessorID']}?token={ROOT}")
+    assert "warning tokens" not in examine(server, f"-token={ROOT}")

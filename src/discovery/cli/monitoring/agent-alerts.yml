@@ -157,6 +157,14 @@ groups:
     annotations:
       summary: A certificate expires within 30 days
       description: Renew the certificate in the label "file" with "discovery tls cert renew". If it is the authority, change the authority.
+  - alert: DiscoveryTokenExpiring
+    expr: '{job="discovery",__name__=~"consul_(.+_)?acl_token_days_left"} != 0 < 30'
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: A token expires within 30 days
+      description: Find it with "discovery acl token list". Give its users a new token, and delete the old one.
   - alert: DiscoveryMeshRootExpiring
     expr: '{job="discovery",__name__=~"consul_(.+_)?mesh_active_root_ca_expiry"} != 0 < 30 * 86400'
     for: 10m

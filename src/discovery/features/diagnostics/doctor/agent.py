@@ -96,7 +96,7 @@ def _rate_certificate(expiry: Expiry) -> Finding:
     if expiry.not_before > time.time():
         action = "Correct the clock of this machine, or of the machine that issued the certificate."
         return Finding(Level.ERROR, f"{expiry.file} ({expiry.subject}) is not valid yet.", action)
-    text = _describe_validity(f"{expiry.file} ({expiry.subject})", expiry.days_left())
+    text = describe_validity(f"{expiry.file} ({expiry.subject})", expiry.days_left())
     if not expiry.is_due():
         return Finding(Level.OK, text)
     action = expiry.suggest_action()
@@ -105,7 +105,7 @@ def _rate_certificate(expiry: Expiry) -> Finding:
 
 def _rate_reported_certificate(file: str, subject: str, days_left: float) -> Finding:
     """Rate a certificate from the agent's metrics. The agent itself renews those of `auto_encrypt`, which last only days."""
-    text = _describe_validity(f"{file} ({subject})", days_left)
+    text = describe_validity(f"{file} ({subject})", days_left)
     if days_left > (0 if file == "auto_encrypt" else WARNING_DAYS):
         return Finding(Level.OK, text)
     return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, "Renew it as docs/credentials.md describes.")
@@ -113,14 +113,14 @@ def _rate_reported_certificate(file: str, subject: str, days_left: float) -> Fin
 
 def _rate_mesh_root(seconds_left: float) -> Finding:
     days_left = seconds_left / 86400
-    text = _describe_validity("The root of the mesh", days_left)
+    text = describe_validity("The root of the mesh", days_left)
     if days_left > WARNING_DAYS:
         return Finding(Level.OK, text)
     action = 'Rotate it in the primary datacenter. See "Rotate the root certificate" in docs/mesh.md.'
     return Finding(Level.WARNING if days_left > 0 else Level.ERROR, text, action)
 
 
-def _describe_validity(name: str, days_left: float) -> str:
+def describe_validity(name: str, days_left: float) -> str:
     validity = f"expires in {days_left:.1f} days" if days_left > 0 else f"expired {-days_left:.1f} days ago"
     return f"{name} {validity}."
 

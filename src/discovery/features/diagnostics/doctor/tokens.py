@@ -1,15 +1,22 @@
-"""Check of each token in the configuration: the servers say whether it exists and has the permissions for its purpose."""
+"""Check of each token in the configuration: the servers say whether it exists and has the permissions for its purpose.
 
+The check also warns about tokens that expire soon.
+"""
+
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from discovery.cli.client import RequestError, StatusError
 from discovery.config.options import Options
+from discovery.daemon.certificate_monitor import WARNING_DAYS
 from discovery.model.acl import MAX_AUTHORIZATIONS
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE
+from discovery.model.timestamp import Timestamp
 
+from .agent import describe_validity
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
@@ -18,6 +25,7 @@ _CREATE: Final = (
     'If init wrote these files, run "discovery init -create-tokens" in its directory. Otherwise create a token '
     '("discovery acl token create"), write its SecretID there, and run "discovery reload".'
 )
+_REPLACE: Final = 'Create a new token with "discovery acl token create", give it to the users of the old one, and delete that.'
 
 
 class _Permission(NamedTuple):
@@ -49,20 +57,42 @@ def check_tokens(target: Target) -> Findings:
         return
     if not target.has_acls:
         yield Finding(Level.OK, "Access control is off, so the agent needs no tokens.")
-    elif not target.options:
-        yield Finding(Level.SKIPPED, "A test of the agent's tokens needs its options.", "Pass them, such as -config-dir.")
-    elif not target.is_configured_address:
-        yield Finding(Level.SKIPPED, "The tokens are sent only to an address of the configuration.", "Correct -http-addr.")
-    elif not target.has_leader():
-        yield Finding(Level.SKIPPED, "The agent's tokens cannot be tried without a leader.")
-    else:
-        try:
+        return
+    tried = {"given to this command": target.client.endpoint.token}
+    has_leader = target.has_leader()
+    try:
+        if not target.options:
+            yield Finding(Level.SKIPPED, "A test of the agent's tokens needs its options.", "Pass them, such as -config-dir.")
+        elif not target.is_configured_address:
+            yield Finding(Level.SKIPPED, "The tokens are sent only to an address of the configuration.", "Correct -http-addr.")
+        elif not has_leader:
+            yield Finding(Level.SKIPPED, "The agent's tokens cannot be tried without a leader.")
+        else:
             yield from _try_recovery_token(target, target.options)
             for use in _list_uses(target.options):
-                yield _try_token(target, target.options, use)
-        except RequestError as error:
-            # The other checks explain why a server does not respond.
-            yield Finding(Level.SKIPPED, f"Not all tokens could be tried: {error}")
+                yield _try_token(target, target.options, use, tried)
+        if has_leader:
+            yield from _check_expiry(target, tried)
+    except RequestError as error:
+        # The other checks explain why a server does not respond.
+        yield Finding(Level.SKIPPED, f"Not all tokens could be tried: {error}")
+
+
+def _check_expiry(target: Target, secrets: Mapping[str, str]) -> Findings:
+    """Warn if one of these tokens, given by name, expires soon. On a server, do the same for all long-lived tokens."""
+    for secret in dict.fromkeys(filter(None, secrets.values())):
+        response = target.client.with_token(secret).get("/v1/acl/token/self", accept=(200, 403))
+        token = response.json() if response.status == 200 else {}
+        # The expiry of a token from a login is normal.
+        if token.get("ExpirationTime") and not token.get("AuthMethod"):
+            days_left = (Timestamp.parse(token["ExpirationTime"]) / 1e9 - time.time()) / 86400
+            if days_left <= WARNING_DAYS:
+                names = format_names(name for name, each in secrets.items() if each == secret)
+                yield Finding(Level.WARNING, describe_validity(f"The token {token['AccessorID']} ({names})", days_left), _REPLACE)
+    for gauge in target.read_gauges("acl.token.days_left"):
+        if 0 < gauge["Value"] <= WARNING_DAYS:
+            text = describe_validity("A long-lived token of this datacenter", gauge["Value"])
+            yield Finding(Level.WARNING, text, f'Find it with "discovery acl token list". {_REPLACE}')
 
 
 def _list_uses(options: Options) -> Iterator[_Use]:
@@ -111,7 +141,8 @@ def _list_definition_uses(options: Options) -> Iterator[_Use]:
             yield describe("check", check_id, check, _Permission("service", "write", name))
 
 
-def _try_token(target: Target, options: Options, use: _Use) -> Finding:
+def _try_token(target: Target, options: Options, use: _Use, tried: dict[str, str]) -> Finding:
+    """Try the token that the agent has for a purpose. If it exists, add its name and secret to `tried`."""
     slot = next((each for each in use.slots if target.is_set_over_api(each) or getattr(options.acl.tokens, each)), "")
     if use.secret:
         name, secret = f"the token of {use.owner}", use.secret
@@ -127,6 +158,7 @@ def _try_token(target: Target, options: Options, use: _Use) -> Finding:
         if error.kind is not ErrorKind.TOKEN_UNKNOWN:
             raise
         return Finding(Level.ERROR, f"The servers do not know {name}: it was never created, is deleted, or has expired.", _CREATE)
+    tried[name] = secret
     if not missing:
         return Finding(Level.OK, f"Usable: {SUBJECTS}.", subject=name)
     problem, action = f"{name} lacks {SUBJECTS}", "Add the permission to a policy of the token, or replace the token."
