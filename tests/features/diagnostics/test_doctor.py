@@ -152,6 +152,13 @@ def test_expired_certificate_is_found_in_file_metrics_and_handshake(tmp_path: Pa
     until(lambda: "error certificates" in doctor(f"-http-addr={agent.address}:{HTTP_PORT}"), "the metric of the certificate")
 
 
+@pytest.mark.parametrize(("days", "level"), [(31, "ok"), (29, "warning"), (-1, "error")])
+def test_client_certificate_of_the_command_is_rated(tmp_path: Path, days: int, level: str) -> None:
+    certificate, key = Authority(tmp_path).issue("operator", days=days)
+    report = doctor(f"-http-addr=https://{fresh_address()}:8501", f"-client-cert={certificate}", f"-client-key={key}")
+    assert report[f"{level} certificates"].startswith(f"The client certificate {certificate} (CN=operator) expire")
+
+
 def test_root_of_the_mesh_is_announced_30_days_before_its_end(tmp_path: Path, start: Start) -> None:
     settings = '-hcl=connect { ca_config { root_cert_ttl="700h" intermediate_cert_ttl="300h" } }'
     agent = start(Agent(tmp_path, "mesh", "-dev", settings))

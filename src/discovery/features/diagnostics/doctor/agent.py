@@ -70,6 +70,11 @@ def _suggest_action(error: str) -> str:
 
 
 def check_certificates(target: Target) -> Findings:
+    tls = target.client.endpoint.tls
+    # No agent knows this file. It is older than those of the agents if they were added or renewed later.
+    own = read_expiry(Path(tls.cert)) if tls and tls.cert else []
+    for expiry in own:
+        yield _rate_days_left(f"The client certificate {expiry.file}", expiry.subject, expiry.days_left())
     files: list[str] = []
     if target.config:
         try:
@@ -84,11 +89,11 @@ def check_certificates(target: Target) -> Findings:
         file = gauge["Labels"]["file"]
         # On a server, `auto_encrypt` stands for the root of the mesh, which is rated below.
         if file not in files and not (file == "auto_encrypt" and target.is_server):
-            yield _rate_reported_certificate(file, gauge["Labels"]["subject"], gauge["Value"])
+            yield _rate_days_left(file, gauge["Labels"]["subject"], gauge["Value"])
     # Only servers have this gauge. It is 0 while the mesh has no root.
     roots = [gauge["Value"] for gauge in target.read_gauges("mesh.active-root-ca.expiry") if gauge["Value"]]
     yield from map(_rate_mesh_root, roots)
-    if not files and not gauges and not roots:
+    if not (own or files or gauges or roots):
         yield Finding(Level.SKIPPED, "No certificates were found.")
 
 
@@ -103,8 +108,8 @@ def _rate_certificate(expiry: Expiry) -> Finding:
     return Finding(Level.WARNING if expiry.days_left() > 0 else Level.ERROR, text, f"{action[0].upper()}{action[1:]}.")
 
 
-def _rate_reported_certificate(file: str, subject: str, days_left: float) -> Finding:
-    """Rate a certificate from the agent's metrics. The agent itself renews those of `auto_encrypt`, which last only days."""
+def _rate_days_left(file: str, subject: str, days_left: float) -> Finding:
+    """Rate a certificate by its remaining days. The agent itself renews those of `auto_encrypt`, which last only days."""
     text = describe_validity(f"{file} ({subject})", days_left)
     if days_left > (0 if file == "auto_encrypt" else WARNING_DAYS):
         return Finding(Level.OK, text)
