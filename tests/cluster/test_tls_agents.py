@@ -1,9 +1,11 @@
 """TLS of running agents: what each port asks for, and what a reload changes."""
 
 import http.client
+import re
 import socket
 import ssl
 import urllib.error
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -147,5 +149,23 @@ def test_agent_uses_a_renewed_certificate_without_a_restart(tmp_path: Path, monk
         (files / "tls/agent.pem").write_bytes(b"damaged")
         until(lambda: "changed certificates cannot be used" in agent.log(), "an error about the damaged file")
         assert certificate_of(agent, SERVER_PORT) == ssl.PEM_cert_to_DER_cert(renewed.decode())
+    finally:
+        agent.kill()
+
+
+def test_prometheus_learns_when_its_own_certificate_expires(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    settings = files(authority, authority.issue("agent", SERVER_NAME))
+    settings += ' tls { https { verify_incoming = true } } telemetry { prometheus_retention_time = "1m" }'
+    agent = Agent(tmp_path, "s", "-server", "-bootstrap", f"-https-port={HTTPS_PORT}", f"-hcl={settings}").start().ready()
+    path, pattern = "/v1/agent/metrics?format=prometheus", rb"(?m)^consul_caller_tls_certificate_days_left{file=.+} (.+)$"
+    try:
+        for days in (20, 300):
+            context = trusting_anybody()
+            context.load_cert_chain(*authority.issue("prometheus", days=days))
+            with closing(http.client.HTTPSConnection(agent.address, HTTPS_PORT, context=context, timeout=30)) as connection:
+                connection.request("GET", path)
+                assert [round(float(value)) for value in re.findall(pattern, connection.getresponse().read())] == [days]
+        assert not re.search(pattern, agent.exchange("GET", path)[2])
     finally:
         agent.kill()

@@ -496,7 +496,17 @@ class Metrics:
         """Return the leader's gauges of services, in the format of `as_prometheus`. Their names never contain the host."""
         if self.list_health_series is None or not self.is_leader():
             return b""
-        gauges = await self.list_health_series(sees_instance)
+        return await self._encode_without_host(await self.list_health_series(sees_instance))
+
+    async def encode_caller_certificate(self, days_left: float) -> bytes:
+        """Return a gauge for the certificate with which Prometheus has connected, which Prometheus does not monitor itself.
+
+        The end of its name and its label `file` are those of the agent's own certificates, so the same alert applies.
+        """
+        text, children = "Days until the certificate of the caller expires", [(("cert_file of Prometheus",), days_left)]
+        return await self._encode_without_host([Series("caller.tls.certificate.days_left", "gauge", text, ("file",), children)])
+
+    async def _encode_without_host(self, gauges: Iterable[Series]) -> bytes:
         return await encode_gauges(
             each._replace(name=_UNFIT.sub("_", self._prefix + each.name))
             for each in gauges

@@ -37,7 +37,7 @@ class BaseConnection(asyncio.Protocol, ABC):
 
     __slots__ = (
         "_accepts_requests", "_budget", "_counted_bytes", "_deadline", "_drain_waiter", "_loop", "_reading_paused", "_timer",
-        "_timer_due", "_transport", "_unread", "_write_timer", "is_writable", "remote",
+        "_timer_due", "_transport", "_unread", "_write_timer", "certificate_end", "is_writable", "remote",
     )  # fmt: skip
 
     _transport: asyncio.Transport
@@ -45,6 +45,8 @@ class BaseConnection(asyncio.Protocol, ABC):
     def __init__(self, budget: MemoryBudget) -> None:
         self.remote = ""
         """IP address of the client. Empty for a socket file."""
+        self.certificate_end = ""
+        """End of the validity of the client's certificate, as OpenSSL writes it. Empty if no certificate was verified."""
         self.is_writable = True
         """Whether more data may be written.
 
@@ -73,6 +75,8 @@ class BaseConnection(asyncio.Protocol, ABC):
         self._transport = cast(asyncio.Transport, transport)
         if isinstance(peer := transport.get_extra_info("peername"), tuple):
             self.remote = str(peer[0])
+        if certificate := transport.get_extra_info("peercert"):
+            self.certificate_end = certificate["notAfter"]
         self._set_deadline(FIRST_REQUEST_TIMEOUT_SECONDS)
 
     def connection_lost(self, exc: BaseException | None) -> None:

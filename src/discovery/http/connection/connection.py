@@ -467,6 +467,7 @@ class Connection(BaseConnection):
         except MalformedRequest as error:
             self._refuse_malformed(error)
             return 0
+        request.certificate_end = self.certificate_end
         self._request = request
         if self._guard.audit is not None and self._event is None:
             self._event = self._guard.audit.begin(request)

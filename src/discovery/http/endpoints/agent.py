@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import platform
+import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
@@ -172,7 +173,9 @@ async def read_metrics(context: RequestContext) -> Reply:
     await load_module(PROMETHEUS_MODULE)
     sees_node = await _create_read_test(context, NODE)
     health = await metrics.encode_service_health(lambda node, service: sees_service(service) and sees_node(node))
-    return Reply(200, metrics.as_prometheus(sees_service) + health, _PROMETHEUS_TYPE)
+    end = context.request.certificate_end
+    caller = await metrics.encode_caller_certificate((ssl.cert_time_to_seconds(end) - runtime.time()) / 86400) if end else b""
+    return Reply(200, metrics.as_prometheus(sees_service) + health + caller, _PROMETHEUS_TYPE)
 
 
 async def _create_read_test(context: RequestContext, resource: str) -> Callable[[str], bool]:

@@ -51,6 +51,8 @@ class HttpRequest(msgspec.Struct):
     """Whether the handler passes the body on in parts, so that it does not accumulate in memory."""
     endpoint: str = "HTTP"
     """Method and route, such as `GET /v1/kv/`, under which the scheduler records this request's processor time."""
+    certificate_end: str = ""
+    """End of the validity of the client's certificate, as OpenSSL writes it. Empty if no certificate was verified."""
 
     @property
     def content(self) -> "StreamReader":
