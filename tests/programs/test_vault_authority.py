@@ -208,6 +208,29 @@ async def test_leader_reuses_renews_and_repairs_the_mounts(tmp_path: Path, vault
             assert_trusted(tmp_path, (await ca.sign(node)).cert_pem, root)
 
 
+async def test_leader_replaces_an_intermediate_that_expired_while_it_was_off(
+    tmp_path: Path, vault: Vault, config: dict[str, Any]
+) -> None:
+    """Vault has the real time, so the test gives the mount an intermediate that lasts only seconds."""
+    key = {"common_name": "operator", "key_type": "ec", "key_bits": 256}
+    for path in ("mesh-root", "mesh-inter"):
+        vault.call("POST", f"sys/mounts/{path}", {"type": "pki"})
+    root = vault.call("POST", "mesh-root/root/generate/internal", {**key, "ttl": "700h"})["data"]["certificate"]
+    async with start_cluster(tmp_path, 1, connect_ca={}) as cluster:
+        node = cluster.nodes[0]
+        await ca.configure(node, "vault", **config)
+        await node.stop()
+        csr = vault.call("POST", "mesh-inter/intermediate/generate/internal", key)["data"]["csr"]
+        signed = vault.call("POST", "mesh-root/root/sign-intermediate", {"csr": csr, "ttl": "3s", "common_name": "inter"})["data"]
+        vault.call("POST", "mesh-inter/intermediate/set-signed", {"certificate": signed["certificate"]})
+        await wait_until(lambda: time.time() > signed["expiration"], "the end of the intermediate")
+        await node.start()
+        await cluster.leader()
+        chain = (await ca.sign(node)).cert_pem
+        assert signed["certificate"].strip() not in chain
+        assert_trusted(tmp_path, chain, root)
+
+
 @needs("consul")
 @pytest.mark.long
 def test_snapshot_of_consul_keeps_its_root_in_vault(tmp_path: Path, config: dict[str, Any]) -> None:

@@ -82,6 +82,17 @@ async def test_pitfall_silent_expiry_of_the_intermediate(link: Link, tmp_path: P
         assert "chain.pem: OK" in verify(tmp_path, before.root_cert, (await sign(link.secondary)).cert_pem, clock.time_ns())
 
 
+async def test_secondary_that_was_off_until_its_intermediate_expired_gets_a_new_one(link: Link, tmp_path: Path) -> None:
+    link.error = None
+    before = active(await read_roots(link.secondary))
+    await link.secondary.stop()
+    later = {"time": lambda: time.time() + 400 * DAY, "time_ns": lambda: time.time_ns() + 400 * DAY * 10**9}
+    with use_runtime(Runtime(clock=(clock := SimpleNamespace(**vars(time) | later)))):
+        await link.secondary.start()
+        await wait_until(lambda: link.secondary.metrics.gauge(SIGNER_EXPIRY).value > 300 * DAY, "the renewal after the start")
+        assert "chain.pem: OK" in verify(tmp_path, before.root_cert, (await sign(link.secondary)).cert_pem, clock.time_ns())
+
+
 async def test_secondary_that_becomes_primary_can_create_a_root(link: Link, tmp_path: Path) -> None:
     link.error, node = None, link.secondary
     before = await read_roots(node)
