@@ -4,6 +4,7 @@ OpenSSL verifies certificates against the real time. So a test begins in the pas
 """
 
 import re
+import ssl
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,7 +14,8 @@ from discovery.features.mesh.ca.certificates import create_key
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS
 
 from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running, until
-from .test_auto_encrypt import create_agents
+from .test_auto_encrypt import create_agents, is_refusal_logged
+from .test_tls_agents import trusting_anybody
 from .virtual_agents import run_virtual_agents
 from .virtual_time import VirtualClock
 
@@ -92,6 +94,24 @@ def test_expired_signature_of_the_retired_root_causes_no_alarm(agents: tuple[Age
     client.start().ready()
     current_back_end().sleep(10)
     assert (list_alarms(client), read_days_left(client)) == ([], [3])
+
+
+def test_retired_root_is_removed_and_refused_after_six_days(agents: tuple[Agent, Agent], tmp_path: Path) -> None:
+    server, _ = agents
+    start_on_day(server, 0)
+    leaf = server.http("GET", "/v1/agent/connect/ca/leaf/web")
+    (tmp_path / "leaf.pem").write_text(leaf["CertPEM"] + leaf["PrivateKeyPEM"])
+    context = trusting_anybody()
+    context.load_cert_chain(tmp_path / "leaf.pem")
+    rotate_root(server)
+    current_back_end().sleep(10)
+    # The handshake succeeds, and only then does the server see that the certificate is that of a service.
+    until(lambda: is_refusal_logged(server, context), "the reason in the log")
+    move_to_day(6.1)
+    current_back_end().sleep(3600)
+    assert len(server.http("GET", "/v1/connect/ca/roots")["Roots"]) == 1
+    with pytest.raises(ssl.SSLError, match="UNKNOWN_CA"):
+        is_refusal_logged(server, context)
 
 
 @pytest.mark.parametrize("first_day", [-10, 10], ids=["forward", "back"])
