@@ -41,8 +41,8 @@ ROLES: Final = ("acl-roles",)
 AUTH_METHODS: Final = ("acl-auth-methods",)
 BINDING_RULES: Final = ("acl-binding-rules",)
 _DELETIONS: Final = ("acl-deletions",)
-_LONG_LIFETIME_NS: Final = 30 * 86400 * 10**9
 """Topic of the last deletion of a policy or role."""
+_LONG_LIFETIME_NS: Final = 30 * 86400 * 10**9
 
 ANONYMOUS_SECRET: Final = "anonymous"
 GLOBAL_MANAGEMENT_ID: Final = "00000000-0000-0000-0000-000000000001"
