@@ -15,6 +15,7 @@ _FIRST: Final = (
     _BROWSER_TESTS,
     "tests/simulation/fleet/test_answers.py",
     _FLEET_TESTS,
+    "tests/upgrade/",
     "tests/docs/",
     "tests/features/etcd/kubernetes/",
     "tests/features/etcd/clients/",
