@@ -111,6 +111,12 @@ def parse(module: str) -> ast.Module:
     return ast.parse(MODULES[module].read_text())
 
 
+@cache
+def list_nodes(tree: ast.AST) -> list[ast.AST]:
+    """Return all nodes of a tree. Many tests need those of the whole source, and each walk through it takes seconds."""
+    return list(ast.walk(tree))
+
+
 def is_below(module: str, packages: Iterable[str]) -> bool:
     return any(f"{module}.".startswith(f"{package}.") for package in packages)
 
@@ -118,7 +124,7 @@ def is_below(module: str, packages: Iterable[str]) -> bool:
 def list_imports(module: str, tree: ast.AST | None = None) -> Iterator[str]:
     """Yield the absolute name of every module that `module`, or a part of it, imports. This includes imports for types."""
     package = ("discovery", *MODULES[module].relative_to(SOURCE).parts[:-1])
-    for node in ast.walk(tree or parse(module)):
+    for node in list_nodes(tree or parse(module)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -166,7 +172,7 @@ def test_only_comments_of_the_lower_layers_mention_etcd(package: str) -> None:
 
 def test_core_reads_no_option_of_etcd() -> None:
     """The feature passes on what the core needs in `Options.derived`."""
-    nodes = ((module, node) for module in CORE for node in ast.walk(parse(module)))
+    nodes = ((module, node) for module in CORE for node in list_nodes(parse(module)))
     assert [f"{module}:{node.lineno}" for module, node in nodes if isinstance(node, ast.Attribute) and node.attr == "etcd"] == []
 
 
@@ -209,7 +215,7 @@ def test_functions_import_none_of_our_modules() -> None:
     assert {
         module
         for module in MODULES
-        for node in ast.walk(parse(module))
+        for node in list_nodes(parse(module))
         if isinstance(node, Function) and list_own_imports(module, node)
     } == {"__main__"}
 
@@ -231,14 +237,14 @@ def test_pure_modules_use_no_global_randomness() -> None:
         f"{module}:{node.lineno}"
         for module in MODULES
         if is_below(module, PURE)
-        for node in ast.walk(parse(module))
+        for node in list_nodes(parse(module))
         if isinstance(node, ast.Attribute) and ast.unparse(node.value) == "random" and node.attr != "Random"
     ] == []
 
 
 def list_system_uses(module: str) -> Iterator[str]:
     """Yield the names from `SYSTEM_SOURCES` that a module uses, however it has imported them."""
-    nodes, origins = list(ast.walk(parse(module))), dict[str, str]()
+    nodes, origins = list_nodes(parse(module)), dict[str, str]()
     for node in nodes:
         if isinstance(node, ast.Import | ast.ImportFrom):
             prefix = f"{'.' * node.level}{node.module}." if isinstance(node, ast.ImportFrom) else ""
@@ -291,7 +297,7 @@ def test_no_pattern_repeats_a_group_possessively() -> None:
     assert [
         f"{module}:{node.lineno}"
         for module in MODULES
-        for node in ast.walk(parse(module))
+        for node in list_nodes(parse(module))
         if isinstance(node, ast.Constant) and re.search(r"(?<![\\(])\)(?:[*+?]|\{[\d,]+\})\+", str(node.value))
     ] == []
 
@@ -314,7 +320,7 @@ READERS_OF_FOREIGN_ERRORS = {
 
 def list_searches_of_error_texts(tree: ast.AST) -> Iterator[str]:
     """Yield the expressions that search the text of an error, or compare it with a constant."""
-    for node in ast.walk(tree):
+    for node in list_nodes(tree):
         searched: list[ast.expr] = []
         match node:
             case ast.Compare(ops=[ast.In() | ast.NotIn()]):

@@ -33,10 +33,12 @@ def remove_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- Responses -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("steady_clock")
 async def test_status_line_decides() -> None:
     async def check(response: bytes) -> str:
+        timeout = 5 if response.endswith(odd.STALL) else TIMEOUT
         async with run_target(response) as target:
-            result = await http_check(CheckSpec(http=target.fill(ORIGIN)))
+            result = await http_check(CheckSpec(http=target.fill(ORIGIN)), timeout=timeout)
         assert result.output.encode(), "the output can be stored"
         return result.status
 
