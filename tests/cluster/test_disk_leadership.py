@@ -9,6 +9,7 @@ import pytest
 
 from tests.features.ranges.cluster import RangeCluster, run_ranges
 from tests.features.ranges.test_processes import SecureCluster
+from tests.support.tiers import split_cases
 
 from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running, until
 from .virtual_agents import current_links, disk_of, run_virtual_agents
@@ -75,7 +76,7 @@ def test_leadership_of_both_groups_leaves_the_bad_disk(tmp_path: Path, fault: st
         assert bad.log().count(f"{DEPARTURE} {fault}") == count_elections(cluster) - elections == 2
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", split_cases(short=["much slower"], long=["nearly full"]))
 def test_balancing_returns_leadership_only_to_a_healed_disk(tmp_path: Path, fault: str) -> None:
     prefixes = ("a/", "b/", "c/")
     with run_ranges(RangeCluster(tmp_path), *prefixes) as cluster:

@@ -21,7 +21,7 @@ from discovery.http.openapi.document import build_document
 from discovery.http.router import list_routes
 from tests.cluster.agents import Agent
 
-FEW_EXAMPLES: Final = 5
+FEW_EXAMPLES: Final = 3
 EXAMPLES: Final = 20
 EXCLUDED: Final = {
     "GET /v1/agent/metrics/stream": "never ends",

@@ -45,7 +45,7 @@ def create_token(agent: Agent, name: str) -> str | None:
         return None
 
 
-@pytest.mark.parametrize("kind", ["ours", pytest.param("consul", marks=needs("consul"))])
+@pytest.mark.parametrize("kind", ["ours", pytest.param("consul", marks=[needs("consul"), pytest.mark.long])])
 def test_instances_are_replaced_under_load_without_a_failed_request(kind: str, tmp_path: Path) -> None:
     with ExitStack() as stack:
         agent = stack.enter_context(run_agent({"acl": ACL}) if kind == "ours" else run_consul(tmp_path))

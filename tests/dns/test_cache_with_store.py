@@ -8,7 +8,7 @@ from unittest import mock
 
 import dns.message
 import msgspec
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.dns.options import DnsOptions
@@ -23,6 +23,7 @@ from discovery.server.endpoints import catalog
 from discovery.state.store import StateStore
 from tests.dns.helpers import make_server
 from tests.support.schema import SCHEMA
+from tests.support.tiers import split_examples
 
 NODES = ["n1", "n2", "N3"]
 SERVICES = ["web", "API"]
@@ -134,7 +135,7 @@ async def compare_after_each_change(changes: list[Command]) -> None:
     assert uncached_server.hits == 0
 
 
-@settings(max_examples=60, deadline=None)
+@split_examples(short=20, long=60)
 @given(st.lists(registrations() | deregistrations, min_size=1, max_size=8))
 def test_cached_responses_match_store_after_every_change(changes: list[Command]) -> None:
     asyncio.run(compare_after_each_change(changes))

@@ -13,6 +13,7 @@ from discovery.dns.wire import MalformedMessage, parse_query, parse_response
 from tests.dns.catalog import reference_catalog
 from tests.dns.fuzzing import fuzz
 from tests.dns.helpers import make_server
+from tests.support.tiers import split_cases
 
 NAMES = [
     "web.service.consul",
@@ -93,7 +94,7 @@ def test_endless_compression_pointers_are_malformed() -> None:
         parse_response(head + holder + last)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", split_cases(short=[0], long=range(1, 4)))
 async def test_cached_and_uncached_responses_to_mutated_queries_agree(seed: int) -> None:
     seen = await fuzz(4000, seed)
     assert seen["NOERROR"] > 500

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from discovery.gossip.codec import add_crc, compress_message, make_compound
 from discovery.gossip.messages import Kind
 from discovery.gossip.security import Keyring
+from tests.support.tiers import split_examples
 
 from . import vectors
 from .fuzzing import fuzz
@@ -62,7 +63,7 @@ def test_random_packets_do_not_break_core(packets: list[bytes]) -> None:
     assert_core_works(rig)
 
 
-@settings(max_examples=100, deadline=None)
+@split_examples(short=30, long=100)
 @given(st.lists(messages, min_size=1, max_size=20), st.sampled_from(["bare", "crc", "compound", "compressed"]))
 def test_messages_with_random_fields_do_not_break_core(sent: list[bytes], wrapping: str) -> None:
     rig = Rig()

@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 import pytest
 import uvloop
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.features.mesh.entries.kinds import KINDS
@@ -27,6 +27,7 @@ from discovery.model.records import DirEntry, PreparedQuery
 from discovery.model.requests import CoordinateUpdateRequest, IndexedDirEntries, KVSRequest, RegisterRequest
 from tests.http.conftest import ApiHarness, Response, encode_request
 from tests.http.fakes import META, FakeDelegate, FakeWatch
+from tests.support.tiers import split_examples
 
 # --- Packet boundaries ---------------------------------------------------------------------------------------------
 
@@ -127,7 +128,7 @@ def split_into_packets(exchanges: list[Exchange], cuts: list[float]) -> list[byt
     return [data[start:end] for start, end in pairwise(offsets)]
 
 
-@settings(deadline=None, max_examples=300)
+@split_examples(short=100, long=300)
 @given(OPERATIONS, st.just([]) | st.lists(st.floats(0, 1), max_size=6), st.booleans(), st.integers(0, 10))
 def test_responses_do_not_depend_on_packet_boundaries(
     operations: list[tuple[str, str, str, bytes]], cuts: list[float], wait: bool, write_iterations: int
@@ -226,6 +227,7 @@ DECODERS: Final = [Decoder(record_type) for record_type in RECORD_TYPES]
 
 
 @pytest.mark.parametrize("decoder", DECODERS)
+@split_examples(short=30, long=100)
 @given(st.lists(st.tuples(st.sampled_from(NAMES), DOCUMENTS), max_size=4))
 def test_decoded_bodies_can_be_encoded_again(decoder: Decoder[Any], fields: list[tuple[str, str]]) -> None:
     body = "{" + ",".join(f'"{name}":{value}' for name, value in fields) + "}"

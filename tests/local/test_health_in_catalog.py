@@ -28,6 +28,7 @@ from discovery.model.identifiers import fold
 from discovery.model.records import Connect, HealthCheck, NodeService
 from tests.local.helpers import NODE, Catalog, create_local_state, create_syncer, simulate
 from tests.state.store_helpers import StoreHarness
+from tests.support.tiers import split_cases
 
 TTL = Duration.from_seconds(100_000)
 SPELLINGS = [("Alive", "alive"), ("ärger", "ÄRGER"), ("k", "\N{KELVIN SIGN}")]
@@ -373,7 +374,8 @@ def test_service_that_is_always_rejected_does_not_keep_the_node_in_maintenance(c
     simulate(scenario())
 
 
-def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> None:
+@pytest.mark.parametrize("seeds", split_cases(short=[range(75)], long=[range(75, 300)]), ids=str)
+def test_unreliable_servers_never_show_an_instance_that_was_never_healthy(seeds: range) -> None:
     """Requests fail before or after they take effect. Each registration has a port of its own."""
 
     class Unreliable(Servers):
@@ -413,7 +415,7 @@ def test_unreliable_servers_never_show_an_instance_that_was_never_healthy() -> N
                     await asyncio.sleep(rng.choice([0.01, 0.01, 20]))
                 assert servers.healthy_ports <= healthy, f"seed {seed}"
 
-    for seed in range(300):
+    for seed in seeds:
         rng = random.Random(seed)
         simulate(scenario())
 

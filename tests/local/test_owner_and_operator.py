@@ -17,6 +17,7 @@ from discovery.model.errors import NoServers
 from discovery.model.records import Connect
 from discovery.model.requests import IndexedNodeServiceList, NodeServiceList
 from tests.local.helpers import Catalog, create_local_state, create_syncer, run_ready_tasks, simulate
+from tests.support.tiers import split_examples
 
 CHECK = CheckSpec(ttl=Duration.from_seconds(100_000))
 WEB = ServiceSpec(name="web", tags=["v1"], enable_tag_override=True, check=CHECK)
@@ -52,7 +53,7 @@ def set_outage(catalog: Catalog, is_away: bool) -> None:
     catalog.refuse = lambda method, request: NoServers() if is_away else None
 
 
-@settings(max_examples=60, deadline=None)
+@split_examples(short=20, long=60)
 @given(st.booleans(), st.lists(st.sampled_from(["tags", "port", "same", "restart", "edit", "override", "outage"]), max_size=8))
 @example(True, ["tags"])
 @example(True, ["override", "edit"])

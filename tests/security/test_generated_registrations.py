@@ -13,6 +13,7 @@ from urllib.parse import quote
 import pytest
 
 from tests.cluster.agents import Agent, Cluster, run_agent, running
+from tests.support.tiers import split_cases
 
 from .test_registrations import ACL, ROOT, create_token, send
 
@@ -236,7 +237,7 @@ def reset_agent(agent: Agent) -> None:
         assert send(agent, "agent/service/register", ROOT, {"ID": key, "Name": name, "Check": {"TTL": "1h"}}) == 200
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", split_cases(short=range(3), long=range(3, 6)))
 def test_agent_and_server_decide_alike(cluster: Cluster, server: Agent, seed: int) -> None:
     rng, agent = random.Random(seed), cluster.clients[0]
     token = generate_token(rng)
@@ -267,7 +268,7 @@ def test_agent_and_server_decide_alike(cluster: Cluster, server: Agent, seed: in
         assert not list(find_forbidden(token, before, state)), (token, kind, key)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", split_cases(short=range(4), long=range(4, 10)))
 def test_accepted_requests_change_only_what_the_token_may_write(server: Agent, seed: int) -> None:
     rng = random.Random(seed)
     token = generate_token(rng)

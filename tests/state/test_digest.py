@@ -5,7 +5,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -19,6 +19,7 @@ from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore
 from tests.features.etcd.state.helpers import RandomOperations, command, finish
 from tests.support.schema import SCHEMA, decode_block
+from tests.support.tiers import split_examples
 
 from .commands import checks, commands, nodes, registrations, services
 from .store_helpers import check, encode_snapshot, registration, service
@@ -96,7 +97,7 @@ SHARED_MAP = [
 RENAMED_NODE = [registration("n", checks=[check("c")]), registration("N")]
 
 
-@settings(max_examples=150)
+@split_examples(short=50, long=150)
 @given(steps)
 @example([(SHARED_MAP, True)])
 @example([(RENAMED_NODE, True)])

@@ -21,6 +21,7 @@ from discovery.storage.replacement import repair_alone
 from discovery.storage.salvage import Remains, SalvagedLog, salvage
 from discovery.storage.snapshots import SnapshotStore
 from tests.storage.rig import SERVER, cut, damage_file, entry, flip_bit, flip_in, list_raft_files, meta, open_log
+from tests.support.tiers import split_examples
 
 OWNER = ServerId(SERVER)
 VOTE = HardState(4, "last")
@@ -110,7 +111,7 @@ def damages(draw: st.DrawFn, directory: Path) -> tuple[Path, str, float]:
     return path, draw(st.sampled_from(["flip", "flip", "cut"])), (bit % bits + 0.5) / bits
 
 
-@settings(max_examples=300, deadline=None)
+@split_examples(short=100, long=300)
 @given(st.data())
 def test_damaged_server_has_all_its_data_or_knows_of_the_loss(images: Images, data: st.DataObject) -> None:
     with copy_of(images[data.draw(st.integers(0, 1))]) as directory:

@@ -7,7 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.raft.messages import HardState
@@ -15,6 +15,7 @@ from discovery.storage import log
 from discovery.storage.log import LogStore
 from tests.cluster.test_full_disk import fill
 from tests.storage.rig import SERVER, crash_image, cut, entry, open_log, read_log, small_disk
+from tests.support.tiers import split_examples
 
 MIB = 1 << 20
 VOTE = HardState(1, SERVER)
@@ -105,7 +106,7 @@ def test_shrink_does_not_wait_for_a_reader_of_another_program(tmp_path: Path) ->
         assert store.load().entries == [entry(11), entry(12)]
 
 
-@settings(max_examples=25, deadline=None)
+@split_examples(short=10, long=25)
 @given(st.lists(st.tuples(st.sampled_from(["append", "replace", "shrink", "step"]), st.integers(0, 3)), max_size=20))
 def test_any_order_of_writes_and_shrinking_keeps_the_entries(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[str, int]]

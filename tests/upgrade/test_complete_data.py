@@ -10,6 +10,7 @@ from discovery.state.snapshot import read_rows
 from discovery.wire.archive import read_state
 from tests.features.ranges.cluster import SETTLE_SECONDS
 from tests.support.schema import SCHEMA
+from tests.support.tiers import split_cases
 
 from . import complete_data
 from .releases import BACKUP, COMPLETE, CURRENT, DATA_DIR, RESPONSES, Release, unpack_data_dirs
@@ -39,6 +40,8 @@ def test_recording_has_every_section_and_kind_of_entry(current_recording: Path) 
     assert kinds == KINDS.keys(), "write an entry of each kind in complete_data.py"
 
 
+# `complete_data.record` has already restarted the current release on its own data.
+@pytest.mark.parametrize("recorded", split_cases(short=["previous"], long=["current"]), indirect=True)
 def test_data_directories_survive_upgrade_and_rollback(recorded: tuple[Release, Path], tmp_path: Path) -> None:
     writer, recording = recorded
     unpack_data_dirs(recording / DATA_DIR.name, tmp_path)

@@ -14,6 +14,7 @@ from discovery.model.requests import BootstrapRequest, ConfigEntryRequest, KVSRe
 from discovery.wire import bounded_decode, go_msgpack
 from discovery.wire.bounded_decode import BULK_REQUEST, REQUEST
 from tests.support.schema import METHODS
+from tests.support.tiers import split_examples
 
 T = TypeVar("T")
 
@@ -127,6 +128,7 @@ VALUES = st.recursive(
 )
 
 
+@split_examples(short=25, long=100)
 @given(st.dictionaries(st.text(max_size=40), VALUES, max_size=5), st.booleans())
 def test_every_valid_message_passes_the_scan(message: dict[str, object], new_types: bool) -> None:
     data = msgpack.packb(message, use_bin_type=new_types, unicode_errors="surrogatepass")

@@ -30,6 +30,7 @@ from tests.local.helpers import run_ready_tasks
 from tests.server.access.tokens import ROOT, Tokens, start_protected_cluster
 from tests.server.rig import TIMEOUT, Cluster, Node, start_cluster, wait_until
 from tests.support.archives import MemorySink, iterate
+from tests.support.tiers import split_cases
 
 READ = methods.HEALTH_SERVICE_NODES
 WEB = r.ServiceSpecificRequest(service_name="web", token=ROOT)
@@ -221,7 +222,7 @@ class Scenario:
             await self.restore()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", split_cases(short=range(2), long=[2]))
 async def test_view_equals_a_direct_read_at_its_index(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     async with start_protected_cluster(tmp_path, 3, seed=seed) as (cluster, tokens), start_client(cluster) as client:

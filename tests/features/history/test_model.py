@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import msgspec
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from discovery.acl.identity import EVERYONE
@@ -33,6 +33,7 @@ from discovery.model.timestamp import Timestamp
 from discovery.state import key_versions
 from discovery.state.change_feed import ChangeFeed
 from tests.state.store_helpers import StoreHarness, encode_snapshot, kv_op
+from tests.support.tiers import split_examples
 
 KEYS: Final = ("c/a", "c/d/b", "c/d/c")
 BOUND: Final = key_versions.Bound(16, 4000)
@@ -235,7 +236,7 @@ sequences = st.lists(st.tuples(st.lists(writes, max_size=3), events), min_size=3
 REPLACE: Final = ("transact", [("delete", KEYS[0], b""), ("set", KEYS[0], b"2")])
 
 
-@settings(max_examples=150)
+@split_examples(short=40, long=150)
 @given(sequences, st.sampled_from([1, 1000]), st.sampled_from([1000, 1000, 5, 2]))
 @example([*record(b"1", b"2"), *write(b"3", b"good", b"bad")], 1000, 1000)
 @example([*record(b"1", b"2"), *write(b"3", b"2")], 1000, 1000)
@@ -266,7 +267,7 @@ def test_rollback_restores_the_previous_version_or_refuses(actions: list[Action]
                 assert newer["AfterGap"] or (Content.of(older), Content.of(newer)) in pairwise(versions)
 
 
-@settings(max_examples=40)
+@split_examples(short=15, long=40)
 @given(st.lists(writes, max_size=12))
 def test_recorder_that_reads_each_change_has_no_gap(actions: list[Action]) -> None:
     with run_rig() as rig:
@@ -288,7 +289,7 @@ def assert_complete(rig: Rig, *keys: str) -> None:
 harmless = st.sampled_from([("step",), ("restart",), ("flood", "other/")])
 
 
-@settings(max_examples=60)
+@split_examples(short=20, long=60)
 @given(st.lists(writes | harmless, max_size=10), st.sampled_from([1, 1000]))
 @example([*write(b"1", None, b"2"), ("restart",), ("step",), *write(b"3", None), ("step",), *write(b"4")], 1000)
 def test_recorder_that_is_behind_gets_each_version(actions: list[Action], page_rows: int) -> None:

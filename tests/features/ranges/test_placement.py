@@ -17,6 +17,7 @@ from discovery.features.ranges.schema import RangedPrefix
 from discovery.features.ranges.schema.control import CreateRequest, RecoveryPlan, UpdateRequest
 from discovery.features.ranges.schema.spans import span_of
 from discovery.model.errors import InvalidRequest, NotFound
+from tests.support.tiers import split_cases
 
 from .placement_model import Model, choose_split_key
 
@@ -544,7 +545,7 @@ def disturb(model: Model) -> None:
         return
 
 
-@pytest.mark.parametrize("seeds", [range(start, start + 15) for start in range(0, 60, 15)], ids=str)
+@pytest.mark.parametrize("seeds", split_cases(short=[range(15)], long=[range(15, 60)]), ids=str)
 def test_placement_keeps_majorities_and_converges_after_faults(seeds: range) -> None:
     for seed in seeds:
         print(f"seed {seed}")

@@ -41,6 +41,7 @@ from discovery.tasks import Pacing
 from discovery.telemetry import Metrics
 from tests.state.store_helpers import config_entry, intention, uuid
 from tests.support.schema import SCHEMA
+from tests.support.tiers import split_examples
 
 LOG = logging.getLogger(__name__)
 separate_entries = mock.patch.object(leader, "MAX_BLOCK_BYTES", 0)
@@ -195,7 +196,7 @@ def small_batches() -> Iterator[None]:
         yield
 
 
-@settings(max_examples=200)
+@split_examples(short=60, long=200)
 @given(choose_seeds(100), st.booleans())
 def test_acl_copies_reach_each_state_in_one_round(rng: random.Random, is_consul: bool) -> None:
     async def run() -> None:
@@ -378,7 +379,7 @@ def create_secondary(history: Sequence[c.Command]) -> Log:
     return Log(create_store([*history, ReplicationStart("dc1")]))
 
 
-@settings(max_examples=150)
+@split_examples(short=50, long=150)
 @given(choose_seeds(150))
 def test_entries_and_intentions_reach_each_state_in_one_round(rng: random.Random) -> None:
     history = generate_mesh_history(rng)

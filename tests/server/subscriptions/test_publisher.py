@@ -20,6 +20,7 @@ from discovery.server.subscriptions.publisher import Subscription
 from discovery.server.subscriptions.topics import Format
 from tests.cluster.virtual_time import in_virtual_time
 from tests.server.rig import TIMEOUT, Node, start_cluster
+from tests.support.tiers import split_cases
 
 FORMAT = Format(lambda instance, is_removed: msgspec.json.encode((instance, is_removed)), lambda _index, parts, _: list(parts))
 
@@ -78,7 +79,7 @@ async def write_randomly(server: Node, rng: random.Random) -> None:
         await server.call(*rng.choices(writes, [12, 10, 2, 2, 0.5, 1])[0])
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", split_cases(short=range(2), long=range(2, 4)))
 async def test_view_equals_a_direct_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(sources, "INSTANCES_PER_STEP", 1 if seed % 2 else 1000)
     monkeypatch.setattr(topics, "HISTORY_CHANGES", 4)

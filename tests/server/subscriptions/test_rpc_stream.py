@@ -25,6 +25,7 @@ from tests.server.access.tokens import ROOT, start_protected_cluster
 from tests.server.rig import TIMEOUT, Node, start_cluster, wait_until
 from tests.server.subscriptions.test_publisher import write_randomly
 from tests.support.archives import MemorySink, iterate
+from tests.support.tiers import split_cases
 
 
 class Client:
@@ -106,7 +107,7 @@ async def test_subscriber_gets_a_snapshot_and_then_only_changes(tmp_path: Path) 
             await wait_until(lambda: server.server.publisher.count_subscriptions() == 1, "the end of the subscription")
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", split_cases(short=[0], long=[1]))
 async def test_view_that_moves_between_servers_equals_a_direct_read(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     async with start_cluster(tmp_path, 3, connect_ca={}) as cluster:

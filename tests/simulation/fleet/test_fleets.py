@@ -31,7 +31,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
     "seed",
     [
         *(pytest.param(seed, marks=pytest.mark.long) for seed in range(24) if seed not in CI_SEEDS),
-        *list_seeds(FIRST_FEDERATION_SEED, 2, 12),
+        *list_seeds(FIRST_FEDERATION_SEED, 1, 13),
         *list_seeds(FIRST_MESH_SEED, 0, 6),
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
         *list_seeds(FIRST_UNAPPLIED_SEED, 0, 2),

@@ -1,4 +1,4 @@
-"""Simulation of 100 clusters, and of 500 in the long tests. `scripts/simulate raft` runs more, and repeats single ones."""
+"""Simulation of 50 clusters, and of 500 in the long tests. `scripts/simulate raft` runs more, and repeats single ones."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ REQUIRED_EVENTS = (
 Run = tuple[int, str, Counter[str]]
 
 
-@pytest.fixture(scope="module", params=[100, pytest.param(500, marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=[50, pytest.param(500, marks=pytest.mark.long)])
 def runs(request: pytest.FixtureRequest) -> list[Run]:
     """Return the seed, the failure report (empty on success) and the event counters of each run."""
     context = multiprocessing.get_context("spawn")

@@ -9,11 +9,12 @@ import pytest
 from discovery.raft.messages import Entry, HardState
 from discovery.storage.log import LogStore
 from tests.simulation.raft.__main__ import simulate_stored
+from tests.support.tiers import split_cases
 
 STEPS = 2500
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", split_cases(short=range(3), long=range(3, 12)))
 def test_simulated_cluster_on_real_log_files(seed: int) -> None:
     _, failure, events = simulate_stored(STEPS, seed)
     assert not failure, failure

@@ -16,6 +16,7 @@ from discovery.features.ranges.logic.routes import Routes
 from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 from discovery.model import commands as c
 from discovery.state.kv import entry_size
+from tests.support.tiers import split_cases
 
 from .environment import Environment
 from .group import Group
@@ -109,7 +110,7 @@ def test_each_key_has_one_owner_after_a_recovery_and_missing_keys_are_reported(l
     assert reports
 
 
-@pytest.mark.parametrize("order", [(1, 2), (2, 1)])
+@pytest.mark.parametrize("order", split_cases(short=[(1, 2)], long=[(2, 1)]))
 def test_each_key_has_one_owner_after_the_recovery_of_both_ranges_of_a_move(order: tuple[int, int]) -> None:
     log = record_moves()
     for end in range(len(log) + 1):

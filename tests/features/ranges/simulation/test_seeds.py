@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.tiers import split_cases
+
 from .__main__ import simulate
 
-# The seeds need 20 seconds of processor time, of which a busy machine gives little.
+# 200 seeds need 20 seconds of processor time, of which a busy machine gives little.
 pytestmark = pytest.mark.timeout(900)
 
-SEEDS = 200
 SECONDS = 5
 REQUIRED_EVENTS = (
     "cancel", "create", "delete", "merge", "split",
@@ -24,9 +25,10 @@ REQUIRED_EVENTS = (
 )  # fmt: skip
 
 
-def test_simulated_ranges_keep_their_invariants() -> None:
+@pytest.mark.parametrize("seeds", split_cases(short=[50], long=[200]))
+def test_simulated_ranges_keep_their_invariants(seeds: int) -> None:
     events: Counter[str] = Counter()
-    for seed in range(SEEDS):
+    for seed in range(seeds):
         failure, counters = simulate(seed, SECONDS)
         assert not failure, f"{failure}\nRepeat it with: python -m {__package__} --seed {seed} --seconds {SECONDS}"
         events.update(counters)

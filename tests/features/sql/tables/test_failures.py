@@ -16,6 +16,7 @@ from discovery.features.sql.tables import TABLES, failures
 from discovery.features.sql.tables.history import CREATE_FOLD, NEVER
 from tests.features.history.reading.test_reader import ALL_NODES, identify
 from tests.state.store_helpers import check, serf, service
+from tests.support.tiers import split_cases
 
 from ..recorded_cluster import RETENTION_SECONDS, RecordedCluster, Tables, run_cluster
 from ..test_examples import ago, expand_panel, run
@@ -142,7 +143,7 @@ def perform(cluster: RecordedCluster, second: float, action: Callable[..., objec
     cluster.record()
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
+@pytest.mark.parametrize("seed", split_cases(short=[0], long=range(1, 20)))
 def test_periods_equal_the_model(cluster: RecordedCluster, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Odd seeds set the clock back, and even ones let rows expire."""
     monkeypatch.setattr(failures, "_MIN_REMOVED_ROWS", 20)
