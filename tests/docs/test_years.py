@@ -82,7 +82,7 @@ expect_working() {
 
 # Give promtool the current metrics of a server as constant series, and compare the alerts about deadlines with the argument.
 expect_alerts() {
-  retry get $server 'agent/metrics?format=prometheus' | grep -E '^consul_(tls|mesh)_' | jq -Rn --arg expected "$1" '{
+  retry get $server 'agent/metrics?format=prometheus' | grep -E '^consul_(tls|mesh|acl_token_days)_' | jq -Rn --arg expected "$1" '{
     rule_files: ["prometheus/agent-alerts.yml"],
     tests: [{
       interval: "1m",
@@ -99,12 +99,16 @@ expect_alerts() {
 }
 read_findings() {
   { ssh root@$server CONSUL_HTTP_TOKEN=$CONSUL_HTTP_TOKEN discovery doctor -config-dir=/etc/discovery -format=json || true; } |
-    jq -r '.[] | select(.Topic == "certificates" and .Level != "ok") | "\(.Level): \(.Text) \(.Action)"'
+    jq -r '.[] | select(.Topic == "'${1:-certificates}'" and .Level != "ok") | "\(.Level): \(.Text) \(.Action)"'
 }
-expect_finding() { read_findings | tee -a findings.log | grep -E "$1"; }
+expect_finding() { read_findings ${2:-} | tee -a findings.log | grep -E "$1"; }
 # A jump lets the certificate of the client agent expire, and a server reports a failed handshake for five minutes.
 has_no_finding() { findings=$(read_findings | sed '/cannot use this server/d') && test -z "$findings"; }
-expect_no_announcement() { retry has_no_finding; retry expect_alerts ''; }
+expect_no_announcement() {
+  retry has_no_finding
+  retry expect_alerts ''
+  retry matches $clients agent/metrics 'all(.Gauges[] | select(.Name | endswith("certificate.days_left")); .Value > 0)'
+}
 """
 
 SET_UP = r"""
@@ -144,6 +148,7 @@ expect_working
 
 FIRST_MONTHS = r"""
 expiring_token=$(create_token -service-identity=batch -expires-ttl=90d)
+token_end=$(($(now) + 90 * day))
 discovery kv put config/color blue
 discovery kv put config/color green
 has_old_value() { discovery kv history config/color | grep blue; }
@@ -162,6 +167,10 @@ retry has_old_value
 jump_to $((started + 31 * day))
 retry has_lost_old_value
 
+expect_alerts ''
+jump_to $((token_end - 30 * day + 1))
+expect_alerts DiscoveryTokenExpiring
+retry expect_finding '^warning: A long-lived token .* expires in 30.0 days' tokens
 jump_to $((started + 90 * day - hour))
 retry get $server acl/token/self $expiring_token
 jump_to $((started + 90 * day + hour))
