@@ -82,7 +82,8 @@ expect_working() {
 
 # Give promtool the current metrics of a server as constant series, and compare the alerts about deadlines with the argument.
 expect_alerts() {
-  retry get $server 'agent/metrics?format=prometheus' | grep -E '^consul_(tls|mesh|acl_token_days)_' | jq -Rn --arg expected "$1" '{
+  retry get $server 'agent/metrics?format=prometheus' | grep -E '^consul_(tls|mesh|acl_token_days)_' |
+    jq -Rn --arg expected "$1" '{
     rule_files: ["prometheus/agent-alerts.yml"],
     tests: [{
       interval: "1m",
