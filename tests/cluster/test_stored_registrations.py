@@ -15,6 +15,9 @@ CHANGES = (
     ("service/maintenance/web?enable=true", None),
     ("service/drain/web?wait=10m", None),
     ("service/deregister/web", None),
+    # The status 404 would tell a client that its first attempt has succeeded.
+    ("service/deregister/web", None),
+    ("check/deregister/memory", None),
 )
 
 

@@ -17,6 +17,7 @@ from unittest import mock
 
 import pytest
 
+from discovery.local.pending_files import RETRY_SECONDS
 from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import RequestFailed
@@ -142,3 +143,30 @@ def test_repeated_registration_fails_until_the_disk_has_it(tmp_path: Path, caplo
 
     simulate(scenario())
     assert "registrations are not on the disk" in caplog.text
+
+
+def test_failed_deregistration_is_stored_without_another_request(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        local = start_local_state(tmp_path)
+        register(local, "web", 80)
+        await local.wait_until_stored()
+        with mock.patch.object(Path, "unlink", side_effect=OSError(errno.EIO, os.strerror(errno.EIO))):
+            local.remove_service("web")
+            await asyncio.sleep(2.5 * RETRY_SECONDS)
+        assert read_files(tmp_path) != {}
+        await asyncio.sleep(RETRY_SECONDS)
+        assert read_files(tmp_path) == {}
+        await local.close()
+
+    simulate(scenario())
+
+
+def test_shutdown_names_a_hanging_disk_and_continues(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
+        local = start_local_state(tmp_path)
+        with mock.patch.object(asyncio, "to_thread", mock.Mock(return_value=asyncio.Future())):
+            register(local, "web", 80)
+            await local.close()
+
+    simulate(scenario())
+    assert "the disk of the data directory does not respond" in caplog.text

@@ -23,12 +23,18 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from discovery.storage.files import fsync_dir, fsync_file, write_temporary_file
 from discovery.tasks import start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
+
+RETRY_SECONDS: Final = 5.0
+"""Seconds after a failure of the disk at which the changes are tried again, unless a request does that earlier."""
+_CLOSE_SECONDS: Final = 5.0
+"""Maximum time for which a shutdown waits for the disk."""
 
 
 @dataclass(slots=True)
@@ -55,6 +61,7 @@ class PendingFiles:
         self._running: dict[Path, _Change] = {}
         """Changes on which the thread is working."""
         self._task: asyncio.Task[OSError | None] | None = None
+        self._retry: asyncio.TimerHandle | None = None
 
     def write(self, path: Path, data: bytes) -> None:
         """Replace or create a file soon. Raise `OSError`, and change nothing, if the disk does not take the data."""
@@ -73,12 +80,30 @@ class PendingFiles:
     async def flush(self) -> OSError | None:
         """Wait until all earlier changes are durable, and return None. If the disk fails, return its error.
 
-        The changes then remain pending. The next change or call tries them again.
+        The changes then remain pending, and are tried again until they succeed.
         """
         for _ in range(bool(self._running) + bool(self._waiting)):
             if error := await asyncio.shield(self._start()):
                 return error
         return None
+
+    async def close(self) -> None:
+        """Make a last attempt to store the changes. A disk that fails or hangs is logged, and does not stop the shutdown."""
+        try:
+            async with asyncio.timeout(_CLOSE_SECONDS):
+                await self.flush()
+        except TimeoutError:
+            _limited_log.error(
+                "the disk of the data directory does not respond, so the latest changes of registrations may be lost;"
+                " the process cannot end before the disk responds, so check the disk",
+                waited=f"{_CLOSE_SECONDS:g}s",
+            )
+        self._cancel_retry()
+
+    def _cancel_retry(self) -> None:
+        if self._retry is not None:
+            self._retry.cancel()
+            self._retry = None
 
     def _add(self, change: _Change) -> None:
         if replaced := self._waiting.pop(change.path, None):
@@ -92,6 +117,7 @@ class PendingFiles:
         return self._task
 
     async def _commit_waiting(self) -> OSError | None:
+        self._cancel_retry()
         self._running, self._waiting = self._waiting, {}
         try:
             await asyncio.to_thread(self._commit, self._running.values())
@@ -101,6 +127,7 @@ class PendingFiles:
                 "registrations are not on the disk, so a restart would undo their latest changes; check the data directory",
                 error=error,
             )
+            self._retry = asyncio.get_running_loop().call_later(RETRY_SECONDS, self._start)
             return error.with_traceback(None)
         finally:
             self._running, self._task = {}, None

@@ -161,15 +161,14 @@ class LocalState:
             _stop_runner(entry.runner)
         await self._tasks.cancel_all()
         self._states.save_heartbeat()
-        # A failure is logged, and must not prevent the rest of the shutdown.
-        await self._store.pending.flush()
+        await self._store.pending.close()
 
     async def wait_until_stored(self) -> None:
         """Wait until all earlier changes of registrations would survive a power failure. Raises `RequestFailed`."""
         if error := await self._store.pending.flush():
             raise RequestFailed(
                 f"the change is in effect, but a restart would undo it, because the data directory failed: {error.strerror}."
-                " Repeat the request when the disk works again"
+                " The agent keeps trying to store it, and its log has the details"
             )
 
     def reconfigure(self, settings: Settings) -> None:

@@ -50,6 +50,7 @@ from .access import (
     on_service_and_sidecars,
     readable,
     readable_checks,
+    refuse_removal,
 )
 
 if TYPE_CHECKING:
@@ -368,7 +369,7 @@ async def register_service(context: RequestContext) -> Reply:
 @documented("Deregisters a service from the agent.", subpath="{service}")
 async def deregister_service(context: RequestContext) -> Reply:
     if context.subpath not in context.api.services.services():
-        raise unknown_id_error("service", context.subpath)
+        await refuse_removal(context, unknown_id_error("service", context.subpath))
     context.api.services.remove_service(context.subpath)
     return await _reply_when_stored(context)
 
@@ -409,7 +410,7 @@ async def register_check(context: RequestContext) -> Reply:
 @documented("Deregisters a check from the agent.", subpath="{check}")
 async def deregister_check(context: RequestContext) -> Reply:
     if context.subpath not in context.api.services.checks():
-        raise unknown_id_error("check", context.subpath)
+        await refuse_removal(context, unknown_id_error("check", context.subpath))
     context.api.services.remove_check(context.subpath)
     return await _reply_when_stored(context)
 
