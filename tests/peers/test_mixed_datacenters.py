@@ -160,6 +160,9 @@ def ours_first(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Agent
         send(primary, "PUT", "config", HTTP)
         with started(consul := as_consul(secondary)):
             until(lambda: call(consul, "GET", "config/proxy-defaults/global")[0] == 200, "the first copy", 90)
+            # Consul may copy the management token before its policy, and then denies it everything in between.
+            until(lambda: call(consul, "GET", "acl/replication")[1]["ReplicatedIndex"], "the copies of the policies", 90)
+            wait_for_access(consul, MANAGEMENT, is_granted=True)
             use_replication_token(primary, consul, "replication", RULES)
             yield primary, consul
 
