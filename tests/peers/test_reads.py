@@ -32,6 +32,7 @@ DIFFERENCES: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     r"(catalog/services|config/[a-z-]+)\?.*filter=": ((), "the servers of 1.8.7 ignore the filter"),
     r".*[?&]merge-central-config": ((CONSUL_CLIENT, OUR_CLIENT), "1.8.7 lacks the parameter"),
     r"health/ingress/.*tag=": ((), "Consul's servers return the instances of the service instead of its gateways"),
+    r"health/(connect|ingress)/.*token=anonymous": ((OUR_CLIENT,), "the servers of 1.8.7 return an empty list instead of 403"),
     r"health/(?=.*passing=true).*near=": ((CONSUL_CLIENT,), "Consul's clients change the order when they remove instances"),
     r"health/services|operator/(usage|autopilot/state)|connect/intentions/exact": ((CONSUL_CLIENT,), "1.8.7 lacks the route"),
     r"(acl/token|connect/ca/roots).*[?&](expanded|servicename|pem)": ((CONSUL_CLIENT,), "1.8.7 lacks the parameter"),
