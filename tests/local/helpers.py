@@ -5,7 +5,7 @@ import random
 import selectors
 from collections.abc import AsyncIterable, Callable, Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
 
 import msgspec
 
@@ -35,6 +35,7 @@ from discovery.model.requests import (
 from discovery.telemetry import Metrics
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 NODE = "node1"
 
 
@@ -64,7 +65,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._virtual.now
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+    def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         async def call() -> T:
             return func(*args)
 
