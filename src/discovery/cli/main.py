@@ -5,7 +5,8 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from types import FrameType
 from typing import Final, NamedTuple, TextIO, cast
 
 from .action import Action, Group, LazyCommand, format_command_list
@@ -83,6 +84,7 @@ def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
             if not is_agent:
                 stack.enter_context(redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))))
                 stack.enter_context(redirect_stderr(cast(TextIO, EscapingStream(sys.stderr))))
+                stack.enter_context(_repeat_discarded_interrupts())
             code = _run_command(load_schema, arguments)
         sys.stdout.flush()
         return code
@@ -92,6 +94,34 @@ def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
         # The reader closed the pipe. Replace stdout, so that the interpreter does not fail when it flushes the rest at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 128 + signal.SIGPIPE
+
+
+@contextmanager
+def _repeat_discarded_interrupts() -> Iterator[None]:
+    """Raise a `KeyboardInterrupt` again if Python has discarded it.
+
+    A signal handler raises this exception in whatever code is running. If that code is a finalizer, such as `Popen.__del__` or
+    the callback of a weak reference, Python only prints the exception, and a command such as `watch` would run on.
+    """
+    previous_hook = sys.unraisablehook
+
+    def handle_discarded(discarded: "sys.UnraisableHookArgs") -> None:
+        if issubclass(discarded.exc_type, KeyboardInterrupt):
+            # An exception of this hook would be discarded too. Python calls a profile function at the next call or return, and
+            # removes it when it raises an exception.
+            sys.setprofile(raise_outside_hook)
+        else:
+            previous_hook(discarded)
+
+    def raise_outside_hook(frame: FrameType, _event: str, _argument: object) -> None:
+        if frame.f_code is not handle_discarded.__code__:
+            raise KeyboardInterrupt
+
+    sys.unraisablehook = handle_discarded
+    try:
+        yield
+    finally:
+        sys.unraisablehook = previous_hook
 
 
 def _hold_signals() -> None:
