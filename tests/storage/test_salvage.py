@@ -149,6 +149,16 @@ def test_no_erased_sector_hides_a_loss(images: Images, name: str, size: int) -> 
             start(directory)
 
 
+def test_database_that_ends_within_a_page_is_damage_and_no_failure_of_the_disk(images: Images) -> None:
+    """Since release 3.45, SQLite reports an I/O error if the file ends within a page of a large entry."""
+    outcomes = set()
+    for size in range(PAGE // 2, (images.stopped / "raft.db").stat().st_size, PAGE):
+        with copy_of(images.stopped) as directory:
+            cut(directory / "raft.db", size)
+            outcomes.add(start(directory))
+    assert "lost" in outcomes
+
+
 def test_cut_after_a_checkpoint_brings_back_no_earlier_vote(images: Images) -> None:
     """The database has the last entry, but the rest of the write-ahead log hides its state row."""
     with copy_of(images.stopped) as running, closing(open_log(running)) as log:

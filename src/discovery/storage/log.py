@@ -703,6 +703,10 @@ def compute_state_crc(term: int, vote: str, base_index: int, last_index: int, wr
 
 def _to_storage_error(path: Path, error: Exception) -> StorageFailed | CorruptLog:
     """Return `StorageFailed` for a full or failing disk, and `CorruptLog` for an invalid file."""
-    if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF in _DISK_ERRORS:
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
+    if code == sqlite3.SQLITE_IOERR_SHORT_READ:
+        # SQLite calls this an I/O error, but the disk has worked. Releases before 3.45 read zeros for the missing part.
+        return CorruptLog(path, None, "the file ends within a page")
+    if code & 0xFF in _DISK_ERRORS:
         return StorageFailed(f"{path}: {error}")
     return CorruptLog(path, None, str(error))
