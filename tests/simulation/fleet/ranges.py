@@ -75,9 +75,16 @@ class Ranges(Part):
         return True
 
     def recover(self) -> None:
+        if self._has_drained:
+            self.fleet.retry(self._cancel_further_drains, HEALING_SECONDS)
         if self._boundaries or self._has_drained:
             self.fleet.find_part(Operators).wait_until_healthy()
             self.fleet.retry(self._finish_changes, 2 * HEALING_SECONDS)
+
+    def _cancel_further_drains(self) -> None:
+        """Leave at most one server drained. With more, a lost replica has no place, and the cluster rightly stays unhealthy."""
+        for name in self._list()["Draining"][1:]:
+            self.fleet.call(self.fleet.servers[0], "DELETE", f"{_PATH}/drain/{name}")
 
     def _finish_changes(self) -> None:
         """Repeat the requests that a fault or a restore has undone, and check that all have had their effect."""
