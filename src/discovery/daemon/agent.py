@@ -437,7 +437,7 @@ class Agent:
         self._cleanup.push_async_callback(self.mode.stop)
         self._cleanup.push_async_callback(self.gossip.stop)
         await self.gossip.start(
-            self.mode, self.events, on_claim_refuted=self.syncer.confirm_registration, on_restore=self.syncer.request_full_sync
+            self.mode, self.events, on_claim_refuted=self.syncer.confirm_registration, request_sync=self.syncer.request_full_sync
         )
         self.mode.on_gossip_started()
         if not self.is_standby:

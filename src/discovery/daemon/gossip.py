@@ -129,17 +129,17 @@ class GossipPools:
     # --- Start and stop ----------------------------------------------------------------------------------------------
 
     async def start(
-        self, mode: AgentMode, user_events: UserEvents, *, on_claim_refuted: Callable[[], None], on_restore: Callable[[], None]
+        self, mode: AgentMode, user_events: UserEvents, *, on_claim_refuted: Callable[[], None], request_sync: Callable[[], None]
     ) -> None:
         """Open the pools. Their events go to `mode` and `user_events`. Raises `StartFailed`.
 
         `on_claim_refuted` is called when other members may have believed a wrong message about this agent.
-        `on_restore` is called when a member reports that the catalog was replaced by that of a snapshot.
+        `request_sync` is called when the catalog may have wrong data about this agent for another reason, such as a restore.
         """
         self._mode = mode
         self._user_events = user_events
         self._on_claim_refuted = on_claim_refuted
-        self._on_restore = on_restore
+        self._request_sync = request_sync
         options = self._options
         lan_address = join_host_port(options.serf_lan or options.bind_addr, options.ports.serf_lan)
         await self._start_pool(self.lan, f"gossip on {lan_address}")
@@ -267,6 +267,10 @@ class GossipPools:
                 self._remove_clients_from_wan()
                 if parse_server(member) is not None:
                     self._lan_goal.changed.set()
+                    if self._options.server and isinstance(event, MemberJoined):
+                        # This server may be the one that was cut off, for so long that the others no longer report its failure.
+                        # A client agent does the same when it finds a server.
+                        self._request_sync()
             case MemberMoved():
                 _log_move(event, "LAN")
             case MemberReaped(member):
@@ -275,7 +279,7 @@ class GossipPools:
                 self._metrics.serf_events.inc()
                 self._user_events.receive(event.name, event.payload, event.ltime)
                 if event.name == _RESTORE_EVENT and self._restore_limit.try_acquire(asyncio.get_running_loop().time()):
-                    self._on_restore()
+                    self._request_sync()
             case NameConflict(member, other_address):
                 _log_name_conflict(member, other_address)
             case ClaimRefuted(outdated):

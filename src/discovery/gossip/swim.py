@@ -1081,6 +1081,9 @@ class Swim:
             self._handle_alive(alive, now)
         elif record.state == NodeState.LEFT:
             self._receive_dead(Dead(record.incarnation, record.name, record.name), now)
+        elif record.state == NodeState.DEAD and record.name == self.local_node.name and not self.is_leaving:
+            # After a partition, this is often the only way in which a node learns that the others have declared it dead.
+            self._handle_dead(Dead(record.incarnation, record.name, record.name), now)
         else:
             self._handle_suspect(Suspect(record.incarnation, record.name, self.local_node.name), now)
 
