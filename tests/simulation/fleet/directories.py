@@ -146,11 +146,20 @@ class _Step:
             found = _cut_keys(found or (), verb.key, request.separator) if request.separator else found or []
             results += [self._describe(verb, key, row) for key, row in found]
             touched |= {key for key, _ in before.items() ^ rows.items()}
-        if self.known and not (failed == list(request.failed) and (failed or self._has_shown(results))):
+        if self.known and not (self._has_refused(failed) and (failed or self._has_shown(results))):
             return False, state
         if touched and not failed:
             return self._change(state, rows, touched.difference(CATALOG))
         return self._read_index(state) if request.index else (True, state)
+
+    def _has_refused(self, failed: list[int]) -> bool:
+        """Return whether the response names the verbs at the positions `failed` as refused.
+
+        The leader may refuse locks before it proposes a transaction. As in Consul, the response then names no other verbs.
+        """
+        refused = list(self.request.failed)
+        are_locks = {self.request.verbs[position].name for position in refused} == {"lock"}
+        return set(refused) <= set(failed) if are_locks else refused == failed
 
     def _describe(self, verb: Verb, key: str, row: Row) -> Shown:
         """Return the fields of a result. None matches any value."""
