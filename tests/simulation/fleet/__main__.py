@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from .history import (
+    FIRST_DISK_SEED,
     FIRST_FEDERATION_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
@@ -32,6 +33,7 @@ def main() -> int:
     profiles += f"; from {FIRST_UNAPPLIED_SEED} on, entries that one server cannot apply"
     profiles += f"; from {FIRST_REVOCATION_SEED} on, a revoked management token"
     profiles += f"; from {FIRST_RECOVERY_SEED} on, a lost majority"
+    profiles += f"; from {FIRST_DISK_SEED} on, only faults of disks"
     parser.add_argument("--seed", type=int, default=0, help=f"first seed; {profiles}")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes")

@@ -79,7 +79,13 @@ FIRST_REVOCATION_SEED: Final = 5_000_000
 """The fleets from this seed to `FIRST_RECOVERY_SEED` have one datacenter, and revoke the configured management token."""
 RECOVERY_PARTS: Final = (Operators, Faults, Power, Snapshots, Commands, Recovery, Keys, Clients)
 FIRST_RECOVERY_SEED: Final = 6_000_000
-"""The fleets of this seed and all later ones have one datacenter without a range, and lose their majority for good."""
+"""The fleets from this seed to `FIRST_DISK_SEED` have one datacenter without a range, and lose their majority for good."""
+DISK_PARTS: Final = (Operators, Disks, Keys)
+FIRST_DISK_SEED: Final = 7_000_000
+"""The fleets of this seed and all later ones have faults of disks only.
+
+Some checks apply only while a bad disk is the only fault, which is rare in the other fleets.
+"""
 CI_SEEDS: Final = (3, 4)
 """Seeds with one datacenter that each run of the suite has. Together they meet all `situations` of the parts."""
 MIN_OPERATIONS: Final = 100
@@ -133,6 +139,8 @@ def count_faults(counts: Counter[str]) -> int:
 
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
+    if seed >= FIRST_DISK_SEED:
+        return DISK_PARTS
     if seed >= FIRST_RECOVERY_SEED:
         return (*RECOVERY_PARTS, Etcd) if seed % 3 else RECOVERY_PARTS
     if seed >= FIRST_REVOCATION_SEED:

@@ -152,6 +152,8 @@ FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "empty-primary-copied": {(Primary, "_is_same_origin"): _agree},
 }
 """The same for bugs that need several datacenters."""
+DISK_BUGS: Final = ("bad-disk-keeps-leading", "slow-disk-keeps-leading")
+"""Names in `BUGS` that show only while a bad disk is the only fault."""
 NEEDED_STEPS: Final = {
     "lost-log-votes": "lose_log lose_data_keep_id fail_power_everywhere",
     "lost-log-never-returns": "lose_log",

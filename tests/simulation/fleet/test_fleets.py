@@ -6,6 +6,7 @@ import pytest
 
 from .history import (
     CI_SEEDS,
+    FIRST_DISK_SEED,
     FIRST_FEDERATION_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
@@ -19,7 +20,7 @@ from .history import (
     predict_steps,
     simulate,
 )
-from .planted import BUGS, FEDERATION_BUGS, NEEDED_STEPS, plant
+from .planted import BUGS, DISK_BUGS, FEDERATION_BUGS, NEEDED_STEPS, plant
 
 
 def list_seeds(first: int, short: int, long: int) -> list[object]:
@@ -36,6 +37,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
         *list_seeds(FIRST_UNAPPLIED_SEED, 0, 2),
         *list_seeds(FIRST_RECOVERY_SEED, 0, 2),
+        *list_seeds(FIRST_DISK_SEED, 0, 2),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
@@ -73,7 +75,7 @@ def test_server_that_cannot_apply_an_entry_returns_no_old_data_in_a_fleet() -> N
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("bug", BUGS | FEDERATION_BUGS)
 def test_generated_histories_find_the_planted_bug(bug: str) -> None:
-    first = 0 if bug in BUGS else FIRST_FEDERATION_SEED
+    first = FIRST_FEDERATION_SEED if bug in FEDERATION_BUGS else FIRST_DISK_SEED if bug in DISK_BUGS else 0
     needed = NEEDED_STEPS.get(bug, "").split()
     seeds = sorted(range(first, first + 100), key=lambda seed: -math.prod(map(predict_steps(seed).count, needed)))
     with plant(bug):
