@@ -155,11 +155,14 @@ class _Step:
     def _has_refused(self, failed: list[int]) -> bool:
         """Return whether the response names the verbs at the positions `failed` as refused.
 
-        The leader may refuse locks before it proposes a transaction. As in Consul, the response then names no other verbs.
+        The leader may refuse locks before it proposes a transaction, unless an earlier verb may free them. The response then
+        names no other verbs.
         """
-        refused = list(self.request.failed)
-        are_locks = {self.request.verbs[position].name for position in refused} == {"lock"}
-        return set(refused) <= set(failed) if are_locks else refused == failed
+        verbs, refused = self.request.verbs, list(self.request.failed)
+        is_early = {verbs[position].name for position in refused} == {"lock"} and not any(
+            verb.key in CATALOG or verb.name.startswith(("unlock", "delete")) for verb in verbs[: max(refused)]
+        )
+        return set(refused) <= set(failed) if is_early else refused == failed
 
     def _describe(self, verb: Verb, key: str, row: Row) -> Shown:
         """Return the fields of a result. None matches any value."""
