@@ -69,12 +69,19 @@ def find_periods(connection: sqlite3.Connection, request: HistoryRequest) -> lis
     """Return the periods that match a request, whether or not they are visible. Raises `InvalidRequest` if they are too many."""
     if not request.service:
         raise InvalidRequest("Invalid request: expected the name of a service")
-    deadline = runtime.monotonic() + MAX_SECONDS
-    connection.set_progress_handler(lambda: runtime.monotonic() > deadline, _STEPS_PER_CHECK)
+    deadline, is_interrupted = runtime.monotonic() + MAX_SECONDS, False
+
+    def must_interrupt() -> bool:
+        nonlocal is_interrupted
+        is_interrupted = runtime.monotonic() > deadline
+        return is_interrupted
+
+    connection.set_progress_handler(must_interrupt, _STEPS_PER_CHECK)
     try:
         return _combine_periods(connection, request)
-    except sqlite3.OperationalError as error:
-        if error.sqlite_errorcode != sqlite3.SQLITE_INTERRUPT:
+    except sqlite3.OperationalError:
+        # If it is interrupted while it compiles the query, a recent SQLite can report another error than SQLITE_INTERRUPT.
+        if not is_interrupted:
             raise
         raise InvalidRequest(f"Invalid period: its changes cannot be read within {MAX_SECONDS:g} s. {_ADVICE}") from None
     finally:
