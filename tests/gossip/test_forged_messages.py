@@ -157,14 +157,16 @@ def test_refuted_death_is_reported_and_cancels_leave_intent() -> None:
     assert set(take_sent_user_messages(rig)) == {serf_messages.encode(JoinIntent(21, LOCAL_NAME))}
 
 
-@pytest.mark.parametrize(("state", "events"), [(NodeState.SUSPECT, []), (NodeState.DEAD, [ClaimRefuted])])
-def test_own_death_in_a_push_pull_is_reported(state: NodeState, events: list[type]) -> None:
-    """A suspicion changes nothing in the catalog, so the agent need not know of it."""
+@pytest.mark.parametrize(
+    ("state", "incarnation", "events"), [(NodeState.SUSPECT, 1, []), (NodeState.DEAD, 0, []), (NodeState.DEAD, 1, [ClaimRefuted])]
+)
+def test_own_death_in_a_push_pull_is_reported(state: NodeState, incarnation: int, events: list[type]) -> None:
+    """A suspicion changes nothing in the catalog, and an agent syncs after its restart anyway."""
     rig = create_rig("n2")
     stream = rig.core.accept_stream(address_of("n2"))
-    stream.receive(encode_push_pull(PushPull(False, [node_record(LOCAL_NAME, state)], b"")), rig.now)
+    stream.receive(encode_push_pull(PushPull(False, [node_record(LOCAL_NAME, state, incarnation)], b"")), rig.now)
     assert kinds(rig.take_events()) == events
-    assert rig.swim.local_node.incarnation == 2
+    assert rig.swim.local_node.incarnation == incarnation + 1
 
 
 def test_flood_of_leave_intents_causes_few_answers_but_a_last_one() -> None:

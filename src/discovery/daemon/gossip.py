@@ -115,6 +115,7 @@ class GossipPools:
         self._first_join_ended = asyncio.Event()
         self._is_leaving = False
         self._has_met_member = False
+        self._failed_servers: set[str] = set()
         self._restore_limit = TokenBucket(_RESTORES_PER_SECOND, _RESTORE_BURST, now=0.0)
         self._lan_goal = Goal(lambda: self._mode.find_missing_servers(), lambda: self.cluster_size() == 1, asyncio.Event())
         # The first datacenter may have only its own servers in `retry_join_wan`.
@@ -256,6 +257,18 @@ class GossipPools:
 
     # --- Events of the LAN pool --------------------------------------------------------------------------------------
 
+    def _sync_if_server_returns(self, event: Event, name: str) -> None:
+        """On a server, request a full sync if `event` reports the return of the failed server `name`.
+
+        This server may be the one that was cut off, for so long that the others no longer tell it of its own failure. A client
+        agent syncs whenever it finds a server.
+        """
+        if isinstance(event, MemberFailed) and self._options.server:
+            self._failed_servers.add(name)
+        elif isinstance(event, MemberJoined) and name in self._failed_servers:
+            self._failed_servers.remove(name)
+            self._request_sync()
+
     def _on_lan_event(self, event: Event) -> None:
         match event:
             case MemberJoined(member) | MemberLeft(member) | MemberFailed(member) | MemberUpdated(member):
@@ -267,13 +280,11 @@ class GossipPools:
                 self._remove_clients_from_wan()
                 if parse_server(member) is not None:
                     self._lan_goal.changed.set()
-                    if self._options.server and isinstance(event, MemberJoined):
-                        # This server may be the one that was cut off, for so long that the others no longer report its failure.
-                        # A client agent does the same when it finds a server.
-                        self._request_sync()
+                    self._sync_if_server_returns(event, member.name)
             case MemberMoved():
                 _log_move(event, "LAN")
             case MemberReaped(member):
+                self._failed_servers.discard(member.name)
                 self._mode.on_member_reaped(member)
             case UserEvent():
                 self._metrics.serf_events.inc()

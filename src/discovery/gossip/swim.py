@@ -1081,11 +1081,17 @@ class Swim:
             self._handle_alive(alive, now)
         elif record.state == NodeState.LEFT:
             self._receive_dead(Dead(record.incarnation, record.name, record.name), now)
-        elif record.state == NodeState.DEAD and record.name == self.local_node.name and not self.is_leaving:
+        elif self._is_own_death(record):
             # After a partition, this is often the only way in which a node learns that the others have declared it dead.
             self._handle_dead(Dead(record.incarnation, record.name, record.name), now)
         else:
             self._handle_suspect(Suspect(record.incarnation, record.name, self.local_node.name), now)
+
+    def _is_own_death(self, record: NodeRecord) -> bool:
+        """Return whether a record declares this node dead. A record from before its restart or last refutation does not."""
+        node = self.local_node
+        is_current = record.name == node.name and not is_newer(node.incarnation, record.incarnation)
+        return is_current and record.state == NodeState.DEAD and not self.is_leaving
 
 
 def _ack_address(request: Ping | IndirectPing, source: Address) -> Address:
