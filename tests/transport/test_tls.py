@@ -377,7 +377,8 @@ async def test_child_process_needs_none_of_the_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layout: str, has_memory_files: bool
 ) -> None:
     if not has_memory_files:
-        monkeypatch.delattr(os, "memfd_create")
+        # Some builds of Python, such as that of conda-forge, lack it anyway.
+        monkeypatch.delattr(os, "memfd_create", raising=False)
     (folder := tmp_path / "authorities").mkdir()
     first, second = Authority(folder, "first"), Authority(folder, "second")
     cert_file, key_file = first.issue("server", SERVER)
