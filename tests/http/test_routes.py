@@ -126,6 +126,12 @@ async def test_request_target_may_be_complete_url(api: ApiHarness) -> None:
     assert (await api.get("http://test/v1/status/leader")).json() == "127.0.0.1:8300"
 
 
+@pytest.mark.parametrize("start", ["http://test?", "http://test:8500?a=", "http://[::1]?a=http://test"])
+async def test_query_string_of_complete_url_never_counts_as_path(api: ApiHarness, start: str) -> None:
+    """A proxy that allows only certain paths sees the path `/` here, so the agent must see it too."""
+    assert (await api.get(f"{start}/v1/status/leader")).text == "Consul Agent"
+
+
 async def test_failed_import_of_a_feature_is_repeated(api: ApiHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(name: str) -> None:
         raise OSError(f"too many open files for {name}")

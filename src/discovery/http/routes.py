@@ -5,6 +5,7 @@ key `a/b`. What follows the path of the route is a name, and is never cleaned: `
 """
 
 import posixpath
+import re
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
@@ -17,6 +18,9 @@ from discovery.model.identifiers import fold
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
+
+_SCHEME_AND_HOST: Final = re.compile(r"^[^/?]+://[^/?]*/?")
+"""Start of a complete URL, including the first slash of its path. A host also ends at `?` (RFC 3986, section 3.2)."""
 
 Handler = Callable[[RequestContext], Awaitable["Reply | StreamResponse"]]
 Rule = Callable[[RequestContext], Awaitable[None]]
@@ -98,7 +102,7 @@ def clean_path(path: str) -> str:
 
 def split_target(target: str) -> tuple[str, str]:
     """Return path and query string of a request target. The target may be a complete URL."""
-    if not target.startswith("/") and "://" in target:
-        target = "/" + target.split("://", 1)[1].partition("/")[2]
+    if not target.startswith("/"):
+        target = _SCHEME_AND_HOST.sub("/", target)
     path, _, query_string = target.partition("?")
     return path, query_string

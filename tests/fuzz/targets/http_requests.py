@@ -133,6 +133,7 @@ TARGET = Target(
         "service": encode_request("PUT", "/v1/agent/service/register", b'{"Name": "web", "Check": {"TTL": "10s"}}'),
         "registration": encode_request("PUT", "/v1/catalog/register", b'{"Node": "n", "Address": "10.0.0.1"}'),
         "session": encode_request("PUT", "/v1/session/create", b'{"TTL": "10s", "Behavior": "delete"}'),
+        "complete URL": encode_request("PUT", "http://user@[::1]:8500/v1/kv/a?flags=3", b"value"),
         "closing": encode_request("GET", "/v1/status/leader", b"", {"Connection": "close"}),
         "expect": encode_request("PUT", "/v1/kv/a", b"value", {"Expect": "100-continue"}),
     },

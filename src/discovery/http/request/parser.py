@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from itertools import islice
 from types import SimpleNamespace
 from typing import Final
+from urllib.parse import urlsplit
 
 from httptools import HttpParserError, HttpParserInvalidMethodError, HttpParserUpgrade, HttpRequestParser
 from multidict import CIMultiDict, CIMultiDictProxy
@@ -97,9 +98,12 @@ class RequestParser:
             self._parser = HttpRequestParser(self._callbacks)
             if not line.endswith(b" HTTP/1.0"):
                 raise MalformedRequest("unsupported protocol version")
+        target = self._target.decode()
+        if target[0] != "/" and not _is_complete_url(target) and (method, target) != ("OPTIONS", "*"):
+            raise MalformedRequest("request target is neither a path nor a complete URL")
         parse = _parse_headers if len(lines) <= _CACHED_HEADERS_BYTES else _parse_headers.__wrapped__
         headers = parse(lines, is_http_1_0)
-        return HttpRequest(method, self._target.decode(), headers.fields, headers, remote)
+        return HttpRequest(method, target, headers.fields, headers, remote)
 
     @staticmethod
     def check_start(data: bytes) -> None:
@@ -120,6 +124,19 @@ class RequestParser:
 def _escape(line: bytes) -> bytes:
     """Escape the bytes outside of ASCII for llhttp. Go accepts them in the target, and curl sends them in the query string."""
     return _NOT_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), line)
+
+
+def _is_complete_url(target: str) -> bool:
+    """Return whether `target` has a host, and a valid port or none (RFC 9112, section 3.2.2).
+
+    llhttp checks only the characters of a target. It accepts `http://a:x/`, and any text after `*`.
+    """
+    try:
+        url = urlsplit(target)
+        host, _port = url.hostname, url.port
+    except ValueError:
+        return False
+    return host is not None
 
 
 def _describe(error: HttpParserError | HttpParserUpgrade) -> MalformedRequest:
