@@ -157,9 +157,14 @@ class _Parser:
         try:
             if token[0] in '"`':
                 return _Operand(token[1:-1] if token[0] == "`" else ast.literal_eval(token))
-            return _Operand(_CONSTANTS[token] if token in _CONSTANTS else int(token, 0))
+            if token in _CONSTANTS:
+                return _Operand(_CONSTANTS[token])
+            number = int(token, 0)
         except (ValueError, SyntaxError):
             raise TemplateError(f"invalid syntax at {token}") from None
+        if number.bit_length() > 64:
+            raise TemplateError(f"a number may have at most 64 bits, but {token} has more")
+        return _Operand(number)
 
 
 # --- Interpreter ----------------------------------------------------------------------------------------------------

@@ -105,7 +105,7 @@ class Lexer(PyhclLexer):  # type: ignore[misc]
 
     def t_hexnumber(self, t: Any) -> Any:
         r"-?0[xX][0-9a-fA-F]+(?![\w.])"
-        t.value = int(t.value, base=16)
+        t.value = _read_integer(t, base=16)
         t.type = "NUMBER"
         return t
 
@@ -113,11 +113,9 @@ class Lexer(PyhclLexer):  # type: ignore[misc]
         r"-?\d+(?![\w.])"
         digits = t.value.lstrip("-")
         octal = len(digits) > 1 and digits.startswith("0")
-        if len(digits) > _MAX_DIGITS:
-            raise SyntaxFault(t.lexpos, "this number has too many digits")
         if octal and not set(digits) <= set(string.octdigits):
             raise SyntaxFault(t.lexpos, f"{t.value} is octal because it starts with 0, but it has digits above 7")
-        t.value = int(t.value, base=8 if octal else 10)
+        t.value = _read_integer(t, base=8 if octal else 10)
         t.type = "NUMBER"
         return t
 
@@ -148,6 +146,13 @@ class Lexer(PyhclLexer):  # type: ignore[misc]
         if word and word[0][0].isalnum():
             raise SyntaxFault(t.lexpos, f'{word[0]} is not a number; put text and durations in quotes: "{word[0]}"')
         raise SyntaxFault(t.lexpos, f"unexpected character {t.value[0]!r}")
+
+
+def _read_integer(token: Any, base: int) -> int:
+    """Return the value of a token. Its size is limited in every base, because Python refuses to print very large numbers."""
+    if len(token.value.lstrip("-")) > _MAX_DIGITS or abs(value := int(token.value, base)) >= 10**_MAX_DIGITS:
+        raise SyntaxFault(token.lexpos, "this number has too many digits")
+    return value
 
 
 def _read_string(text: str, start: int) -> tuple[str, int]:
