@@ -1,13 +1,14 @@
 """Tests of the HCL parser: the value of each construct, and errors for all other texts."""
 
 import string
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.config.read import parse_hcl
+from discovery.config.read import HCL, SourceText, parse, parse_hcl
 from discovery.config.tree import ConfigError, to_python
 from discovery.model.hcl import Array, Entry, Scalar, Table
 
@@ -311,6 +312,19 @@ def test_any_text_is_parsed_or_refused_with_a_location(text: str) -> None:
         assert all(0 <= offset <= len(text) for offset in _offsets(result))
 
 
-def test_deep_nesting_is_parsed_or_refused() -> None:
-    with pytest.raises((ConfigError, RecursionError)):
-        to_python(parse_hcl("f", "a {" * 50_000 + "}" * 50_000))
+@pytest.mark.parametrize(
+    "nest",
+    [
+        lambda levels: "a {" * levels + "}" * levels,
+        lambda levels: "a " * levels + "{}",
+        lambda levels: "a = " + "[" * levels + "]" * levels,
+        lambda levels: '{"a": ' * levels + "{}" + "}" * levels,
+        lambda levels: '{"a": ' + "[" * levels + "]" * levels + "}",
+    ],
+    ids=["blocks", "labels", "lists", "JSON objects", "JSON lists"],
+)
+def test_nesting_has_the_same_limit_in_every_syntax(nest: Callable[[int], str]) -> None:
+    assert to_python(parse(SourceText("f", HCL, nest(100))).root)
+    for levels in (101, 700, 5000):
+        with pytest.raises(ConfigError, match="nested too deeply; expected at most 100 levels"):
+            parse(SourceText("f", HCL, nest(levels)))

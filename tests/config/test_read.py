@@ -141,10 +141,10 @@ def test_errors_of_all_files_are_reported_together(tmp_path: Path) -> None:
 def test_deeply_nested_files_are_refused(tmp_path: Path) -> None:
     path = tmp_path / "a.json"
     path.write_text('{"snapshot_agent": ' + '{"a": ' * 50_000 + "1" + "}" * 50_001)
-    assert read_error(path) == f"failed to parse {path}: nested too deeply"
+    assert read_error(path) == f"failed to parse {path}: nested too deeply; expected at most 100 levels"
     path = tmp_path / "a.hcl"
     path.write_text("snapshot_agent " + "{ a " * 50_000 + "{}" + "}" * 50_000)
-    assert read_error(path) == f"failed to parse {path}: nested too deeply"
+    assert read_error(path) == f"failed to parse {path}: nested too deeply; expected at most 100 levels"
 
 
 def test_fragment_with_invalid_utf8_is_refused() -> None:

@@ -12,14 +12,23 @@ from discovery.model.go_text import clean_text
 from discovery.model.hcl import Array, Entry, Node, Scalar, Table
 
 from .secrets import hide_in_syntax_error
-from .tree import ConfigError, format_location
+from .tree import ConfigError, NestedTooDeeply, check_depth, format_location
 
 _WHITESPACE: Final = re.compile(r"[ \t\r\n]*")
 _DECODER: Final = json.JSONDecoder()
 
 
 def parse(name: str, text: str) -> Table:
-    """Parse a JSON source. Raise `ConfigError`, or `RecursionError` if the values are nested too deeply."""
+    """Parse a JSON source. Raises `ConfigError`."""
+    try:
+        root = _read_root(name, text)
+    except RecursionError:
+        raise NestedTooDeeply(name) from None
+    check_depth(name, root)
+    return root
+
+
+def _read_root(name: str, text: str) -> Table:
     try:
         value = json.loads(text)
     except json.JSONDecodeError as error:

@@ -173,8 +173,6 @@ def _decode_all(sources: list[SourceText]) -> list[Decoded]:
             found.append(decode(parse(source)))
         except ConfigError as error:
             errors.append(str(error))
-        except RecursionError:
-            errors.append(f"failed to parse {source.name}: nested too deeply")
     if errors:
         raise ConfigError("\n".join(errors))
     return found

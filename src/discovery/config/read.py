@@ -14,7 +14,7 @@ from discovery.model import hcl
 
 from . import json_text
 from .secrets import hide_in_syntax_error
-from .tree import ConfigError, Document, format_location
+from .tree import ConfigError, Document, check_depth, format_location
 
 HCL: Final = "hcl"
 JSON: Final = "json"
@@ -89,10 +89,12 @@ def _is_utf8(argument: str) -> bool:
 def parse_hcl(name: str, text: str) -> hcl.Table:
     """Parse an HCL source. Raises `ConfigError`."""
     try:
-        return hcl.parse(text)
+        root = hcl.parse(text)
     except hcl.SyntaxFault as error:
         message = hide_in_syntax_error(str(error), text, error.offset)
         raise ConfigError(f"failed to parse {name}: {message} ({format_location(name, text, error.offset)})") from None
+    check_depth(name, root)
+    return root
 
 
 def parse(source: SourceText) -> Document:

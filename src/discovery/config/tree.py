@@ -1,12 +1,24 @@
 """Parsed HCL and JSON sources. `decode` decides what a repeated key means, because this depends on the key."""
 
+from typing import Final
+
 import msgspec
 
 from discovery.model.hcl import Array, Node, Scalar, Table
 
+_MAX_DEPTH: Final = 100
+"""Maximum number of blocks and lists inside each other. It lets all code that reads a tree use recursion."""
+
 
 class ConfigError(Exception):
     """Invalid configuration. The text is complete for the operator: location, key and expected value."""
+
+
+class NestedTooDeeply(ConfigError):
+    """Source with more levels of blocks and lists than `check_depth` allows."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(f"failed to parse {name}: nested too deeply; expected at most {_MAX_DEPTH} levels")
 
 
 class Document(msgspec.Struct, frozen=True):
@@ -46,6 +58,20 @@ def format_location(name: str, text: str, offset: int) -> str:
     line = text.count("\n", 0, offset) + 1
     column = offset - text.rfind("\n", 0, offset)
     return f"{name}:{line}:{column}"
+
+
+def check_depth(name: str, root: Table) -> None:
+    """Raise `NestedTooDeeply` if the source `name` has too many blocks and lists inside each other."""
+    level: list[Array | Table] = [root]
+    for _ in range(_MAX_DEPTH + 1):
+        level = [child for node in level for child in _list_children(node) if not isinstance(child, Scalar)]
+        if not level:
+            return
+    raise NestedTooDeeply(name)
+
+
+def _list_children(node: Array | Table) -> list[Node]:
+    return node.nodes if isinstance(node, Array) else [entry.node for entry in node.entries]
 
 
 def to_python(node: Node) -> object:

@@ -1,6 +1,6 @@
 """Configuration files in JSON. The second implementation is the standard library's.
 
-- Invalid files raise `ConfigError`, and deeply nested ones `RecursionError`.
+- Invalid files raise `ConfigError`.
 - Valid files have the same values as in the standard library, without lone surrogates.
 - All positions are within the text.
 """
@@ -18,7 +18,7 @@ def _check(data: bytes) -> None:
     text = data.decode(errors="surrogateescape" if data[:1] == b"\xff" else "replace")
     try:
         table = json_text.parse("test.json", text)
-    except (ConfigError, RecursionError):
+    except ConfigError:
         return
     assert to_python(table) == _clean(json.loads(text))
     _check_positions(table, len(text))
