@@ -54,6 +54,12 @@ async def test_secrets_are_hidden(audited: AuditedApi) -> None:
     assert audited.payload()["auth"]["description"] == "unknown token"
 
 
+@pytest.mark.parametrize("start", ["/v1/acl//info/", "/v1/./acl/clone/", "/v1/acl/a/../destroy//", "http://test//v1//acl/info/"])
+async def test_secret_is_hidden_in_a_path_that_is_redirected(audited: AuditedApi, start: str) -> None:
+    assert (await audited.api.get(f"{start}marker")).status == 301
+    assert audited.payload()["request"]["endpoint"] == f"{start.removeprefix('http://test')}<hidden>"
+
+
 async def test_repeated_reads_are_recorded(audited: AuditedApi) -> None:
     for _ in range(3):
         await audited.api.get("/v1/status/leader")

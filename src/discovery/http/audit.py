@@ -17,7 +17,7 @@ from discovery.tasks import runtime
 from .request.context import ApiServices
 from .request.http_request import HttpRequest
 from .request.query_string import Params
-from .routes import split_target
+from .routes import clean_path, split_target
 
 _PATHS_WITH_SECRET: Final = ("/v1/acl/info/", "/v1/acl/destroy/", "/v1/acl/clone/")
 """Paths that end with the secret of a token."""
@@ -124,6 +124,9 @@ def _hide_secrets(target: str) -> str:
     for prefix in _PATHS_WITH_SECRET:
         if prefix in path:
             path = path.partition(prefix)[0] + prefix + _HIDDEN
+        elif secret := clean_path(path).partition(prefix)[2].partition("/")[0]:
+            # The agent redirects a path such as `/v1/acl//info/SECRET` to its clean form, so a client may really use it.
+            path = path.replace(secret, _HIDDEN)
     # Requests with another separator or spelling are refused, but their secrets are real.
     pairs = parse_qsl(re.sub("(?i);(?=token=)", "&", query), keep_blank_values=True)
     hidden = urlencode([(name, _HIDDEN if name.lower() in _SECRET_PARAMS else value) for name, value in pairs], safe="<>")
