@@ -15,6 +15,8 @@ from discovery.telemetry import fields
 from discovery.telemetry.delays import ReportSlowRequest, RequestKind, SlowRequest
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
+from .routes import split_target
+
 _log = logging.getLogger(__name__)
 
 _LINES_PER_SECOND: Final = 100
@@ -55,7 +57,8 @@ class RequestLog:
         _log.debug("request finished", extra=fields(**_describe(method, target, client), status=status, **duration))
 
     def failed(self, method: str, target: str, client: str, status: int, body: bytes) -> None:
-        error = {"error": body[:_MAX_TEXT_LENGTH].decode(errors="replace")} if target.startswith(_PATHS_WITHOUT_SECRETS) else {}
+        is_safe = split_target(target)[0].startswith(_PATHS_WITHOUT_SECRETS)
+        error = {"error": body[:_MAX_TEXT_LENGTH].decode(errors="replace")} if is_safe else {}
         self._failures.warning("request failed", **_describe(method, target, client), status=status, **error)
 
     def slow(self, method: str, target: str, client: str, kind: RequestKind, seconds: float, server_seconds: float) -> None:
@@ -69,7 +72,7 @@ def read_status(response: bytes) -> int:
 
 
 def _describe(method: str, target: str, client: str) -> dict[str, object]:
-    path = unquote(target.partition("?")[0][:_MAX_TEXT_LENGTH])
+    path = unquote(split_target(target)[0][:_MAX_TEXT_LENGTH])
     if "//" in path or "/." in path:
         # The log finds a secret only in the clean form of a path, and a password only in the original form of a URL.
         path = posixpath.normpath(hide_credentials(path))

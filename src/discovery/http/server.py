@@ -354,7 +354,7 @@ class HttpServer:
     def _log_reply(self, request: HttpRequest, reply: Reply, seconds: float | None) -> None:
         log = self._request_log
         # The health endpoints of the agent use these statuses for the state of a service.
-        if reply.status in FAILURES and not request.target.startswith("/v1/agent/health/"):
+        if reply.status in FAILURES and not split_target(request.target)[0].startswith("/v1/agent/health/"):
             log.failed(request.method, request.target, request.remote, reply.status, reply.body)
         if log.is_verbose() and log.admit():
             log.finished(request.method, request.target, request.remote, reply.status, seconds)
