@@ -475,6 +475,26 @@ def test_kv_import_writes_keys_with_their_flags(fake_agent: FakeAgent) -> None:
     assert json.loads(fake_agent.requests[1].body)[0]["KV"]["Key"] == "p/x"
 
 
+@pytest.mark.parametrize("content", ["[" * 2000 + "]" * 2000, "5"], ids=["deep", "number"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "kv import @{}",
+        "intention create -file {}",
+        "connect ca set-config -config-file {}",
+        "acl auth-method create -name x -type jwt -config @{}",
+    ],
+)
+def test_file_with_unusable_json_gets_a_message(fake_agent: FakeAgent, tmp_path: Path, command: str, content: str) -> None:
+    path = tmp_path / "input.json"
+    path.write_text(content)
+    result = fake_agent.run(*(word.format(path) for word in command.split()))
+    assert result.code == 1
+    assert "Traceback" not in result.err
+    assert ("expected" if content == "5" else "nested too deeply") in result.err
+    assert fake_agent.request_lines == []
+
+
 def test_kv_import_validates_all_entries_first(fake_agent: FakeAgent) -> None:
     good = '{"key":"a","flags":0,"value":"aGk="}'
     for bad in ('{"key":"b","value":"!"}', '{"value":""}', '"b"', '{"key":"b","flags":"x"}', '{"key":"b","value":3}'):

@@ -1,9 +1,10 @@
 """Helpers for command arguments: checking their number, compiling patterns, and reading values from `@FILE` or stdin."""
 
+import json
 import re
 import sys
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from .errors import CommandError, format_file_error
 
@@ -33,6 +34,14 @@ def read_file(path: str, error_text: str) -> bytes:
         return Path(path).read_bytes()
     except OSError as error:
         raise CommandError(f"{error_text}: {format_file_error('open', error)}") from None
+
+
+def parse_json(data: bytes | str) -> Any:
+    """Return the value of JSON that the user has supplied. Raises `ValueError`."""
+    try:
+        return json.loads(data)
+    except RecursionError:
+        raise ValueError("the lists and objects are nested too deeply") from None
 
 
 def compile_pattern(name: str, text: str) -> re.Pattern[str]:

@@ -16,7 +16,7 @@ from discovery.cli.escaping import escape_controls
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, JSON_FORMAT, is_json, print_json, print_result, write_bytes
 from discovery.cli.terminal import Progress
-from discovery.cli.values import read_value, require_arguments
+from discovery.cli.values import parse_json, read_value, require_arguments
 from discovery.model import base64_text
 from discovery.model.go_text import format_fields
 
@@ -223,7 +223,7 @@ def _add_prefix(prefix: str, change: KeyChange) -> KeyChange:
 def _parse_entries(data: bytes) -> Sequence[KeyChange]:
     """Return key, flags and value of all entries. Check all of them, so that an invalid import writes nothing."""
     try:
-        document = json.loads(data)
+        document = parse_json(data)
         if not isinstance(document, list):
             raise ValueError("expected an array")
         return [_parse_entry(number, item) for number, item in enumerate(document)]

@@ -13,7 +13,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType, unavailable_flags
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.values import read_file
+from discovery.cli.values import parse_json, read_file
 from discovery.storage.files import atomic_write
 
 from .browser_login import log_in
@@ -134,9 +134,11 @@ def _read_config(args: Arguments, flag: str, client: Client) -> object:
     given = {name: value for name, value in kubernetes.items() if value is not None}
     text = read_content(args, flag, client)
     try:
-        document = {} if text is None else json.loads(str(text))
+        document = {} if text is None else parse_json(str(text))
     except ValueError as error:
         raise CommandError(f"Error parsing JSON for '-{flag}': {error}") from None
+    if not isinstance(document, dict):
+        raise CommandError(f"Error parsing JSON for '-{flag}': expected an object in braces")
     return {**document, **given} if text is not None or given else None
 
 

@@ -9,7 +9,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.values import read_file
+from discovery.cli.values import parse_json, read_file
 
 _PATH: Final = "/v1/connect/ca/configuration"
 
@@ -24,7 +24,7 @@ def _set_config(args: Arguments) -> None:
     if not args.text("config-file"):
         raise CommandError("The -config-file flag is required")
     try:
-        configuration = json.loads(read_file(args.text("config-file"), "Error reading config file"))
+        configuration = parse_json(read_file(args.text("config-file"), "Error reading config file"))
     except ValueError as error:
         raise CommandError(f"Error parsing config file: {error}") from None
     if not isinstance(configuration, dict):

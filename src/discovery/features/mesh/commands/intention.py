@@ -1,7 +1,6 @@
 """`intention`: intentions, which allow or deny connections between services."""
 
 import datetime
-import json
 import sys
 from collections.abc import Sequence
 from typing import Any, Final
@@ -12,7 +11,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json, print_result
-from discovery.cli.values import read_file
+from discovery.cli.values import parse_json, read_file
 from discovery.model.go_text import format_fields
 from discovery.model.naming import match_names
 
@@ -106,7 +105,7 @@ def _parse_arguments(args: Arguments) -> dict[str, Any]:
 
 def _read_intention(name: str) -> dict[str, Any]:
     try:
-        intention = json.loads(read_file(name, "Error"))
+        intention = parse_json(read_file(name, "Error"))
     except ValueError as error:
         raise CommandError(f"Error: {name}: {error}") from None
     required = ("SourceName", "DestinationName", "Action")
