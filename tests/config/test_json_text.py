@@ -63,8 +63,9 @@ def test_json_syntax_errors_are_reported(text: str, expected_error: str) -> None
     assert read_error(text) == f"failed to parse f: {expected_error}"
 
 
-def test_number_with_too_many_digits_is_refused() -> None:
-    assert read_error('{"a": ' + "9" * 5000 + "}").startswith("failed to parse f: ")
+@pytest.mark.parametrize("digits", [65, 400, 5000])
+def test_number_with_too_many_digits_is_refused(digits: int) -> None:
+    assert read_error('{"a": ' + "9" * digits + "}").startswith("failed to parse f: ")
 
 
 def test_lone_surrogates_are_replaced() -> None:

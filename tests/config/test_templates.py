@@ -160,7 +160,8 @@ def test_templates_are_replaced_within_text(text: str, found: str) -> None:
         ("(1", "the parentheses do not match"),
         ("(index . 0).Color", "an interface has no field Color"),
         ("index . 12", "index 12 is out of range"),
-        pytest.param("0x" + "f" * 5000, "a number may have at most 64 bits", id="huge number"),
+        pytest.param("0x" + "f" * 5000, "invalid syntax at 0xf", id="huge number"),
+        pytest.param(f'GetAllInterfaces | math "mask" "{"9" * 5000}"', 'math "mask" cannot use', id="huge mask"),
         pytest.param("(" * 1000, "the template is nested more than 50 levels deep", id="nested"),
     ],
 )

@@ -12,7 +12,7 @@ import msgspec
 
 from discovery.model import service_rules
 from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.go_text import parse_bool
+from discovery.model.go_text import parse_bool, parse_int
 from discovery.model.hcl import Array, Entry, Node, Scalar, Table
 from discovery.model.naming import go_name
 from discovery.model.value_types import LISTS, ValueType
@@ -68,7 +68,7 @@ def parse_value(value_type: ValueType, text: str) -> object:
         case ValueType.BOOL:
             return parse_bool(text)
         case ValueType.INT:
-            return int(text, 0)
+            return parse_int(text)
         case ValueType.DURATION:
             return Duration.parse(text).seconds
         case _:

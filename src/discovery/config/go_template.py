@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, get_origin
 
+from discovery.model.go_text import parse_int
+
 Functions: TypeAlias = Mapping[str, Callable[..., object]]
 """Functions by name. Arguments are checked against the type hints `str`, `int` and `list`."""
 _FieldReader: TypeAlias = Callable[[object], Mapping[str, object]]
@@ -157,14 +159,9 @@ class _Parser:
         try:
             if token[0] in '"`':
                 return _Operand(token[1:-1] if token[0] == "`" else ast.literal_eval(token))
-            if token in _CONSTANTS:
-                return _Operand(_CONSTANTS[token])
-            number = int(token, 0)
+            return _Operand(_CONSTANTS[token] if token in _CONSTANTS else parse_int(token))
         except (ValueError, SyntaxError):
             raise TemplateError(f"invalid syntax at {token}") from None
-        if number.bit_length() > 64:
-            raise TemplateError(f"a number may have at most 64 bits, but {token} has more")
-        return _Operand(number)
 
 
 # --- Interpreter ----------------------------------------------------------------------------------------------------

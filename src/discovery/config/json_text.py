@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from discovery.model.go_text import clean_text
-from discovery.model.hcl import Array, Entry, Node, Scalar, Table
+from discovery.model.hcl import MAX_DIGITS, Array, Entry, Node, Scalar, Table
 
 from .secrets import hide_in_syntax_error
 from .tree import ConfigError, NestedTooDeeply, check_depth, format_location
@@ -102,4 +102,7 @@ class _Reader:
             here = format_location(self._name, self._text, start)
             message = hide_in_syntax_error(f"{self._text[start : self._position]} is not a JSON number", self._text, start)
             raise ConfigError(f"failed to parse {self._name}: {message} ({here})")
+        if isinstance(value, int) and abs(value) >= 10**MAX_DIGITS:
+            here = format_location(self._name, self._text, start)
+            raise ConfigError(f"failed to parse {self._name}: this number has too many digits ({here})")
         return clean_text(value) if isinstance(value, str) else value

@@ -324,7 +324,8 @@ def _remove_duplicates(name: str, interfaces: Interfaces) -> Interfaces:
 
 
 def _calculate(operation: str, value: str, interfaces: Interfaces) -> Interfaces:
-    pattern = _choose({"address": r"[+-]\d+", "network": r"[+-]\d+", "mask": r"\d+"}, operation, "operation")
+    # The number of all IPv6 addresses has 39 digits.
+    pattern = _choose({"address": r"[+-]\d{1,39}", "network": r"[+-]\d{1,39}", "mask": r"\d{1,39}"}, operation, "operation")
     if not re.fullmatch(pattern, value):
         raise TemplateError(f'math "{operation}" cannot use "{value}"; address and network need a sign, mask has none')
     return [_calculate_one(operation.lower(), int(value), interface) for interface in interfaces]

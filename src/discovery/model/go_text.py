@@ -19,6 +19,17 @@ def parse_bool(text: str) -> bool:
     raise ValueError(f"strconv.ParseBool: parsing {go_quote(text)}: invalid syntax")
 
 
+def parse_int(text: str, base: int = 0) -> int:
+    """Return the whole number in `text`. With the base 0, a prefix such as `0x` chooses the base. Raises `ValueError`.
+
+    As in Go, the number may have at most 64 bits. Python refuses to print much larger ones, or to convert them to a float.
+    """
+    number = int(text, base)
+    if number.bit_length() > 64:
+        raise ValueError(f"the number {text} has more than 64 bits")
+    return number
+
+
 def clean_text(text: str) -> str:
     """Replace lone surrogates by U+FFFD, as Go's JSON decoder does."""
     return text if text.isascii() else _SURROGATE.sub("\ufffd", text)

@@ -29,7 +29,8 @@ from .go_text import clean_text
 _ESCAPES: Final = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\", '"': '"'}
 _CODE_POINTS: Final = {"u": 4, "U": 8, "x": 2}
 _OCTAL_DIGITS: Final = 3
-_MAX_DIGITS: Final = 64
+MAX_DIGITS: Final = 64
+"""Maximum length of a whole number. Python refuses to print much larger ones, or to convert them to a float."""
 _BOM: Final = "\ufeff"
 _VALUE_PREFIXES: Final = ("EQUAL", "LEFTBRACKET")
 _CLOSING_BRACKETS: Final = {"{": "}", "[": "]"}
@@ -149,8 +150,8 @@ class Lexer(PyhclLexer):  # type: ignore[misc]
 
 
 def _read_integer(token: Any, base: int) -> int:
-    """Return the value of a token. Its size is limited in every base, because Python refuses to print very large numbers."""
-    if len(token.value.lstrip("-")) > _MAX_DIGITS or abs(value := int(token.value, base)) >= 10**_MAX_DIGITS:
+    """Return the value of a token. Its size is limited in every base. Raises `SyntaxFault`."""
+    if len(token.value.lstrip("-")) > MAX_DIGITS or abs(value := int(token.value, base)) >= 10**MAX_DIGITS:
         raise SyntaxFault(token.lexpos, "this number has too many digits")
     return value
 

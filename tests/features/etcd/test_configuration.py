@@ -131,6 +131,7 @@ def test_other_sources_override_the_file_and_unknown_keys_warn(tmp_path: Path) -
         ("ETCD_NAME=a", "expected YAML"),
         ("a: [", "failed to parse"),
         ("max-txn-ops: many", r"max-txn-ops: expected a whole number.*etcd.conf:1:14"),
+        pytest.param("election-timeout: " + "9" * 400, "election-timeout: .* has more than 64 bits", id="huge number"),
         ("heartbeat-interval: 500", "at least 5 times"),
         ("initial-cluster: a=http://localhost:2380", "expected the entry default="),
         ("listen-peer-urls: https://localhost:2380", "peer-cert-file is missing"),

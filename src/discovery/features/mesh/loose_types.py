@@ -13,7 +13,7 @@ import msgspec
 
 from discovery.http.request.json_body import DecodeError, FieldRules, find_field_types, unwrap_optional
 from discovery.model.duration import Duration
-from discovery.model.go_text import parse_bool
+from discovery.model.go_text import parse_bool, parse_int
 
 _ALIASES: Final = {"peer_name": "peer", "tls_min_version": "min_version", "tls_max_version": "max_version"}
 """Other names that Consul accepts for a field."""
@@ -86,7 +86,7 @@ def _to_integer(value: Any) -> Any:
     if type(value) is not str:
         return value
     try:
-        return int(value, 0)
+        return parse_int(value)
     except ValueError:
         return value
 

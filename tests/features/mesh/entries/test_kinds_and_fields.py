@@ -76,3 +76,9 @@ def test_invalid_newer_field_is_refused(kind: str, fields: dict[str, Any], probl
     with pytest.raises(RequestFailed) as error:
         read(kind, fields)
     assert problem in error.value.text
+
+
+@pytest.mark.parametrize("number", ["0x" + "f" * 5000, "-0o" + "7" * 5000, "-" + "9" * 30], ids=["hex", "octal", "decimal"])
+def test_text_with_a_number_of_more_than_64_bits_is_refused(number: str) -> None:
+    with pytest.raises(DecodeError, match="MaxInboundConnections"):
+        read("service-defaults", {"MaxInboundConnections": number})

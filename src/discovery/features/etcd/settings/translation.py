@@ -9,7 +9,7 @@ from discovery.config.merge import COMMAND_LINE
 from discovery.config.tls import CIPHER_SUITE
 from discovery.features.etcd.validation import RANGES
 from discovery.model.duration import Duration
-from discovery.model.go_text import parse_bool
+from discovery.model.go_text import parse_bool, parse_int
 from discovery.model.urls import uses_tls
 
 from .file import read_file
@@ -101,9 +101,9 @@ def _read_value(values: Values, name: str, kind: Kind) -> object:
         case Kind.NUMBER:
             if not is_number:
                 raise ValueError(f'expected a whole number, got "{text}"')
-            return int(text)
+            return parse_int(text, 10)
         case _:
-            return max(0.0, int(text) / _UNITS_PER_SECOND[kind] if is_number else Duration.parse(text).seconds)
+            return max(0.0, parse_int(text, 10) / _UNITS_PER_SECOND[kind] if is_number else Duration.parse(text).seconds)
 
 
 def _limit(values: Values, name: str, number: int, least: int, most: int) -> int | None:
