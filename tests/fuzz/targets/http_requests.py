@@ -32,6 +32,7 @@ from tests.http.fakes import FakeAgent, FakeDelegate, FakeMetrics, FakeServices
 
 _LONGEST_QUERY_SECONDS: Final = 0.01
 _MAX_LINE_BYTES: Final = 64 * 1024
+_REFUSAL: Final = b"HTTP/1.1 400 Bad Request"
 _TARGETS: Final = re.compile(rb" [^ \r\n]+ +HTTP/")
 _VARIABLE_PARTS: Final = re.compile(
     rb"HTTP/1\.1 100 Continue\r\n\r\n|(?<= 400 Bad Request)(?s:.*)|\r\n(?:Date|X-Consul-LastContact): [^\r]*"
@@ -89,7 +90,13 @@ def _check(data: bytes) -> None:
     assert _server.exchange([data]) == (response, writes), "the cached response differs"
     middle = max(1, len(data) // 2)
     packets = [packet for packet in (data[:1], data[1:middle], data[middle:]) if packet]
-    assert _server.exchange(packets) == (response, writes), "the division changes the response"
+    divided_response, divided_writes = _server.exchange(packets)
+    if b"100-continue" in data.lower() and response.endswith(_REFUSAL):
+        # The handler of such a request starts before the body arrives. It may respond before a fault of the body is seen.
+        assert divided_response.startswith(response.removesuffix(_REFUSAL)), "the division changes an earlier response"
+    else:
+        assert divided_response == response, "the division changes the response"
+    assert divided_writes == writes, "the division changes the writes"
     # The agent accepts raw bytes in a target, as Consul does, and aiohttp's parser does not. They never delimit a request.
     bodies = map(_to_ascii, _read_bodies(_TARGETS.sub(lambda target: _to_ascii(target[0]), data)))
     assert all(_to_ascii(write.dir_ent.value or b"") in bodies for write in writes), (
