@@ -122,8 +122,9 @@ async def test_root_path_returns_agent_name(api: ApiHarness) -> None:
     assert (await api.get("/")).text == "Consul Agent"
 
 
-async def test_request_target_may_be_complete_url(api: ApiHarness) -> None:
-    assert (await api.get("http://test/v1/status/leader")).json() == "127.0.0.1:8300"
+@pytest.mark.parametrize("start", ["http://test", "HTTPS://a_b:", "http://user:p%2F@10.0.0.1:65535", "http://[fe80::1%25eth0]:1"])
+async def test_request_target_may_be_complete_url(api: ApiHarness, start: str) -> None:
+    assert (await api.get(f"{start}/v1/status/leader")).json() == "127.0.0.1:8300"
 
 
 @pytest.mark.parametrize("start", ["http://test?", "http://test:8500?a=", "http://[::1]?a=http://test"])

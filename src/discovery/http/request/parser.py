@@ -10,10 +10,10 @@ The lines of the headers are often the same in many requests. They are parsed on
 import functools
 import re
 from collections.abc import Iterator
+from ipaddress import IPv6Address
 from itertools import islice
 from types import SimpleNamespace
 from typing import Final
-from urllib.parse import urlsplit
 
 from httptools import HttpParserError, HttpParserInvalidMethodError, HttpParserUpgrade, HttpRequestParser
 from multidict import CIMultiDict, CIMultiDictProxy
@@ -35,6 +35,10 @@ _END_OF_HEAD: Final = b"\r\n\r\n"
 _NOT_ASCII: Final = re.compile(rb"[\x80-\xff]")
 _HOST: Final = re.compile(r"[A-Za-z0-9._~!$&'()*+,;=%:\[\]-]*")
 """Characters of a host and its port (RFC 9112, section 3.2). As in Go, their order is not checked."""
+_URL_START: Final = re.compile(
+    r"[A-Za-z]+://(?:[^/?\[\]]*@)?(?:\[(?P<ipv6>[^/?\]]+)\]|[^/?@:\[\]]+)(?::(?P<port>\d{0,5}))?(?:[/?]|$)"
+)
+"""Scheme, user, host and port of a URL. What `urlsplit` accepts here depends on the patch release of Python."""
 _MAX_ENDS: Final = 2048
 """Maximum number of places (empty lines) that one call of `ChunkedBody.decode` tests for the end of a chunked body."""
 _SINGLE_HEADERS: Final = frozenset({"content-length", "transfer-encoding", "host", "origin"})
@@ -131,12 +135,14 @@ def _is_complete_url(target: str) -> bool:
 
     llhttp checks only the characters of a target. It accepts `http://a:x/`, and any text after `*`.
     """
+    url = _URL_START.match(target)
+    if url is None or int(url["port"] or 0) > 65535:
+        return False
     try:
-        url = urlsplit(target)
-        host, _port = url.hostname, url.port
+        IPv6Address(url["ipv6"] or "::")
     except ValueError:
         return False
-    return host is not None
+    return True
 
 
 def _describe(error: HttpParserError | HttpParserUpgrade) -> MalformedRequest:
