@@ -118,7 +118,9 @@ def test_repeated_intent_is_forwarded_once(status: NodeState) -> None:
         rig.receive_serf(intent)
     assert take_sent_user_messages(rig).count(serf_messages.encode(intent)) == rig.swim.retransmit_limit()
     rig.receive_serf(intent, LeaveIntent(8, "n2"))
-    assert take_sent_user_messages(rig) == []
+    # By now, a live member has been leaving for so long that it is asked to refute the intent.
+    expected = [serf_messages.encode(LeaveIntent(10, "n2"))] if status is NodeState.ALIVE else []
+    assert take_sent_user_messages(rig) == expected
 
 
 def test_intent_about_unknown_node_applies_when_it_joins() -> None:

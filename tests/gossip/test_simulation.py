@@ -2,7 +2,9 @@
 
 import pytest
 
+from discovery.gossip import serf_messages
 from discovery.gossip.events import MemberFailed, MemberJoined, MemberLeft, MemberStatus, UserEvent
+from discovery.gossip.serf_messages import SerfState
 from discovery.gossip.suspicion import suspicion_timeout
 from discovery.gossip.timing import LAN, LOCAL, Timing
 
@@ -202,6 +204,23 @@ def test_member_can_rejoin_after_leave() -> None:
     assert pool.run_until(lambda: have_converged(all_peers, all_peers), 10)
     pool.run(60)
     assert have_converged(all_peers, all_peers)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_live_member_does_not_stay_leaving_after_an_outdated_report(seed: int) -> None:
+    """A peer that has missed the return of a member reports it as left, with the time of its newest join intent."""
+    pool = SimulatedPool(seed)
+    peers = pool.start_cluster(5)
+    pool.run(60)
+    misled, returned = peers[:2]
+    time = 1000
+    report = SerfState(l_time=time + 1, status_l_times={returned.name: time}, left_members=[returned.name])
+    misled.core.merge_state(serf_messages.encode(report), pool.now, skip_events=False)
+    assert misled.statuses()[returned.name] is MemberStatus.LEAVING
+    assert pool.run_until(lambda: have_converged(peers, peers), 35)
+    pool.crash(returned)
+    pool.run(60)
+    assert misled.statuses()[returned.name] is MemberStatus.FAILED
 
 
 def test_idle_cluster_sends_only_probes() -> None:

@@ -225,6 +225,8 @@ class Serf:
 
         Push/pulls list them, because another member may have missed that intent.
         """
+        self._leaving: set[str] = set()
+        """Names of the members that were leaving at the last call of `_check_leaving_members`."""
         self._events: list[Event] = []
         self._protection = protection
         self._queries = Queries(self, protection, self._timers, rng, options.timing.gossip_interval)
@@ -842,6 +844,22 @@ class Serf:
             {name: intent for name, intent in intents.items() if now - intent.received_at <= _INTENT_LIFETIME}
             for intents in (self._recent_intents, self._pruned)
         )
+        self._check_leaving_members()
+
+    def _check_leaving_members(self) -> None:
+        """Send each member that has been leaving for too long its leave intent, so that it refutes the intent if it stays.
+
+        A leave takes a few seconds. But a node that has missed the return of a member still reports it as left in its push/pulls.
+        The receiver then marks the live member as leaving. It tells no other node, so the member would never learn of this.
+        """
+        earlier, self._leaving = self._leaving, set()
+        for member in self._members.values():
+            if member.status is MemberStatus.LEAVING and member.name != self._options.name:
+                self._leaving.add(member.name)
+                if member.name in earlier:
+                    # Consul refutes only an intent that is newer than its own status time, which may equal ours.
+                    intent = LeaveIntent(member.status_ltime + 1, member.name)
+                    self.send(serf_messages.encode(intent), member.address, member.name)
 
     def _erase(self, member: _MemberState) -> None:
         if self._members.get(member.name) is member:
