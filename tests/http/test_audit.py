@@ -60,6 +60,12 @@ async def test_secret_is_hidden_in_a_path_that_is_redirected(audited: AuditedApi
     assert audited.payload()["request"]["endpoint"] == f"{start.removeprefix('http://test')}<hidden>"
 
 
+async def test_hiding_a_short_secret_does_not_multiply_the_length_of_a_path(audited: AuditedApi) -> None:
+    rest = "z" * 1000
+    await audited.api.get(f"/v1/acl//info/z/{rest}")
+    assert audited.payload()["request"]["endpoint"] == f"/v1/acl//info/<hidden>/{rest}"
+
+
 async def test_repeated_reads_are_recorded(audited: AuditedApi) -> None:
     for _ in range(3):
         await audited.api.get("/v1/status/leader")

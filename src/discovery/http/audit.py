@@ -126,7 +126,7 @@ def _hide_secrets(target: str) -> str:
             path = path.partition(prefix)[0] + prefix + _HIDDEN
         elif secret := clean_path(path).partition(prefix)[2].partition("/")[0]:
             # The agent redirects a path such as `/v1/acl//info/SECRET` to its clean form, so a client may really use it.
-            path = path.replace(secret, _HIDDEN)
+            path = path.replace(secret, _HIDDEN, 1)
     # Requests with another separator or spelling are refused, but their secrets are real.
     pairs = parse_qsl(re.sub("(?i);(?=token=)", "&", query), keep_blank_values=True)
     hidden = urlencode([(name, _HIDDEN if name.lower() in _SECRET_PARAMS else value) for name, value in pairs], safe="<>")
