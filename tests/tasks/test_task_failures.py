@@ -154,7 +154,7 @@ async def test_ttl_check_whose_report_cannot_be_published_becomes_critical(event
 class Broken:
     """Stands for the checks of an agent, or for its delegate."""
 
-    has_service = call = raise_error
+    has_service = checks_of = call = raise_error
 
     def watch(self, *_: object) -> Callable[[], None]:
         return lambda: None
@@ -162,21 +162,15 @@ class Broken:
 
 async def test_local_alias_becomes_critical(events: Events) -> None:
     published: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
-    alias.LocalAlias("web", "alias", cast(Any, Broken()), 100, lambda *result: published.put_nowait(result)).start()
+    check = alias.Alias("alias", "web", lambda *result: published.put_nowait(result))
+    alias.LocalAliases(cast(Any, Broken())).create_runner(check).start()
     assert await take(published) == FAILED
 
 
 async def test_remote_alias_becomes_critical_and_keeps_running(events: Events) -> None:
     published: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
-    check = alias.RemoteAlias(
-        "web",
-        "other",
-        datacenter="dc1",
-        token=str,
-        delegate=cast(Any, Broken()),
-        publish=lambda status, output: published.put_nowait((status, output)),
-        spawn=start_task,
-    )
+    aliases = alias.RemoteAliases("dc1", str, cast(Any, Broken()), start_task)
+    check = aliases.create_runner(alias.Alias("", "web", lambda *result: published.put_nowait(result)), "other", "")
     check.start()
     assert [await take(published), await take(published)] == [FAILED, FAILED]
     check.stop()

@@ -1,7 +1,7 @@
 """Tables of the agent's services and checks, with notification of changes."""
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 import msgspec
 
@@ -54,9 +54,8 @@ class Registry:
         """Return the IDs of a service's checks. With an empty `service_id`, return those of the node."""
         return self._check_ids.get(service_id, frozenset())
 
-    def relevant_checks(self, service_id: str) -> Iterable[HealthCheck]:
-        """Return the checks of the service and those of the node."""
-        return [self.checks[check_id].check for check_id in (*self.check_ids_of(service_id), *self.check_ids_of(""))]
+    def checks_of(self, service_id: str) -> list[HealthCheck]:
+        return [self.checks[check_id].check for check_id in self.check_ids_of(service_id)]
 
     def health_checks(self) -> Mapping[str, HealthCheck]:
         return _HealthChecks(self.checks)

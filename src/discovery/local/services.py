@@ -45,6 +45,7 @@ from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .central_config import CentralConfig
+from .checks.alias import LocalAliases, RemoteAliases
 from .checks.factory import CheckEnvironment, create_probe, create_runner
 from .checks.periodic import Periodic
 from .checks.result import Probe
@@ -127,6 +128,10 @@ class LocalState:
         self._refused: FoldedDict[None] = FoldedDict()
         self._wall = wall_clock
         self._tasks = BackgroundTasks()
+        self._local_aliases = LocalAliases(self._registry)
+        self._remote_aliases = RemoteAliases(
+            settings.datacenter, lambda: self._settings.tokens.default, delegate, self._tasks.spawn
+        )
         self._data_dir = data_dir
         self.has_central_config = settings.enable_central_service_config
         self._central_config: CentralConfig | None = None
@@ -517,11 +522,9 @@ class LocalState:
     def _create_environment(self) -> CheckEnvironment:
         return CheckEnvironment(
             node_name=self._settings.node_name,
-            datacenter=self._settings.datacenter,
             output_limit=self._settings.check_output_max_size,
-            checks=self._registry,
-            delegate=self._delegate,
-            tokens=self._settings.tokens,
+            local_aliases=self._local_aliases,
+            remote_aliases=self._remote_aliases,
             rng=self._rng,
             tls=lambda: self._settings.check_tls,
             spawn=self._tasks.spawn,

@@ -9,9 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.acl.settings import TokenSlots
 from discovery.model.definitions import CheckSpec, get_check_type
-from discovery.model.delegate import Delegate
 from discovery.model.duration import Duration
 from discovery.model.identifiers import fold
 from discovery.tasks import is_loaded, load_module
@@ -19,7 +17,7 @@ from discovery.tasks import is_loaded, load_module
 from ..definitions import is_script
 from ..entries import Runner
 from ..sidecar import LISTENING_CHECK_NAME
-from .alias import Checks, LocalAlias, RemoteAlias
+from .alias import Alias, LocalAliases, RemoteAliases
 from .damping import Damping
 from .periodic import Periodic, Schedule
 from .ports import TcpProbe, UdpProbe
@@ -45,14 +43,12 @@ _SCRIPT_TIMEOUT: Final = Duration.from_seconds(30)
 
 
 class CheckEnvironment(msgspec.Struct):
-    """Shared objects and settings of all checks. `delegate` reads the catalog for aliases of other nodes."""
+    """Shared objects and settings of all checks."""
 
     node_name: str
-    datacenter: str
     output_limit: int
-    checks: Checks
-    delegate: Delegate
-    tokens: TokenSlots
+    local_aliases: LocalAliases
+    remote_aliases: RemoteAliases
     rng: random.Random
     tls: Callable[[], TlsContexts]
     """Returns the current TLS contexts, which a reload replaces."""
@@ -185,15 +181,14 @@ def _find_output_limit(spec: CheckSpec, environment: CheckEnvironment) -> int:
 
 def _create_alias(spec: CheckSpec, limit: int, publish: Publish, environment: CheckEnvironment) -> Runner:
     is_local = fold(spec.alias_node) in ("", fold(environment.node_name))
-    if is_local and environment.may_read_locally():
-        return LocalAlias(spec.alias_service, spec.check_id, environment.checks, limit, publish, environment.may_read_locally)
-    return RemoteAlias(
-        spec.alias_service,
-        spec.alias_node or environment.node_name,
-        own_id=spec.check_id if is_local else "",
-        datacenter=environment.datacenter,
-        token=lambda: spec.token or environment.tokens.default,
-        delegate=environment.delegate,
+    alias = Alias(
+        check_id=spec.check_id if is_local else "",
+        target=spec.alias_service,
         publish=lambda status, output: publish(status, output[:limit]),
-        spawn=environment.spawn,
+        name=spec.name,
+        service_id=spec.service_id,
+        may_read=environment.may_read_locally,
     )
+    if is_local and environment.may_read_locally():
+        return environment.local_aliases.create_runner(alias)
+    return environment.remote_aliases.create_runner(alias, spec.alias_node or environment.node_name, spec.token)
