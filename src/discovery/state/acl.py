@@ -187,6 +187,7 @@ class AccessControl:
         index = len(self._changes.journal)
         for accessor in command.tokens:
             self._delete_token(accessor)
+            yield
         self._remove(self.policies, command.policies, POLICIES, _DELETIONS)
         self._remove(self.roles, command.roles, ROLES, _DELETIONS)
         self._remove(self.binding_rules, command.binding_rules, BINDING_RULES)
@@ -209,8 +210,10 @@ class AccessControl:
         method = self.auth_methods.rows.get(key)
         if method is None:
             return
-        rules = [rule.id for rule in self.binding_rules.rows.values() if fold(rule.auth_method) == key]
-        self._remove(self.binding_rules, rules, BINDING_RULES)
+        for rule in list(self.binding_rules.rows.values()):
+            if fold(rule.auth_method) == key:
+                self._remove(self.binding_rules, (rule.id,), BINDING_RULES)
+            yield
         for position, token in enumerate(list(self.tokens.rows.values())):
             if token.auth_method and fold(token.auth_method) == key:
                 self._delete_token(token.accessor)

@@ -57,6 +57,8 @@ _STANDARD_STATUSES: Final = frozenset({PASSING, WARNING, CRITICAL})
 A client may use any other text as a status. The topic of such a status is deleted when no check has the status any more.
 """
 
+_CHECKS_PER_STEP: Final = 8
+
 MIN_ID_PREFIX: Final = 2
 """Minimum length of an id prefix that can be used to look up a node."""
 
@@ -130,34 +132,22 @@ class Catalog:
 
     # --- Registration -------------------------------------------------------------------------------------------------
 
-    def register(self, request: RegisterRequest) -> None:
+    def register(self, request: RegisterRequest) -> Steps[None]:
         """Register a node with its service and checks. Rows that stay the same keep their index."""
-        self._register_node_and_service(request)
-        for check in _list_checks(request):
-            self._register_check(request.node, check)
-
-    def register_in_steps(self, request: RegisterRequest) -> Steps[None]:
-        """Register a node like `register`, but yield after each check. This is for requests with very many checks."""
-        self._register_node_and_service(request)
-        for check in _list_checks(request):
-            self._register_check(request.node, check)
-            yield
-
-    def _register_node_and_service(self, request: RegisterRequest) -> None:
         service = validate_service(request.service) if request.service is not None else None
         if needs_transaction(service):
             raise InvalidRequest(format_errors([f"Port must be non-zero for a {API_GATEWAY}"]))
-        self._register_node(request)
+        existing = self.find_node(request.node)
+        if existing is None or not request.skip_node_update:
+            with error_context("failed inserting node: "):
+                yield from self.put_node(_build_node(request, existing))
         if service is not None:
             with error_context("failed inserting service: "):
                 self.put_service(request.node, service)
-
-    def _register_node(self, request: RegisterRequest) -> None:
-        existing = self.find_node(request.node)
-        if existing is not None and request.skip_node_update:
-            return
-        with error_context("failed inserting node: "):
-            self.put_node(_build_node(request, existing))
+        for position, check in enumerate(_list_checks(request), 1):
+            self._register_check(request.node, check)
+            if position % _CHECKS_PER_STEP == 0:
+                yield
 
     def changes_node(self, request: RegisterRequest) -> bool:
         """Return whether a registration creates or changes its node."""
@@ -176,24 +166,36 @@ class Catalog:
 
     def deregister(self, request: DeregisterRequest) -> Steps[None]:
         if request.service_id:
-            self.remove_service(request.node, request.service_id)
+            yield from self.remove_service(request.node, request.service_id)
         elif request.check_id:
             self.remove_check(request.node, request.check_id)
         else:
-            yield from self._remove_node(request.node)
+            yield from self.remove_node(request.node)
 
     def destroy_ended_sessions(self) -> Steps[None]:
         """Destroy the sessions whose checks became critical or were removed. Call it after each operation that changes checks."""
         return self._sessions.destroy_ended()
 
+    def touch_changed_nodes(self) -> Steps[None]:
+        """Mark the services on each node as changed whose row or node checks have changed. Call it at the end of a command.
+
+        So a command visits the instances of a node once, however many of the node's checks it changes. An instance that the
+        command has removed in the meantime needs no visit, because its removal has marked its service.
+        """
+        nodes = self._changes.changed_nodes
+        while nodes:
+            for key in self.services.by_node[nodes.popitem()[0]]:
+                self._touch_instance(key)
+                yield
+
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
-    def put_node(self, node: Node) -> None:
+    def put_node(self, node: Node) -> Steps[None]:
         """Insert or update a node. If the id exists under a different name, rename the node, which removes its services."""
         existing = self.nodes.find_by_id(node.id) if node.id else None
         if existing is not None and fold(existing.node) != fold(node.node):
             self._require_free_name(node, f'Error while renaming Node ID: "{node.id}" ({node.address})', may_adopt=False)
-            self.remove_node(existing.node)
+            yield from self.remove_node(existing.node)
         elif existing is None:
             if node.id:
                 self._require_free_name(node, f'Error while renaming Node ID: "{node.id}"', may_adopt=True)
@@ -220,7 +222,7 @@ class Catalog:
             self._topics.touch(node_topic(new_id))
         if new_id and new_id != old_id:
             self._topics.touch(node_id_prefix_topic(new_id[:MIN_ID_PREFIX]))
-        self._touch_node_services(key)
+        self._changes.changed_nodes[key] = None
 
     def _delete_id_topic(self, node_id: str) -> None:
         self._topics.delete(node_topic(node_id))
@@ -240,23 +242,19 @@ class Catalog:
             reserved = f"Node name {node.node} is reserved by node {holder.id} with name {holder.node} ({holder.address})"
             raise InvalidRequest(f"{problem}: {reserved}")
 
-    def remove_node(self, name: str) -> None:
+    def remove_node(self, name: str) -> Steps[None]:
         """Remove a node with its services, checks, sessions and coordinates. Do nothing if it does not exist."""
-        for _ in self._remove_node(name):
-            pass
-
-    def _remove_node(self, name: str) -> Steps[None]:
         key = fold(name)
         node = self.nodes.rows.get(key)
         if node is None:
             return
         for service_key in tuple(self.services.by_node[key]):
-            self._remove_service(service_key)
+            yield from self._remove_service(service_key)
             yield
         for check_key in tuple(self.checks.by_node[key]):
             self._remove_check(check_key)
             yield
-        self._coordinates.remove_node(key)
+        yield from self._coordinates.remove_node(key)
         self.nodes.remove(key)
         self._topics.touch(NODES)
         self._topics.delete(node_topic(key))
@@ -286,14 +284,15 @@ class Catalog:
         self.services.put(key, replace(service, modify_index=index) if modified != index else service)
         self._touch_changed_service(key[0], *((existing,) if existing is not None else ()), service)
 
-    def remove_service(self, node: str, service_id: str) -> None:
+    def remove_service(self, node: str, service_id: str) -> Steps[None]:
         key = (fold(node), fold(service_id))
         if key in self.services.rows:
-            self._remove_service(key)
+            yield from self._remove_service(key)
 
-    def _remove_service(self, key: Key) -> None:
+    def _remove_service(self, key: Key) -> Steps[None]:
         for check_key in tuple(self.checks.by_instance[key]):
             self._remove_check(check_key)
+            yield
         service = self.services.rows[key]
         self.services.remove(key)
         self._touch_changed_service(key[0], service)
@@ -413,13 +412,9 @@ class Catalog:
         if check.service_id:
             self._touch_instance((node, fold(check.service_id)))
         else:
-            self._touch_node_services(node)
+            self._changes.changed_nodes[node] = None
         if name := fold(check.service_name):
             self._touch_or_delete(service_checks_topic(name), exists=bool(self.checks.by_service[name]))
-
-    def _touch_node_services(self, node: str) -> None:
-        for key in self.services.by_node[node]:
-            self._touch_instance(key)
 
     def _touch_instance(self, key: Key) -> None:
         """Mark the service of an instance as changed, because the instance's node or one of its checks has changed.

@@ -8,7 +8,7 @@ from discovery.model.query import QueryResult, Topic
 from discovery.model.records import Coordinate, NodeCoordinate
 
 from .chunks import Chunks, sort_in_chunks
-from .tables import Changes, Index, Table, Topics
+from .tables import Changes, Index, Steps, Table, Topics
 
 COORDINATES: Final = ("coordinates",)
 
@@ -37,11 +37,12 @@ class Coordinates:
                 self.table.put(key, row)
                 self._topics.touch(COORDINATES, coordinate_topic(key[0]))
 
-    def remove_node(self, node: str) -> None:
+    def remove_node(self, node: str) -> Steps[None]:
         """Remove the coordinates of a node that has left the catalog. `node` is its name in lower case."""
         keys = sorted(self._by_node[node])
         for key in keys:
             self.table.remove(key)
+            yield
         if keys:
             self._topics.touch(COORDINATES)
             self._topics.delete(coordinate_topic(node))

@@ -243,6 +243,7 @@ class KVStore:
         """Unlock the keys of a destroyed session, or delete them if its behavior is `delete`. Record their lock-delay."""
         for key in sorted(self._locks.get(session.id, ())):
             if self.owner is not None and self.owner.defers_release(key, session):
+                yield
                 continue
             if session.behavior == "delete":
                 self.delete(key)

@@ -1,9 +1,10 @@
 """Summaries of the services for the UI: their nodes and tags, and the numbers of their instances and checks.
 
-The counts of checks are updated with every change. The rest of a summary is built again on the first read after its service has
-changed. So a read need not visit the whole catalog.
+A summary is built again on the first read after its service has changed, so a read need not visit the whole catalog. A change
+only marks what is outdated. It must not visit the checks of an instance or the instances of a node, because it cannot pause.
 """
 
+from collections import Counter
 from collections.abc import Iterable
 
 from discovery.model.identifiers import fold
@@ -30,8 +31,8 @@ class ServiceSummaries:
         self._nodes = nodes
         self._services = services
         self._checks = checks
-        self._check_counts: dict[str, dict[str, int]] = {}
-        """Number of checks by service name and status. The checks of a node count once for each of its instances."""
+        self._changed_nodes: dict[str, None] = {}
+        """Nodes whose name or node checks have changed. The summaries of their services are outdated, even if they exist."""
         self._tags: dict[str, list[str]] = {}
         """Sorted tags of the services whose tags have not changed since they were read."""
         self._built: dict[str, ServiceSummary] = {}
@@ -43,9 +44,10 @@ class ServiceSummaries:
     # --- Changes ------------------------------------------------------------------------------------------------------
 
     def _on_node_change(self, name: str, old: Node | None, new: Node | None) -> None:
-        if old is not None and new is not None and old.node != new.node:
-            for key in self._services.by_node[name]:
-                self._built.pop(self._services.rows[key].service, None)
+        if new is None:
+            self._changed_nodes.pop(name, None)
+        elif old is not None and old.node != new.node:
+            self._changed_nodes[name] = None
 
     def _on_service_change(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
         old_name, new_name = old.service if old is not None else "", new.service if new is not None else ""
@@ -54,53 +56,29 @@ class ServiceSummaries:
         if old is None or new is None or old_name != new_name or old.tags != new.tags:
             self._tags.pop(old_name, None)
             self._tags.pop(new_name, None)
-        if old_name == new_name:
-            return
-        by_instance, rows = self._checks.by_instance, self._checks.rows
-        for check_key in (*by_instance[(key[0], "")], *by_instance[key]):
-            if old_name:
-                self._count(old_name, rows[check_key].status, -1)
-            if new_name:
-                self._count(new_name, rows[check_key].status, 1)
 
     def _on_check_change(self, key: Key, old: HealthCheck | None, new: HealthCheck | None) -> None:
         if old is not None and new is not None and old.status == new.status and old.service_id == new.service_id:
             return
-        if old is not None:
-            self._count_check(key[0], old, -1)
-        if new is not None:
-            self._count_check(key[0], new, 1)
-
-    def _count_check(self, node: str, check: HealthCheck, change: int) -> None:
-        """Add `change` (1 or -1) to the number of checks with this check's status, for each service that the check affects.
-
-        A node check counts once for each instance on the node.
-        """
-        rows = self._services.rows
-        if check.service_id:
-            service = rows.get((node, fold(check.service_id)))
-            if service is not None:
-                self._count(service.service, check.status, change)
+        for check in (old, new):
+            if check is not None and not check.service_id:
+                self._changed_nodes[key[0]] = None
+            elif check is not None and (service := self._services.rows.get((key[0], fold(check.service_id)))) is not None:
                 self._built.pop(service.service, None)
-            return
-        for key in self._services.by_node[node]:
-            name = rows[key].service
-            self._count(name, check.status, change)
-            self._built.pop(name, None)
 
-    def _count(self, name: str, status: str, change: int) -> None:
-        counts = self._check_counts.setdefault(name, {})
-        count = counts.get(status, 0) + change
-        if count:
-            counts[status] = count
-            return
-        del counts[status]
-        if not counts:
-            del self._check_counts[name]
+    def _drop_changed_nodes(self) -> Steps[None]:
+        """Remove the summaries of the services on the changed nodes."""
+        while self._changed_nodes:
+            node, _ = self._changed_nodes.popitem()
+            for key in self._services.by_node[node]:
+                # The rows of a replaced catalog are released before its indexes.
+                if (service := self._services.rows.get(key)) is not None:
+                    self._built.pop(service.service, None)
+            yield
 
     def release(self) -> Steps[None]:
         """Remove the summaries of a catalog that was replaced."""
-        for entries in (self._check_counts, self._tags, self._built):
+        for entries in (self._changed_nodes, self._tags, self._built):
             yield from release_dict(entries)
 
     # --- Reads --------------------------------------------------------------------------------------------------------
@@ -110,6 +88,7 @@ class ServiceSummaries:
 
         Run this before `read_all`, which would otherwise build them all without a pause.
         """
+        yield from self._drop_changed_nodes()
         for name in list(self._services.tag_counts.keys() - self._built.keys()):
             if name in self._services.tag_counts:
                 self._build(name)
@@ -136,6 +115,8 @@ class ServiceSummaries:
 
     def read_all(self) -> list[ServiceSummary]:
         """Return the summaries of all services, sorted by name."""
+        for _ in self._drop_changed_nodes():
+            pass
         built = self._built
         return [built.get(name) or self._build(name) for name in sorted(self._services.tag_counts)]
 
@@ -143,7 +124,7 @@ class ServiceSummaries:
         services, nodes = self._services.rows, self._nodes.rows
         keys = [key for key in self._services.by_name[fold(name)] if services[key].service == name]
         instances = [services[key] for key in keys]
-        checks = self._check_counts.get(name, {})
+        checks = self._count_checks(keys)
         summary = self._built[name] = ServiceSummary(
             kind=instances[-1].kind,
             name=name,
@@ -157,6 +138,15 @@ class ServiceSummaries:
             external_sources=_sorted_names(row.meta.get(EXTERNAL_SOURCE, "") for row in instances if row.meta),
         )
         return summary
+
+    def _count_checks(self, instances: list[Key]) -> Counter[str]:
+        """Return the number of checks by status. The checks of a node count once for each of its instances."""
+        by_instance, rows = self._checks.by_instance, self._checks.rows
+        counts = Counter([rows[check].status for key in instances for check in by_instance[key]])
+        for node, count in Counter([key[0] for key in instances]).items():
+            for check in by_instance[node, ""]:
+                counts[rows[check].status] += count
+        return counts
 
 
 def _sorted_names(names: Iterable[str]) -> list[str] | None:

@@ -145,18 +145,21 @@ class Sessions:
 
     def end_with_check(self, key: CheckKey) -> None:
         """Mark the sessions that depend on a check that is now critical or removed. `destroy_ended` destroys them later."""
-        self._changes.ended_sessions.update(dict.fromkeys(sorted(self.table.by_check[key])))
+        if self.table.by_check[key]:
+            self._changes.failed_checks[key] = None
 
     def destroy_ended(self) -> Steps[None]:
         """Destroy the sessions that `end_with_check` has marked.
 
         This works in steps, because a session may hold thousands of locks.
         """
-        ended = self._changes.ended_sessions
-        while ended:
-            session_id = next(iter(ended))
-            del ended[session_id]
-            yield from self.destroy(session_id)
+        failed = self._changes.failed_checks
+        # The end of a session can make further checks critical.
+        while keys := list(failed):
+            failed.clear()
+            for key in keys:
+                for session_id in sorted(self.table.by_check[key]):
+                    yield from self.destroy(session_id)
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 

@@ -36,6 +36,7 @@ The store is not thread-safe, except where a method says so. Where to find what:
 """
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from types import GeneratorType
 from typing import Any, Final, TypeVar
 
@@ -83,7 +84,7 @@ _KV_STEP_MASK: Final = 0x7F
 Such commands are fast. After each other command, the block may always pause.
 """
 _MAX_CHECKS: Final = 100
-"""Maximum number of checks in a registration that is applied without a pause."""
+"""Maximum number of checks in a registration that is compared with the catalog, which cannot pause."""
 _NO_TOPICS: Final = ()
 _WITHOUT_OBJECTS: Final = frozenset({c.Register, c.RegisterMany, c.Deregister, c.Txn, c.CoordinateBatch, c.SessionChange})
 """Frequent commands that cannot change config entries, intentions or ACL objects.
@@ -208,7 +209,7 @@ class StateStore:
         self._handlers: dict[type, Handler] = {}
         """Handler for each type of command that has been applied to the current database."""
         self._core_handlers: Mapping[type, Handler] = {
-            c.Register: lambda command: self._apply_register(command.request),
+            c.Register: lambda command: database.catalog.register(command.request),
             c.Skipped: lambda _command: None,
             c.RegisterMany: self._apply_register_many,
             c.Deregister: lambda command: database.catalog.deregister(command.request),
@@ -276,8 +277,10 @@ class StateStore:
                     result = (self._handlers.get(type(command)) or self._add_handler(type(command)))(command)
                     if isinstance(result, Generator):
                         result = yield from result
-                    if changes.ended_sessions:
+                    if changes.failed_checks:
                         yield from self.catalog.destroy_ended_sessions()
+                    if changes.changed_nodes:
+                        yield from self.catalog.touch_changed_nodes()
                     results.append(result)
                     # A command may raise its own index.
                     self.index = max(self.index, changes.index)
@@ -291,7 +294,7 @@ class StateStore:
                     yield
             except RequestFailed as error:
                 if changes.recording:
-                    changes.undo()
+                    yield from changes.undo_in_steps()
                 results.append(error)
             except Exception:
                 if changes.recording:
@@ -348,18 +351,12 @@ class StateStore:
     def _apply_txn(self, command: c.Txn) -> Steps[TxnOutcome]:
         return apply_txn(self.kv, self.catalog, self._changes, command.request)
 
-    def _apply_register(self, request: RegisterRequest) -> Steps[None] | None:
-        if len(request.checks or ()) > _MAX_CHECKS:
-            return self.catalog.register_in_steps(request)
-        self.catalog.register(request)
-        return None
-
     def _apply_register_many(self, command: c.RegisterMany) -> Steps[RegisterManyResponse]:
         """Try all registrations, so that the response has all errors. If one fails, undo them all."""
         errors: list[TxnError] = []
         for number, request in enumerate(command.requests):
             try:
-                self.catalog.register(c.decode_registration(request))
+                yield from self.catalog.register(c.decode_registration(request))
                 yield from self.catalog.destroy_ended_sessions()
             except RequestFailed as error:
                 errors.append(TxnError(op_index=number, what=error.text))
@@ -421,8 +418,9 @@ class StateStore:
         changes = self._changes
         changes.begin(self.index + 1)
         try:
-            self.catalog.register(request)
-            return not changes.journal and not changes.ended_sessions
+            # The first change decides. The rest may be long, such as the removal of a renamed node.
+            with closing(self.catalog.register(request)) as steps:
+                return not (any(changes.journal for _ in steps) or changes.journal or changes.failed_checks)
         except RequestFailed:
             return False
         finally:

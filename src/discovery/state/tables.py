@@ -82,8 +82,8 @@ class Changes:
     """
 
     __slots__ = (
-        "_savepoint", "author", "ended_sessions", "index", "journal", "key_indexes", "keys", "recording", "released_locks",
-        "time", "topics", "transferred_trees", "versions",
+        "_savepoint", "author", "changed_nodes", "failed_checks", "index", "journal", "key_indexes", "keys", "recording",
+        "released_locks", "time", "topics", "transferred_trees", "versions",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -109,8 +109,10 @@ class Changes:
         """Old and new entry for each change in `keys`."""
         self.transferred_trees: list[tuple[int, str]] = []
         """State index and prefix for each move of keys to or from another Raft group in the current block."""
-        self.ended_sessions: dict[str, None] = {}
-        """Ids of the sessions that the current command must still destroy, because one of their checks failed or was removed."""
+        self.failed_checks: dict[tuple[str, str], None] = {}
+        """Keys of the critical or removed checks whose sessions the current command must still destroy."""
+        self.changed_nodes: dict[str, None] = {}
+        """Nodes whose services the current command must still mark as changed."""
         self.released_locks: list[tuple[str, int]] = []
         """Keys that destroyed sessions had locked, with the lock-delay in nanoseconds."""
         self._savepoint = (0, 0, 0)
@@ -119,7 +121,8 @@ class Changes:
         self.index = index
         self.recording = True
         self.journal.clear()
-        self.ended_sessions.clear()
+        self.failed_checks.clear()
+        self.changed_nodes.clear()
         self._savepoint = (len(self.topics), len(self.keys), len(self.released_locks))
 
     def release_journal(self) -> Iterator[None]:
@@ -141,7 +144,8 @@ class Changes:
             table.revert(key, row)
             if len(journal) & _UNDO_STEP_MASK == 0:
                 yield
-        self.ended_sessions.clear()
+        self.failed_checks.clear()
+        self.changed_nodes.clear()
         topics, keys, released_locks = self._savepoint
         del self.topics[topics:], self.keys[keys:], self.key_indexes[keys:], self.released_locks[released_locks:]
         del self.versions[keys:]

@@ -4,7 +4,7 @@ All operations are tried, so that the response has the errors of all that fail. 
 results and errors are those of Consul 1.8.7.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from typing import Final, TypeVar
 
@@ -38,6 +38,7 @@ T = TypeVar("T")
 _KV_READS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"})
 _WITH_VALUE: Final = ("get", "get-or-empty")
 """Verbs on single keys whose result has the value."""
+_DELETIONS: Final = ("delete", "delete-cas")
 TREE_VERBS: Final = frozenset({"get-tree", "delete-tree"})
 _MAX_KEYS_AT_ONCE: Final = 128
 """Maximum number of operations on single keys that a transaction executes without a pause."""
@@ -119,11 +120,20 @@ class Txn(msgspec.Struct, frozen=True):
         return TxnOutcome(errors, iter(()) if errors else _build_key_results(ops, entries))
 
     def _execute_write(self, op: TxnOp) -> Steps[Chunks[TxnResult]]:
-        """Execute one operation of a write. Unlike `_execute`, this supports `delete-tree`, which works in steps."""
+        """Execute one operation of a write. Deletions and changes of the catalog work in steps."""
         if op.kv is not None and op.kv.verb == "delete-tree":
             yield from self.kv.delete_tree(op.kv.dir_ent.key)
             return iter(())
-        return self._execute(op)
+        results: list[TxnResult] = []
+        if op.kv is not None or is_read(op):
+            return self._execute(op)
+        if op.node is not None:
+            results = [TxnResult(node=node) for node in (yield from self._write_node(op.node))]
+        elif op.service is not None:
+            results = [TxnResult(service=service) for service in (yield from self._write_service(op.service))]
+        elif op.check is not None:
+            results = [TxnResult(check=check) for check in self._write_check(op.check)]
+        return iter((results,))
 
     def _execute_read(self, op: TxnOp) -> Chunks[TxnResult]:
         for noun, part in (("Node", op.node), ("Service", op.service), ("Check", op.check)):
@@ -134,7 +144,7 @@ class Txn(msgspec.Struct, frozen=True):
         return self._execute(op)
 
     def _execute(self, op: TxnOp) -> Chunks[TxnResult]:
-        """Execute an operation and return its results. The results of `get-tree` are read later, from an immutable view."""
+        """Execute an operation that needs no pause. The results of `get-tree` are read later, from an immutable view."""
         results: list[TxnResult] = []
         if op.kv is not None and op.kv.verb == "get-tree":
             entries = self.kv.ordered.view(op.kv.dir_ent.key).chunks()
@@ -142,11 +152,11 @@ class Txn(msgspec.Struct, frozen=True):
         if op.kv is not None:
             return _build_key_results((op.kv,), (self._execute_kv(op.kv),))
         if op.node is not None:
-            results = [TxnResult(node=node) for node in self._execute_node(op.node)]
+            results = [TxnResult(node=self._get_node(op.node.node))]
         elif op.service is not None:
-            results = [TxnResult(service=service) for service in self._execute_service(op.service)]
+            results = [TxnResult(service=self._get_service(op.service.node, op.service.service.id))]
         elif op.check is not None:
-            results = [TxnResult(check=check) for check in self._execute_check(op.check)]
+            results = [TxnResult(check=self._get_check(op.check.check))]
         return iter((results,))
 
     # --- Keys ---------------------------------------------------------------------------------------------------------
@@ -201,52 +211,45 @@ class Txn(msgspec.Struct, frozen=True):
 
     # --- Catalog ------------------------------------------------------------------------------------------------------
 
-    def _execute_node(self, op: TxnNodeOp) -> list[Node]:
+    def _get_node(self, given: Node) -> Node:
+        found = self.catalog.nodes.find_by_id(given.id) if given.id else self.catalog.find_node(given.node)
+        return _require_found(found, f'node "{given.node}" doesn\'t exist')
+
+    def _get_service(self, node: str, service_id: str) -> NodeService:
+        found = self.catalog.find_service(node, service_id)
+        return self.catalog.virtual_ips.show(_require_found(found, f'service "{service_id}" on node "{node}" doesn\'t exist'))
+
+    def _get_check(self, given: HealthCheck) -> HealthCheck:
+        found = self.catalog.find_check(given.node, given.check_id)
+        return _require_found(found, f'check "{given.check_id}" on node "{given.node}" doesn\'t exist')
+
+    def _write_node(self, op: TxnNodeOp) -> Steps[list[Node]]:
         given = replace(op.node, datacenter=op.node.datacenter or self.datacenter)
-        existing = self.catalog.find_node(given.node)
-        if op.verb == "get":
-            found = self.catalog.nodes.find_by_id(given.id) if given.id else existing
-            return [_require_found(found, f'node "{given.node}" doesn\'t exist')]
-        problem = f'node "{given.node}", index is stale'
-        return _execute_catalog_verb(
-            op.verb, "Node", given, existing, problem, self._put_node, lambda: self.catalog.remove_node(given.node)
-        )
+        _check_catalog_verb(op.verb, "Node", given, self.catalog.find_node(given.node), f'node "{given.node}"')
+        if op.verb in _DELETIONS:
+            yield from self.catalog.remove_node(given.node)
+            return []
+        yield from self.catalog.put_node(given)
+        return [_require_found(self.catalog.find_node(given.node), f'node "{given.node}" doesn\'t exist')]
 
-    def _put_node(self, node: Node) -> Node:
-        self.catalog.put_node(node)
-        return _require_found(self.catalog.find_node(node.node), f'node "{node.node}" doesn\'t exist')
-
-    def _execute_service(self, op: TxnServiceOp) -> list[NodeService]:
-        given = op.service if op.verb == "get" else replace(op.service, id=op.service.id or op.service.service)
+    def _write_service(self, op: TxnServiceOp) -> Steps[list[NodeService]]:
+        given = replace(op.service, id=op.service.id or op.service.service)
         existing = self.catalog.find_service(op.node, given.id)
-        if op.verb == "get":
-            found = _require_found(existing, f'service "{given.id}" on node "{op.node}" doesn\'t exist')
-            return [self.catalog.virtual_ips.show(found)]
+        _check_catalog_verb(op.verb, "Service", given, existing, f'service "{given.id}" on node "{op.node}"')
+        if op.verb in _DELETIONS:
+            yield from self.catalog.remove_service(op.node, given.id)
+            return []
+        self.catalog.put_service(op.node, given)
+        return [_require_found(self.catalog.find_service(op.node, given.id), f'service "{given.id}" was not stored')]
 
-        def put(service: NodeService) -> NodeService:
-            self.catalog.put_service(op.node, service)
-            return _require_found(self.catalog.find_service(op.node, service.id), f'service "{service.id}" was not stored')
-
-        problem = f'service "{given.id}" on node "{op.node}", index is stale'
-        return _execute_catalog_verb(
-            op.verb, "Service", given, existing, problem, put, lambda: self.catalog.remove_service(op.node, given.id)
-        )
-
-    def _execute_check(self, op: TxnCheckOp) -> list[HealthCheck]:
-        given = op.check if op.verb == "get" else replace(op.check, check_id=op.check.check_id or op.check.name)
+    def _write_check(self, op: TxnCheckOp) -> list[HealthCheck]:
+        given = replace(op.check, check_id=op.check.check_id or op.check.name)
         existing = self.catalog.find_check(given.node, given.check_id)
-        if op.verb == "get":
-            return [_require_found(existing, f'check "{given.check_id}" on node "{given.node}" doesn\'t exist')]
-        problem = f'check "{given.check_id}" on node "{given.node}", index is stale'
-        return _execute_catalog_verb(
-            op.verb,
-            "Check",
-            given,
-            existing,
-            problem,
-            lambda check: self.catalog.put_check(check, check.node),
-            lambda: self.catalog.remove_check(given.node, given.check_id),
-        )
+        _check_catalog_verb(op.verb, "Check", given, existing, f'check "{given.check_id}" on node "{given.node}"')
+        if op.verb in _DELETIONS:
+            self.catalog.remove_check(given.node, given.check_id)
+            return []
+        return [self.catalog.put_check(given, given.node)]
 
 
 def apply_txn(kv: KVStore, catalog: Catalog, changes: Changes, request: TxnRequest) -> Steps[TxnOutcome]:
@@ -257,31 +260,15 @@ def apply_txn(kv: KVStore, catalog: Catalog, changes: Changes, request: TxnReque
     return outcome
 
 
-def _execute_catalog_verb(
-    verb: str,
-    noun: str,
-    given: R,
-    existing: R | None,
-    problem: str,
-    put: Callable[[R], R],
-    remove: Callable[[], None],
-) -> list[R]:
-    """Execute `set`, `cas`, `delete` or `delete-cas` on a node, service or check.
-
-    If the index of a check-and-set does not match, the error is "failed to set" or "failed to delete", followed by `problem`.
-    """
+def _check_catalog_verb(verb: str, noun: str, given: R, existing: R | None, name: str) -> None:
+    """Raise `InvalidRequest` for an unknown verb, or if the index of a check-and-set does not match. `name` describes the row."""
     index = existing.modify_index if existing is not None else 0
-    if verb == "set":
-        return [put(given)]
     if verb == "cas":
-        _require(index == given.modify_index, f"failed to set {problem}")
-        return [put(given)]
-    if verb == "delete-cas":
-        _require(existing is not None and index == given.modify_index, f"failed to delete {problem}")
-    elif verb != "delete":
+        _require(index == given.modify_index, f"failed to set {name}, index is stale")
+    elif verb == "delete-cas":
+        _require(existing is not None and index == given.modify_index, f"failed to delete {name}, index is stale")
+    elif verb not in ("set", "delete"):
         raise InvalidRequest(f'unknown {noun} verb "{verb}"')
-    remove()
-    return []
 
 
 def _validate_all(ops: Sequence[TxnOp]) -> list[TxnError]:
