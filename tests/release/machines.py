@@ -7,7 +7,6 @@ port at which a shell of root reads commands. Nothing else reaches the machine, 
 import http.client
 import json
 import platform
-import shutil
 import socket
 import subprocess
 import sys
@@ -27,8 +26,8 @@ from .kubelets import wait_for
 
 ADDRESS: Final = "10.0.2.15"
 """Address that QEMU's network expects the machine to have."""
-PREVIOUS_COMMIT: Final = "88d989ab"
-"""Commit of release 0.3.0."""
+PREVIOUS_COMMIT: Final = "5b090487"
+"""Commit of release 0.4.0."""
 WAIT_SECONDS: Final = 600
 """Longest time for one step. Emulation is more than ten times slower than the host."""
 _QEMU: Final = "qemu-system-x86_64"
@@ -52,19 +51,17 @@ _UNUSED_UNITS: Final = ("getty.target", "timers.target", "e2scrub_reap.service",
 
 
 def prepare_system(folder: Path) -> None:
-    """Create a Debian system in `root`, and the Debian packages of this tree and of release 0.3.0 in `current` and `previous`."""
+    """Create a Debian system in `root`, and the Debian packages of this tree and of release 0.4.0 in `current` and `previous`."""
     require(_QEMU, "git", "mkfs.ext4", "objdump")
     if platform.machine() != "x86_64":
         pytest.skip("the emulated machine is x86-64, and packages can be built only for the host's architecture")
     if subprocess.run(["git", "cat-file", "-e", PREVIOUS_COMMIT], cwd=PROJECT, capture_output=True, check=False).returncode:
-        pytest.skip("the clone lacks the commit of release 0.3.0, from which the old package is built; run git fetch --unshallow")
+        pytest.skip("the clone lacks the commit of release 0.4.0, from which the old package is built; run git fetch --unshallow")
     suite, mirror = require_debian()
     source = folder / "previous-source"
     source.mkdir()
     run("git", "archive", f"--output={source}.tar", PREVIOUS_COMMIT, folder=PROJECT)
     run("tar", "-C", source, "-xf", f"{source}.tar")
-    # The script of that release cannot build only the Debian package.
-    shutil.copy(PROJECT / "scripts/release", source / "scripts")
     with package_registries(), ThreadPoolExecutor() as threads:
         system = threads.submit(bootstrap, folder / "root", suite, mirror, *_PACKAGES, *_TOOLS)
         for name, project in (("current", PROJECT), ("previous", source)):

@@ -212,7 +212,7 @@ def test_upgrade_restarts_the_agent_with_its_data(system: Path, tmp_path: Path) 
     with run_machine(system / "root", system / "blank.img", tmp_path / "disk.img") as machine:
         install_server(machine, "previous")
         store_data(machine)
-        assert "discovery-0.3.0 " in machine.run(". operator/env.sh; discovery members")
+        assert "discovery-0.4.0 " in machine.run(". operator/env.sh; discovery members")
         install_package(machine, "current")
         check_data(machine)
         assert f"discovery-{__version__} " in machine.run(". operator/env.sh; discovery members")

@@ -7,7 +7,7 @@ import base64
 import json
 import urllib.error
 import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import Any
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, until
 from tests.cluster.test_acl_api import JWT
 from tests.features.etcd.helpers import ETCD_PORT, etcd_flag
+from tests.features.login.sso import build_method
 from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster
 from tests.transport.certificates import Authority
 
@@ -83,12 +84,18 @@ def run_servers(release: Release, work: Path, recording: Path, *flags: str) -> I
         cluster.stop()
 
 
-def verify(server: Agent, responses: dict[str, Any], *, local: bool = True) -> None:
+def verify(
+    server: Agent,
+    responses: dict[str, Any],
+    *,
+    local: bool = True,
+    compare: Callable[[Any, Any, str], None] = sample_data.compare,
+) -> None:
     """Assert that `server` returns `responses`. `local`: also those about its own services and its history."""
     for name, expected in responses.items():
         if local or not name.startswith(("agent/", "history/")):
             # Ranges and etcd's API may still be starting.
-            sample_data.compare(until(partial(_read, server, name), name, SETTLE_SECONDS), expected, name)
+            compare(until(partial(_read, server, name), name, SETTLE_SECONDS), expected, name)
 
 
 def _read(server: Agent, name: str) -> Any:
@@ -113,6 +120,7 @@ def _write(cluster: RangeCluster, name: str) -> dict[str, Any]:
         *_write_access_control(server, name),
         *_write_entries(server, name),
         *_write_local_state(server, name),
+        *_write_virtual_ip(server, name),
         *_write_etcd(server, name),
         *_write_range(cluster, name),
         *_write_history(server, name),
@@ -147,7 +155,11 @@ def _write_access_control(server: Agent, name: str) -> Sequence[str]:
         "Local": True,
     }
     accessor = server.http("PUT", "/v1/acl/token", token)["AccessorID"]
-    return f"acl/auth-method/{name}", f"acl/binding-rule/{rule['ID']}", f"acl/token/{accessor}"
+    server.http("PUT", "/v1/acl/auth-method", build_method("https://127.0.0.1:1", "", f"{name}-sso"))
+    # The leader records the secret of a deleted management token as revoked.
+    revoked = server.http("PUT", "/v1/acl/token", {"Policies": [{"Name": "global-management"}]})["AccessorID"]
+    server.http("DELETE", f"/v1/acl/token/{revoked}")
+    return f"acl/auth-method/{name}", f"acl/auth-method/{name}-sso", f"acl/binding-rule/{rule['ID']}", f"acl/token/{accessor}"
 
 
 def _write_entries(server: Agent, name: str) -> Sequence[str]:
@@ -197,6 +209,12 @@ def _write_local_state(server: Agent, name: str) -> Sequence[str]:
         f"agent/checks?filter=ServiceID==%22{service}%22",
         f"agent/checks?filter=Name==%22{name}%22&token={_RECOVERY_TOKEN}",
     )
+
+
+def _write_virtual_ip(server: Agent, name: str) -> Sequence[str]:
+    manual = {"Service": f"{name}-meshed", "ManualVIPs": [f"198.51.100.{len(name)}"]}
+    until(lambda: server.http("PUT", "/v1/internal/service-virtual-ip", manual)["Found"], "the virtual IP")
+    return [f"discovery-chain/{name}-meshed"]
 
 
 def _write_etcd(server: Agent, name: str) -> Sequence[str]:

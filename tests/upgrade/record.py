@@ -16,6 +16,7 @@ from .releases import (
     COMPLETE,
     CURRENT,
     DATA_DIR,
+    EARLIER,
     FILES,
     FREQUENT_SNAPSHOTS,
     RESPONSES,
@@ -65,12 +66,22 @@ def record_data(release: Release, folder: Path) -> None:
     save_data_dirs(DATA_DIR, second)
 
 
+def keep_samples() -> None:
+    """Move the data of the previous release to `earlier/`, and delete its wheel. Drop an earlier recording of this release."""
+    [wheel] = FILES.glob("*.whl")
+    wheel.unlink()
+    if (version := wheel.name.split("-")[1]) == CURRENT.version:
+        shutil.rmtree(FILES)
+    else:
+        FILES.rename(EARLIER / version)
+
+
 def main() -> None:
     if "dev" in CURRENT.version:
         sys.exit(f"{CURRENT.version} is not a release. Set the version in src/discovery/__init__.py first.")
     with tempfile.TemporaryDirectory() as folder, use_back_end(_RecordingBackEnd()):
         wheel = build_wheel(Path(folder, "source"))
-        shutil.rmtree(FILES, ignore_errors=True)
+        keep_samples()
         FILES.mkdir()
         shutil.copy(wheel, FILES)
         release = unpack_previous(Path(folder, "release"))

@@ -16,6 +16,8 @@ BACKUP = FILES / "backup.snap"
 RESPONSES = FILES / "responses.json"
 COMPLETE = FILES / "complete"
 """Folder with files of the same names for three servers (`complete_data.py`)."""
+EARLIER = FILES.parent / "earlier"
+"""Folder with the data of each release before the previous one, by version. It has the layout of `FILES`, without the wheel."""
 
 FREQUENT_SNAPSHOTS = '-hcl=raft_snapshot_threshold = 1 raft_snapshot_interval = "500ms" raft_trailing_logs = 1'
 

@@ -53,6 +53,4 @@ def verify(agent: Agent, responses: dict[str, Any], *, local: bool = True) -> No
 
 def compare(found: Any, expected: Any, path: str) -> None:
     """Assert that the responses of two releases show the same objects. Leave out here the fields that this release adds."""
-    if path.startswith("config/") and expected.get("Status") == {}:
-        found = {**found, "Status": {}}
     assert found == expected, (path, found, expected)

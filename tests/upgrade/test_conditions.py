@@ -1,4 +1,4 @@
-"""A follower reports its condition in fields that release 0.3.0 does not know. Both releases accept the other's reports."""
+"""A follower reports its condition to leaders of this release and of the previous one."""
 
 import json
 from functools import partial

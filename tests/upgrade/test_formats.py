@@ -26,7 +26,7 @@ from tests.support.schema import SCHEMA, decode_block
 from . import formats
 from .releases import Release
 
-UNREAD_FIELDS = {"DiscoveryChainRequest": {"HasNewerFormat"}}
+UNREAD_FIELDS: dict[str, set[str]] = {}
 """Removed fields that the previous release has, but does not read."""
 
 
