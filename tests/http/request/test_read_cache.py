@@ -110,11 +110,9 @@ async def test_refusal_removes_the_cached_result_of_a_prepared_query() -> None:
             )
 
 
-@pytest.mark.parametrize(
-    ("datacenter", "failovers", "is_confirmed"), [("", 0, False), ("dc1", 0, False), ("dc1", 1, True), ("dc2", 0, True)]
-)
-async def test_prepared_query_follows_the_permissions_in_another_datacenter(
-    datacenter: str, failovers: int, is_confirmed: bool
+@pytest.mark.parametrize(("datacenter", "failovers"), [("", 0), ("dc1", 0), ("dc1", 1), ("dc2", 0)])
+async def test_prepared_query_follows_the_permissions_of_its_token_and_in_another_datacenter(
+    datacenter: str, failovers: int
 ) -> None:
     delegate, method, now = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE, [0.0]
     cache = ReadCache(delegate, FakeIdentities(a=""), lambda: now[0], datacenter="dc1")
@@ -128,7 +126,7 @@ async def test_prepared_query_follows_the_permissions_in_another_datacenter(
     assert await is_visible(0, r.PreparedQueryExecuteResponse(nodes=list_instances("secret"), failovers=failovers))
     assert await is_visible(30, hidden)
     assert await is_visible(31, NoLeader())
-    assert await is_visible(32, hidden) != is_confirmed
+    assert not await is_visible(32, hidden)
 
 
 SECOND = 10**9

@@ -3,7 +3,7 @@
 - Background refresh: after the first query, the cache repeats it as a blocking query, so the cached reply is always current.
   These queries are stale reads, and requests of all consistency modes share the cached reply.
 - Simple: a reply is cached until it is older than the `Cache-Control` header of a request allows. With ACLs, one from another
-  datacenter is read again after `REMOTE_WAIT_NS`.
+  datacenter or of a prepared query is read again after `REMOTE_WAIT_NS`.
 
 Tokens with the same permissions share a reply, as far as `acl.sharing` allows. It is dropped when the token that refreshes it
 loses or changes its permissions.
@@ -23,7 +23,7 @@ from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.sharing import is_decided_locally
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import Delegate
-from discovery.model.errors import DiscoveryError
+from discovery.model.errors import DiscoveryError, NotFound
 from discovery.model.methods import Method
 from discovery.model.query import DEFAULT_WAIT_SECONDS, RECOVERY_WAIT_NS, ask_leader_at_once, reduce_wait
 from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
@@ -174,7 +174,7 @@ class ReadCache:
         try:
             reply = await self.delegate.call(method, query)
         except DiscoveryError as error:
-            if is_refusal(error):
+            if is_refusal(error) or isinstance(error, NotFound):
                 self._entries.pop(key)
             elif entry is not None and (is_allowed or age <= request.stale_if_error / 1e9):
                 return CachedReply(entry.reply, int(age))
@@ -183,9 +183,12 @@ class ReadCache:
         return CachedReply(reply, None)
 
     def _is_filtered_elsewhere(self, request: QueryOptions, entry: _Entry) -> bool:
-        """Return whether a reply depends on permissions in another datacenter, whose changes this agent does not see."""
-        has_failed_over = isinstance(entry.reply, PreparedQueryExecuteResponse) and entry.reply.failovers > 0
-        return self._identities.enabled and (has_failed_over or request.datacenter not in ("", self._datacenter))
+        """Return whether a reply depends on permissions whose changes this agent does not see.
+
+        These are the permissions in another datacenter, and those of the token that a prepared query may have stored.
+        """
+        is_prepared_query = isinstance(entry.reply, PreparedQueryExecuteResponse)
+        return self._identities.enabled and (is_prepared_query or request.datacenter not in ("", self._datacenter))
 
     def close(self) -> None:
         """Remove all entries and stop refreshing them."""
