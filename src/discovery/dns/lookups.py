@@ -12,7 +12,8 @@ For that name, the steps are:
 
 If an address is a host name, its record is an *alias* (CNAME). Aliases are followed through the catalog within the agent's
 *zones* (its own domains, such as `consul.`), and otherwise through *recursors* (other DNS servers). The last name of the chain
-decides the response code (RFC 6604).
+decides the response code (RFC 6604). All these further lookups pass through `Resolver._ask`, which applies the query's
+`Budget`.
 
 The hard part is the response without records, because resolvers cache it and draw conclusions from it:
 
@@ -35,7 +36,8 @@ tell its client that the full name does not exist.
 import asyncio
 import logging
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -76,6 +78,7 @@ from .answers import (
     Endpoint,
     RecordGroup,
     RecordSet,
+    ResolvedHosts,
     address_record,
     build_name_server_groups,
     build_node_records,
@@ -88,6 +91,7 @@ from .answers import (
     select_endpoints,
     soa_record,
 )
+from .budget import Budget, BudgetExhausted
 from .interfaces import Catalog, QueryT
 from .names import (
     AddressLookup,
@@ -132,8 +136,6 @@ STALE_AFTER_NS: Final = 5 * 10**9
 """Nanoseconds since the last contact with the leader, above which a reply counts as stale."""
 MAX_ALIASES: Final = 16
 """Maximum length of a chain of aliases (CNAME records). A longer chain results in SERVFAIL."""
-_MAX_TRIED_ALIASES: Final = 3
-"""Maximum number of instances whose host names are tried for one response. The next is tried if a host name does not exist."""
 _MAX_RESOLVED_HOSTS: Final = 16
 """Maximum number of host names that are resolved for one response."""
 _PANIC_CACHE_SECONDS: Final = 1.0
@@ -169,6 +171,14 @@ class _WatchPair(msgspec.Struct, frozen=True):
         return self.first.fired or self.second.fired
 
 
+class _Search(msgspec.Struct, frozen=True):
+    """State that a lookup passes on to the lookups that it causes."""
+
+    budget: Budget
+    merged_hosts: set[Name] | None = None
+    """Host names, in lower case, whose addresses are being collected for one answer. Each is needed only once."""
+
+
 class Resolver:
     """Resolver of names within the agent's zones, and of reverse lookups of IP addresses. `rng` shuffles the records."""
 
@@ -193,28 +203,30 @@ class Resolver:
         self._metrics = metrics
         self._rng = rng
 
-    async def resolve(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
-        """Return the records for `query`, whose name means `lookup`. `client` is the IP address of the client.
+    async def resolve(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult:
+        """Return the records for `query`, whose name means `lookup`.
 
-        Failures are logged, and result in `LOOKUP_FAILED`.
+        Failures, including an exhausted budget, are logged, and result in `LOOKUP_FAILED`.
         """
+        search = _Search(budget)
         try:
-            if isinstance(lookup, AliasLookup):
-                response = await self._follow_aliases(query, lookup.response, client)
-                return LookupResult(_with_response(RecordSet(authoritative=False), response))
-            result = await self._look_up(query, lookup, client)
-            groups = result.record_set.groups
-            if groups and groups[0].records[0].type == CNAME and query.type != CNAME:
-                return await self._resolve_alias(query, result, client)
-            return result
+            async with budget.limit_query():
+                if isinstance(lookup, AliasLookup):
+                    response = await self._follow_aliases(query, lookup.response, search)
+                    return LookupResult(_with_response(RecordSet(authoritative=False), response))
+                result = await self._look_up(query, lookup, search)
+                groups = result.record_set.groups
+                if groups and groups[0].records[0].type == CNAME and query.type != CNAME:
+                    return await self._resolve_alias(query, result, search)
+                return result
         except DiscoveryError as error:
             _limited_log.warning("DNS lookup failed", name=format_name(query.name), error=error)
             return LookupResult(LOOKUP_FAILED)
 
-    async def _look_up(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
+    async def _look_up(self, query: Query, lookup: Lookup, search: _Search) -> LookupResult:
         """Return the records of the queried name without following aliases, or a negative response with an SOA record."""
         try:
-            result = await self._find_records(query, lookup, client)
+            result = await self._find_records(query, lookup, search)
         except DiscoveryError as error:
             if not lacks_path(error):
                 raise
@@ -224,25 +236,25 @@ class Resolver:
         rcode = NOERROR if self._zones.has_zone_below(query.name) else result.record_set.rcode
         return replace(result, record_set=replace(result.record_set, rcode=rcode, authority=(self._soa_record(query, lookup),)))
 
-    async def _find_records(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
+    async def _find_records(self, query: Query, lookup: Lookup, search: _Search) -> LookupResult:
         match lookup:
             case ServiceLookup():
-                return await self._resolve_service(query, lookup, client)
+                return await self._resolve_service(query, lookup, search)
             case NodeLookup():
                 return await self._resolve_node(query, lookup)
             case VirtualLookup():
                 return await self._resolve_virtual_ip(query, lookup)
             case PreparedQueryLookup():
-                return await self._resolve_prepared_query(query, lookup, client)
+                return await self._resolve_prepared_query(query, lookup, search)
             case ReverseLookup():
                 return await self._resolve_reverse_name(query, lookup)
             case AddressLookup(address) if len(address) in returned_families(query.type):
                 record = address_record(lowercase(query.name), address, to_ttl(self._options.node_ttl))
                 return LookupResult(RecordSet(groups=[RecordGroup((record,))]))
             case ZoneApex() if query.type in (SOA, NS, ANY):
-                return await self._resolve_name_servers(query, lookup)
+                return await self._resolve_name_servers(query, lookup, search)
             case NoData(datacenter) if datacenter not in ("", self._datacenter):
-                return await self._resolve_datacenter(datacenter)
+                return await self._resolve_datacenter(datacenter, search)
             case NoData() | ZoneApex() | AddressLookup():
                 return LookupResult(NO_DATA)
             case _:
@@ -310,23 +322,25 @@ class Resolver:
         records = [address_record(query.name, address, to_ttl(self._options.node_ttl)) for address in addresses]
         return LookupResult(RecordSet(groups=[RecordGroup((record,)) for record in records]), watch, valid_seconds)
 
-    async def _resolve_service(self, query: Query, lookup: ServiceLookup, client: str) -> LookupResult:
-        instances, watch, valid_seconds = await self._read_healthy_instances(lookup)
+    async def _resolve_service(self, query: Query, lookup: ServiceLookup, search: _Search) -> LookupResult:
+        instances, watch, valid_seconds = await self._read_healthy_instances(lookup, search)
         if lookup.port_name:
             instances = [item async for batch in in_batches(instances) for item in select_named_port(batch, lookup.port_name)]
         if not instances:
             # Any `_<tag>` may have names of the form `_<service>._<tag>` below it.
             exists = lookup.service.startswith("_") and not lookup.tag
             if lookup.tag or lookup.port_name:
-                matching, other_watch, _ = await self._read_instances(replace(lookup, tag=""))
+                matching, other_watch, _ = await self._read_instances(replace(lookup, tag=""), search)
                 exists, watch = await _has_name_below(matching, lookup), _join_watches(watch, other_watch)
             return LookupResult(NO_DATA if exists else NOT_FOUND, watch, valid_seconds)
         ttl = self._options.service_ttl_seconds(lookup.service)
         view = self._view(query, lookup.datacenter)
-        record_set, has_resolved = await self._resolve_instances(query, instances, view, ttl, client, shuffled=True)
+        record_set, has_resolved = await self._resolve_instances(query, instances, view, ttl, search, shuffled=True)
         return LookupResult(record_set, None if has_resolved else watch, valid_seconds)
 
-    async def _read_instances(self, lookup: ServiceLookup) -> tuple[Sequence[CheckServiceNode], Watch | None, float]:
+    async def _read_instances(
+        self, lookup: ServiceLookup, search: _Search
+    ) -> tuple[Sequence[CheckServiceNode], Watch | None, float]:
         request = ServiceSpecificRequest(
             service_name=lookup.service,
             service_tag=lookup.tag,
@@ -337,19 +351,22 @@ class Resolver:
             **self._query_options(lookup.datacenter),
         )
         reply, watch, valid_seconds = await self._read(methods.HEALTH_SERVICE_NODES, request)
+        search.budget.count_instances(len(reply.nodes or ()))
         return reply.nodes or (), watch, valid_seconds
 
-    async def _read_healthy_instances(self, lookup: ServiceLookup) -> tuple[list[CheckServiceNode], Watch | None, float]:
-        matching, watch, valid_seconds = await self._read_instances(lookup)
+    async def _read_healthy_instances(
+        self, lookup: ServiceLookup, search: _Search
+    ) -> tuple[list[CheckServiceNode], Watch | None, float]:
+        matching, watch, valid_seconds = await self._read_instances(lookup, search)
         instances, is_panic = apply_panic_threshold(matching, filter_healthy(matching, only_passing=self._options.only_passing))
         if is_panic:
             self._metrics.health_service_panic.of(instances[0].service.service).inc()
             valid_seconds = min(valid_seconds, _PANIC_CACHE_SECONDS)
         return instances, watch, valid_seconds
 
-    async def _resolve_prepared_query(self, query: Query, lookup: PreparedQueryLookup, client: str) -> LookupResult:
+    async def _resolve_prepared_query(self, query: Query, lookup: PreparedQueryLookup, search: _Search) -> LookupResult:
         subnet = query.edns.subnet_address() if query.edns is not None else b""
-        source = format_address(subnet) if subnet else client
+        source = format_address(subnet) if subnet else search.budget.client
         request = PreparedQueryExecuteRequest(
             query_id_or_name=lookup.query,
             source=QuerySource(datacenter=self._datacenter, ip=source),
@@ -362,11 +379,12 @@ class Resolver:
             reply = None
         if reply is None or not reply.nodes:
             return LookupResult(NO_DATA if await self._has_query_below(lookup) else NOT_FOUND)
+        search.budget.count_instances(len(reply.nodes))
         if reply.is_panic:
             self._metrics.health_service_panic.of(reply.service).inc()
         view = self._view(query, reply.datacenter or lookup.datacenter)
         ttl = self._prepared_query_ttl(reply)
-        record_set, _ = await self._resolve_instances(query, reply.nodes, view, ttl, client, shuffled=False)
+        record_set, _ = await self._resolve_instances(query, reply.nodes, view, ttl, search, shuffled=False)
         return LookupResult(replace(record_set, subnet_scoped=True))
 
     async def _has_query_below(self, lookup: PreparedQueryLookup) -> bool:
@@ -401,7 +419,7 @@ class Resolver:
         instances: Sequence[CheckServiceNode],
         view: DatacenterView,
         ttl: int,
-        client: str,
+        search: _Search,
         *,
         shuffled: bool,
     ) -> tuple[RecordSet, bool]:
@@ -414,14 +432,16 @@ class Resolver:
             candidates += find_endpoints(query, batch, view)
         endpoints = select_endpoints(query, candidates)
         # Some instances have only addresses of the other family. A resolver that caches an alias would hide them.
-        avoids_alias = query.type in (A, AAAA) and len(candidates) < len(instances)
-        hosts = [endpoint.host for endpoint in endpoints if endpoint.host] if query.type == SRV or avoids_alias else []
-        resolved_hosts = await self._resolve_hosts(hosts, client) if hosts else {}
-        if hosts and avoids_alias:
-            found = [record for records in resolved_hosts.values() for record in records if record.type == query.type]
+        if query.type in (A, AAAA) and len(candidates) < len(instances) and endpoints and endpoints[0].host:
+            hosts = self._select_hosts(endpoints, search.merged_hosts or ())
+            found = await self._merge_addresses(query, hosts, search)
             records = {record.data: replace(record, name=query.name) for record in limit_ttl(found, ttl)}
             addresses = [RecordGroup((record,)) for record in records.values()]
-            return build_service_records(query, (), addresses, self._options, shuffled=shuffled), bool(resolved_hosts)
+            return build_service_records(query, (), addresses, self._options, shuffled=shuffled), bool(hosts)
+        resolved_hosts: ResolvedHosts = {}
+        if query.type == SRV and (hosts := self._select_hosts(endpoints)):
+            results = await asyncio.gather(*(self._resolve_host(host, search) for host in hosts))
+            resolved_hosts = dict(zip(hosts, results, strict=True))
         groups: list[RecordGroup] = []
         async for selected in in_batches(endpoints):
             groups += build_service_groups(query, selected, view, self._options, ttl=ttl, resolved_hosts=resolved_hosts)
@@ -430,8 +450,8 @@ class Resolver:
 
     # --- Zones and datacenters ---------------------------------------------------------------------------------------
 
-    async def _resolve_name_servers(self, query: Query, lookup: ZoneApex) -> LookupResult:
-        servers, watch, valid_seconds = await self._read_healthy_instances(ServiceLookup(CONSUL_SERVICE))
+    async def _resolve_name_servers(self, query: Query, lookup: ZoneApex, search: _Search) -> LookupResult:
+        servers, watch, valid_seconds = await self._read_healthy_instances(ServiceLookup(CONSUL_SERVICE), search)
         groups = build_name_server_groups(servers, self._view(query, ""), self._options)
         if query.type == NS:
             return LookupResult(RecordSet(groups=groups, shuffled=True, max_groups=MAX_NAME_SERVERS), watch, valid_seconds)
@@ -443,13 +463,13 @@ class Resolver:
         )
         return LookupResult(record_set, watch, valid_seconds)
 
-    async def _resolve_datacenter(self, datacenter: str) -> LookupResult:
+    async def _resolve_datacenter(self, datacenter: str, search: _Search) -> LookupResult:
         """Return an empty response for a name such as `service.dc2.consul`.
 
         Raise `DiscoveryError` if the datacenter is unknown.
         """
         try:
-            _, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE, datacenter=datacenter))
+            _, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE, datacenter=datacenter), search)
         except DiscoveryError as error:
             if lacks_path(error):
                 raise
@@ -485,7 +505,7 @@ class Resolver:
     def _can_resolve(self, host: Name) -> bool:
         return bool(self._recursors or self._zones.find(host))
 
-    async def _resolve_alias(self, query: Query, result: LookupResult, client: str) -> LookupResult:
+    async def _resolve_alias(self, query: Query, result: LookupResult, search: _Search) -> LookupResult:
         """Resolve the CNAME record with which `result` begins, and add its target's records.
 
         The extended result has no watch and is not cached, because nothing reports a change of the target.
@@ -498,11 +518,11 @@ class Resolver:
             return result
         if record_set.shuffled:
             self._rng.shuffle(aliases)
-        for alias in aliases[:_MAX_TRIED_ALIASES]:
+        for alias in aliases:
             if query.type == ANY:
-                response = _create_response([alias, *await self._resolve_host(get_target(alias), client)])
+                response = _create_response([alias, *await self._resolve_host(get_target(alias), search)])
             else:
-                response = await self._follow_aliases(query, _create_response([alias]), client)
+                response = await self._follow_aliases(query, _create_response([alias]), search)
             if response.rcode != NXDOMAIN:
                 break
         if record_set.allow_partial:
@@ -510,31 +530,50 @@ class Resolver:
         response.answer += [record for group in metadata for record in group.records]
         return LookupResult(_with_response(record_set, response))
 
-    async def _resolve_hosts(self, hosts: Sequence[Name], client: str) -> dict[Name, Sequence[Record]]:
-        resolvable = [host for host in dict.fromkeys(hosts) if self._can_resolve(host)][:_MAX_RESOLVED_HOSTS]
-        records = await asyncio.gather(*(self._resolve_host(host, client) for host in resolvable))
-        return dict(zip(resolvable, records, strict=True))
+    def _select_hosts(self, endpoints: Sequence[Endpoint], known: Container[Name] = ()) -> list[Name]:
+        """Return the host names to resolve for one response, except those whose lower case is in `known`."""
+        hosts = dict.fromkeys(endpoint.host for endpoint in endpoints if endpoint.host)
+        resolvable = (host for host in hosts if lowercase(host) not in known and self._can_resolve(host))
+        return list(islice(resolvable, _MAX_RESOLVED_HOSTS))
 
-    async def _resolve_host(self, host: Name, client: str) -> list[Record]:
+    async def _merge_addresses(self, query: Query, hosts: Sequence[Name], search: _Search) -> list[Record]:
+        """Return the records of the queried type that `hosts` have.
+
+        Raise `DiscoveryError` if none was found but a host could not be resolved, because "no data" might then be wrong.
+        """
+        merged_hosts = search.merged_hosts or set()
+        merged_hosts.update(map(lowercase, hosts))
+        search = _Search(search.budget, merged_hosts)
+        results = await asyncio.gather(*(self._find_addresses(host, query.type, search) for host in hosts))
+        found = [record for records in results for record in records or () if record.type == query.type]
+        if not found and None in results:
+            raise DiscoveryError("the host name of an instance could not be resolved")
+        return found
+
+    async def _find_addresses(self, host: Name, record_type: int, search: _Search) -> list[Record] | None:
+        """Return the A or AAAA records of `host`, with the aliases that lead to them. Return None if the lookup fails."""
+        query = Query(0, RD, host, record_type)
+        try:
+            response = await self._follow_aliases(query, await self._ask(query, search), search)
+        except DiscoveryError as error:
+            _limited_log.warning("target of a DNS alias could not be resolved", name=format_name(host), error=error)
+            return None
+        if response.rcode == SERVFAIL and not _is_circular(response.answer):
+            return None
+        return response.answer if any(record.type == record_type for record in response.answer) else []
+
+    async def _resolve_host(self, host: Name, search: _Search) -> list[Record]:
         """Return the IPv4 and IPv6 address records of `host`, with the aliases that lead to them.
 
         Return an empty list if the name cannot be resolved, because the caller's response is valid without these records.
         """
-
-        async def resolve(query: Query) -> list[Record]:
-            try:
-                response = await self._follow_aliases(query, await self._ask(query, client), client)
-            except DiscoveryError as error:
-                _limited_log.warning("target of a DNS alias could not be resolved", name=format_name(host), error=error)
-                return []
-            return response.answer if any(record.type == query.type for record in response.answer) else []
-
-        ipv4, ipv6 = await asyncio.gather(resolve(Query(0, RD, host, A)), resolve(Query(0, RD, host, AAAA)))
+        results = await asyncio.gather(self._find_addresses(host, A, search), self._find_addresses(host, AAAA, search))
+        ipv4, ipv6 = (records or [] for records in results)
         # Both chains of aliases usually agree. If not, the IPv6 addresses belong to a name that the response does not contain.
         has_same_end = bool(ipv4 and ipv6) and lowercase(ipv4[-1].name) == lowercase(ipv6[-1].name)
         return ipv4 + [record for record in ipv6 if record.type == AAAA] if has_same_end else ipv4 or ipv6
 
-    async def _follow_aliases(self, query: Query, response: Response, client: str) -> Response:
+    async def _follow_aliases(self, query: Query, response: Response, search: _Search) -> Response:
         """Follow the CNAME records in `response` to their end.
 
         Return a response with the whole chain and the last name's records. Names within the agent's zones are always looked up in
@@ -550,28 +589,34 @@ class Resolver:
             name = lowercase(get_target(alias))
             is_final = response.rcode != NOERROR or response.authority
             if self._zones.find(name) or not (is_final or any(lowercase(record.name) == name for record in response.answer)):
-                response = await self._ask(replace(query, name=get_target(alias)), client)
+                response = await self._ask(replace(query, name=get_target(alias)), search)
         if records := _select_records(response, name, query.type):
             return _create_response([*aliases.values(), *records])
         return replace(response, answer=list(aliases.values()))
 
-    async def _ask(self, query: Query, client: str) -> Response:
+    async def _ask(self, query: Query, search: _Search) -> Response:
         """Resolve one name: in the catalog if it is within the agent's zones, and otherwise at a recursor.
 
         If no recursor can be used, return an empty response, so that the client resolves the name itself.
+        Raise `DiscoveryError` if the catalog cannot be read, or the budget does not allow it.
         """
         if self._zones.find(query.name):
-            record_set = (await self._look_up(query, classify(query.name, self._zones), client)).record_set
+            async with search.budget.spend_lookup():
+                record_set = (await self._look_up(query, classify(query.name, self._zones), search)).record_set
             groups = self._rng.sample(record_set.groups, len(record_set.groups)) if record_set.shuffled else record_set.groups
             records = [record for group in groups[: record_set.max_groups or None] for record in group.records]
             return _create_response(records, record_set.rcode, () if records else record_set.authority)
         if not self._recursors or query.type not in (A, AAAA):
             return _create_response(())
         try:
-            return await self._recursors.look_up(query.name, query.type)
+            async with search.budget.spend_lookup():
+                return await self._recursors.look_up(query.name, query.type)
+        except BudgetExhausted as error:
+            _limited_log.warning("target of a DNS alias could not be resolved", name=format_name(query.name), error=error)
         except NoResponse:
-            # A client that does not ask for recursion is a resolver, and needs only the alias.
-            return _create_response((), SERVFAIL if query.flags & RD else NOERROR)
+            pass
+        # A client that does not ask for recursion is a resolver, and needs only the alias.
+        return _create_response((), SERVFAIL if query.flags & RD else NOERROR)
 
 
 def _create_response(answer: Iterable[Record], rcode: int = NOERROR, authority: Iterable[Record] = ()) -> Response:
@@ -585,6 +630,11 @@ def _with_response(record_set: RecordSet, response: Response) -> RecordSet:
 
 def _select_records(response: Response, name: Name, record_type: int) -> list[Record]:
     return [record for record in response.answer if record.type == record_type and lowercase(record.name) == name]
+
+
+def _is_circular(aliases: Sequence[Record]) -> bool:
+    """Return whether the last of a chain of CNAME records leads back into the chain."""
+    return any(lowercase(alias.name) == lowercase(get_target(aliases[-1])) for alias in aliases)
 
 
 def _join_watches(first: Watch | None, second: Watch | None) -> Watch | None:

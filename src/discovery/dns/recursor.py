@@ -12,7 +12,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Hashable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.model.dns_name import Name
 from discovery.model.limits import ClientQuota
@@ -30,6 +30,7 @@ from .wire import (
     MalformedMessage,
     Response,
     encode_query,
+    extract_question,
     format_name,
     is_response_to,
     lowercase,
@@ -59,6 +60,16 @@ class TooManyQueries(NoResponse):
     """The query was not sent, because too many others wait for a response."""
 
 
+class _Answer(NamedTuple):
+    """Final response, and the recursor that has sent it."""
+
+    server: Address
+    response: bytes
+
+
+_Attempt = asyncio.Task[_Answer | None]
+
+
 class Recursors:
     """Configured recursors. `rng` selects their order if the strategy is `random`. `exceeded` counts queries above the limits."""
 
@@ -70,7 +81,9 @@ class Recursors:
         self._exceeded = exceeded
         self._waiting = _create_quota(MAX_WAITING)
         self._sockets = _create_quota(options.max_recursor_sockets)
-        self._attempts: dict[Hashable, asyncio.Task[bytes | None]] = {}
+        self._attempts: dict[Hashable, _Attempt] = {}
+        self._first_attempts: dict[Hashable, _Attempt] = {}
+        """Attempt that tries all recursors, by the client and its question."""
 
     def __bool__(self) -> bool:
         return bool(self._servers)
@@ -84,10 +97,10 @@ class Recursors:
 
     async def forward(self, packet: bytes, client: str, *, tcp: bool) -> bytes:
         """Forward a query of `client`, and return the response with the client's id. Raises `NoResponse`."""
-        response = await self._share(packet[2:], client, tcp=tcp)
-        if response is None:
+        answer = await self._share(packet, client, tcp=tcp)
+        if answer is None:
             raise NoResponse
-        return packet[:2] + response[2:]
+        return packet[:2] + answer.response[2:]
 
     async def look_up(self, name: Name, query_type: int) -> Response:
         """Forward a query of the agent itself, over TCP if the response is truncated. Raises `NoResponse`."""
@@ -106,22 +119,27 @@ class Recursors:
         for task in self._attempts.values():
             task.cancel()
 
-    async def _share(self, query: bytes, client: str, *, tcp: bool) -> bytes | None:
-        """Forward `query`, which lacks its id, and return the response, or None if no recursor has one. Raise `TooManyQueries`.
+    async def _share(self, packet: bytes, client: str, *, tcp: bool) -> _Answer | None:
+        """Forward a query, and return the response, or None if no recursor has one. Raise `TooManyQueries`.
 
         Identical concurrent queries share one attempt. This also stops a query from circling between two agents that use each
-        other as recursors.
+        other as recursors. Other servers may send the query back with other options or another letter case. So if a client
+        repeats a question in another form, it waits for its first attempt, and then goes only to the recursor that has responded.
         """
         if not self._waiting.acquire(client):
             raise self._refuse(client)
         try:
+            query = packet[2:]
             key = tcp, query
             task = self._attempts.get(key)
             if task is None:
                 if not self._sockets.acquire(client):
                     raise self._refuse(client)
-                task = self._attempts[key] = start_task(self._forward_to_each(query, tcp=tcp))
+                question = client, tcp, extract_question(packet)
+                task = self._attempts[key] = start_task(self._forward_to_each(query, self._first_attempts.get(question), tcp=tcp))
                 task.add_done_callback(lambda _: self._on_attempt_done(key, client))
+                if self._first_attempts.setdefault(question, task) is task:
+                    task.add_done_callback(lambda _: self._first_attempts.pop(question))
             return await asyncio.shield(task)
         finally:
             self._waiting.release(client)
@@ -139,15 +157,19 @@ class Recursors:
         )
         return TooManyQueries()
 
-    async def _forward_to_each(self, query: bytes, *, tcp: bool) -> bytes | None:
-        for server in self._server_order():
+    async def _forward_to_each(self, query: bytes, first: _Attempt | None, *, tcp: bool) -> _Answer | None:
+        servers = self._server_order()
+        if first is not None:
+            answer = await asyncio.shield(first)
+            servers = [answer.server] if answer is not None else []
+        for server in servers:
             try:
                 response = await self._exchange(server, query, tcp=tcp)
             except (OSError, TimeoutError, EOFError) as error:
                 _log_failure(server, error)
                 continue
             if response[3] & RCODE in (NOERROR, NXDOMAIN):
-                return response
+                return _Answer(server, response)
         return None
 
     def _server_order(self) -> list[Address]:

@@ -18,6 +18,7 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .answers import LOOKUP_FAILED, REJECTED, UNRESOLVED, UNSUPPORTED, RecordGroup, RecordSet
+from .budget import Budget, BudgetExhausted
 from .cache import MAX_AGE_SECONDS, CachedResponse, ResponseCache
 from .cache_key import NormalizedQuery, normalize_query, restore_case
 from .interfaces import Catalog, DnsDelegate, Send
@@ -101,19 +102,19 @@ class ServeStaleResolver:
         The key is the datacenter for lookups of nodes and services, and the queried name for all other lookups.
         """
 
-    async def resolve(self, query: Query, lookup: Lookup, client: str) -> LookupResult:
+    async def resolve(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult:
         # Other names are sources of their own, because a prepared query or an alias may have failed in any datacenter.
         source = lookup.datacenter if isinstance(lookup, NodeLookup | ServiceLookup) else lowercase(query.name)
         if self._clock() < (self._recheck_at.get(source) or 0.0):
-            stale_result = await self._resolve_stale(query, lookup, client)
+            stale_result = await self._resolve_stale(query, lookup, budget)
             if stale_result is not None:
                 return stale_result
-        fresh = start_task(self._resolver.resolve(query, lookup, client))
+        fresh = start_task(self._resolver.resolve(query, lookup, budget))
         try:
             done, _ = await asyncio.wait([fresh], timeout=CLIENT_RESPONSE_SECONDS)
             if done and fresh.result().record_set is not LOOKUP_FAILED:
                 return fresh.result()
-            stale_result = await self._resolve_stale(query, lookup, client)
+            stale_result = await self._resolve_stale(query, lookup, budget)
             if stale_result is None:
                 return await fresh
             self._recheck_at.put(source, self._clock() + FAILURE_RECHECK_SECONDS)
@@ -122,8 +123,8 @@ class ServeStaleResolver:
         finally:
             cancel_task(fresh)
 
-    async def _resolve_stale(self, query: Query, lookup: Lookup, client: str) -> LookupResult | None:
-        record_set = (await self._stale_resolver.resolve(query, lookup, client)).record_set
+    async def _resolve_stale(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult | None:
+        record_set = (await self._stale_resolver.resolve(query, lookup, budget)).record_set
         return LookupResult(self._with_short_ttl(record_set)) if record_set.rcode == NOERROR else None
 
     def _with_short_ttl(self, record_set: RecordSet) -> RecordSet:
@@ -365,7 +366,7 @@ class DnsServer:
         config = self._config
         lookup = classify(query.name, config.zones)
         try:
-            response = await self._create_response(config, packet, query, lookup, client, tcp=tcp)
+            response = await self._create_response(config, packet, query, lookup, Budget(client, config.options), tcp=tcp)
         except Exception:
             _log.exception("DNS query failed", extra=fields(name=format_name(query.name), type=query.type))
             response = encode_error(packet, SERVFAIL)
@@ -393,20 +394,20 @@ class DnsServer:
         return True
 
     async def _create_response(
-        self, config: _Configuration, packet: bytes, query: Query, lookup: Lookup, client: str, *, tcp: bool
+        self, config: _Configuration, packet: bytes, query: Query, lookup: Lookup, budget: Budget, *, tcp: bool
     ) -> bytes:
         if not tcp:
-            query = msgspec.structs.replace(query, udp_size_limit=config.options.find_udp_limit(client))
+            query = msgspec.structs.replace(query, udp_size_limit=config.options.find_udp_limit(budget.client))
         if isinstance(lookup, OutOfZone):
-            return await self._forward(config, packet, query, client, tcp=tcp)
+            return await self._forward(config, packet, query, budget, tcp=tcp)
         if query.type == AXFR:
             return self._encode(config.options, query, UNSUPPORTED, tcp=tcp)
         normalized = config.normalize_query(packet) if isinstance(lookup, _CACHEABLE) else None
         if normalized is not None and normalized.has_name(query.name):
-            return await self._create_cacheable_response(config, packet, normalized, query, lookup, client, tcp=tcp)
-        result = await config.resolver.resolve(query, lookup, client)
+            return await self._create_cacheable_response(config, packet, normalized, query, lookup, budget, tcp=tcp)
+        result = await config.resolver.resolve(query, lookup, budget)
         if result.is_forwarded and config.recursors and query.flags & RD:
-            response = await self._forward(config, packet, query, client, tcp=tcp)
+            response = await self._forward(config, packet, query, budget, tcp=tcp)
             # Recursors do not know that the catalog may have addresses in a network.
             if response[3] & RCODE == NOERROR or result.record_set.rcode == NXDOMAIN:
                 return response
@@ -419,12 +420,12 @@ class DnsServer:
         normalized: NormalizedQuery,
         query: Query,
         lookup: Lookup,
-        client: str,
+        budget: Budget,
         *,
         tcp: bool,
     ) -> bytes:
         def create(cache: ResponseCache, query: Query) -> Awaitable[bytes]:
-            return self._find_or_create_response(config, cache, normalized, query, lookup, client, tcp=tcp)
+            return self._find_or_create_response(config, cache, normalized, query, lookup, budget, tcp=tcp)
 
         if tcp:
             response = await create(config.tcp_cache, query)
@@ -441,7 +442,7 @@ class DnsServer:
         normalized: NormalizedQuery,
         query: Query,
         lookup: Lookup,
-        client: str,
+        budget: Budget,
         *,
         tcp: bool,
     ) -> bytes:
@@ -454,7 +455,7 @@ class DnsServer:
         if response is None:
             if not config.options.disable_compression:
                 query = msgspec.structs.replace(query, name=lowercase(query.name))
-            result = await config.resolver.resolve(query, lookup, client)
+            result = await config.resolver.resolve(query, lookup, budget)
             if result.watch is None:
                 return self._encode(config.options, query, result.record_set, tcp=tcp)[2:]
             response = self._cache_response(config, cache, normalized.key, query, result, tcp=tcp)
@@ -484,16 +485,17 @@ class DnsServer:
         cache.add(key, cached)
         return encoded[2:]
 
-    async def _forward(self, config: _Configuration, packet: bytes, query: Query, client: str, *, tcp: bool) -> bytes:
+    async def _forward(self, config: _Configuration, packet: bytes, query: Query, budget: Budget, *, tcp: bool) -> bytes:
         """Return the response of a recursor, or REFUSED if none is configured or the client has not asked for recursion."""
         if not (config.recursors and query.flags & RD):
             return self._encode(config.options, query, REJECTED, tcp=tcp)
         try:
-            response = await config.recursors.forward(packet, client, tcp=tcp)
-        except NoResponse:
+            async with budget.spend_lookup():
+                response = await config.recursors.forward(packet, budget.client, tcp=tcp)
+        except (NoResponse, BudgetExhausted):
             return self._encode(config.options, query, UNRESOLVED, tcp=tcp)
         if query.type not in (CNAME, ANY) and (alias := _find_alias_into_zones(response, config.zones)):
-            result = await config.resolver.resolve(query, alias, client)
+            result = await config.resolver.resolve(query, alias, budget)
             return self._encode(config.options, query, result.record_set, tcp=tcp)
         if not tcp and len(response) > response_limits(query, config.options, tcp=False).size:
             return encode_truncated(query, response)

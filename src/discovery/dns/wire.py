@@ -247,10 +247,16 @@ def is_response_to(packet: bytes, query: bytes) -> bool:
     return same_name and packet[end : end + _UINT16_PAIR.size] == query[end : end + _UINT16_PAIR.size]
 
 
+def extract_question(query: bytes) -> bytes:
+    """Return the name in lower case, the type and the class of a valid query, as they are encoded."""
+    end = _end_of_name(query)
+    return query[HEADER.size : end].lower() + query[end : end + _UINT16_PAIR.size]
+
+
 def _end_of_name(query: bytes) -> int:
     """Return the offset after the name in the question of a valid query."""
     offset = HEADER.size
-    while query[offset]:
+    while offset < len(query) and query[offset]:
         offset += 1 + query[offset]
     return offset + 1
 
