@@ -164,6 +164,19 @@ def test_other_value_changes_only_the_digest_of_its_section(one: c.Command, othe
     assert {name for name, _ in digests_of(apply([one])).items() ^ digests_of(apply([other])).items()} == {section}
 
 
+@pytest.mark.parametrize("config", [None, {"x": {2: 1, 1: 2}}], ids=["text keys", "other keys"])
+def test_digests_of_large_rows_equal_those_of_release_0_4_0(config: Any) -> None:
+    instances = [service(f"s{number:03}", tags=["t" * 2000]) for number in range(600)]
+    instances[300] = service("s300", proxy=m.Proxy(config=config))
+    log = [registration("n", service=each, checks=[check(each.id, service_id=each.id)]) for each in instances]
+    digests = digests_of(apply([*log, *(c.KV("set", f"k{number}", bytes(100_000)) for number in range(7))]))
+    assert [digests[name][:12] for name in ("kv", "checks", "services")] == [
+        "040f6c437cad",
+        "93aaee5b4649",
+        "630f5435c732" if config else "dd3c15da852d",
+    ]
+
+
 def test_digests_depend_on_the_index_and_the_secret() -> None:
     store = apply([c.KV("set", "a")])
     assert not set(digests_of(store, b"1").values()) & set(digests_of(store, b"2").values())

@@ -3,7 +3,9 @@
 import struct
 import threading
 import tracemalloc
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, repeat
+from unittest import mock
 
 import msgspec
 import pytest
@@ -17,8 +19,8 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model.duration import Duration
-from discovery.state.snapshot import FORMAT, InvalidSnapshot, read_rows, split_snapshots
-from discovery.state.store import StateStore, verify_snapshot
+from discovery.state.snapshot import FORMAT, InvalidSnapshot, limit_frames, read_rows, split_snapshots
+from discovery.state.store import StateStore, verify_backup, verify_snapshot
 from tests.support.schema import SCHEMA
 
 from .store_helpers import (
@@ -270,7 +272,11 @@ def test_snapshots_of_backup_are_split_after_each_footer(chunk_size: int) -> Non
         (HEADER + ONE_ROW, "it has 0 rows, expected 1"),
         (HEADER + frame(2, [KEY]) + NO_ROWS, "it has 1 rows, expected 0"),
         (HEADER + frame(99, []) + NO_ROWS, "section 99 is unknown"),
-        (HEADER + struct.pack(">IB", 2**31, 2), "a frame has 2147483648 bytes, expected at most 67108864"),
+        (HEADER + struct.pack(">IB", 2**31, 2), "the data ends within a frame"),
+        (HEADER + struct.pack(">IB", 2**31, 2) + b"\x00", "a frame of section 2 is not a list of rows"),
+        (HEADER + struct.pack(">IB", 2**31, 2) + b"\x91\xc1", "a frame of section 2 is not a list of rows"),
+        (HEADER + struct.pack(">IB", 2**31, 2) + b"\x91" * 5000, "a frame of section 2 is not a list of rows"),
+        (HEADER + struct.pack(">IB", 2**31, 2) + b"\x90", "a frame of section 2 does not end with its last row"),
         (frame(0, {"format": 99, "index": 1}) + NO_ROWS, f"format 99 is not supported, expected {FORMAT}"),
         (frame(0, {"format": FORMAT}) + NO_ROWS, "Object missing required field `index`"),
         (HEADER + frame(2, [{"Key": 5}]) + ONE_ROW, "Expected `str`, got `int`"),
@@ -337,6 +343,41 @@ def test_verified_snapshot_can_be_loaded(data: st.DataObject) -> None:
             restore_store([bytes(whole)])
     else:
         restore_store([bytes(whole)])
+
+
+@given(st.lists(st.integers(0, 300), max_size=40), st.lists(st.integers(1, 700), min_size=1, max_size=4))
+def test_long_frame_is_divided_wherever_its_chunks_end(value_sizes: list[int], chunk_sizes: list[int]) -> None:
+    rows = [KEY | {"Key": f"{number:02}", "Value": bytes(size)} for number, size in enumerate(value_sizes)]
+    data = HEADER + frame(2, rows) + frame(255, {"rows": len(rows)})
+    with mock.patch.multiple("discovery.state.snapshot", _LONG_FRAME_BYTES=200, _FRAME_BYTES=200):
+        batches = [msgspec.msgpack.decode(each[5:]) for each in list(limit_frames(split_data(data, chunk_sizes)))[1:-1]]
+    assert [row for batch in batches for row in batch] == rows
+    assert all(len(batch) == 1 or len(msgspec.msgpack.encode(batch)) <= 201 for batch in batches)
+
+
+def measure_peak(work: Callable[[], object]) -> int:
+    tracemalloc.start()
+    try:
+        work()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def test_frame_above_the_limit_of_release_0_4_0_is_read_with_little_memory() -> None:
+    row = msgspec.msgpack.encode({"Node": "n", "CheckID": "c", "Notes": "x" * 140_000})
+    start = HEADER + frame(5, [NODE]) + struct.pack(">IBBH", 3 + 500 * len(row), 7, 0xDC, 500)
+    chunks = chain([start], repeat(row, 500), [frame(255, {"rows": 501})])
+    assert measure_peak(lambda: verify_backup(SCHEMA, chunks, 0)) < 8 << 20
+
+
+def test_row_that_is_far_larger_than_its_archive_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.state.store._MAX_COMPRESSED_ROW_BYTES", 1 << 20)
+    endless = chain([HEADER + struct.pack(">IBBBI", 2**32 - 1, 25, 0x91, 0xC6, 2**32 - 7)], repeat(bytes(1 << 18)))
+    with pytest.raises(InvalidSnapshot, match="a row has more than 1048576 bytes"):
+        verify_backup(SCHEMA, endless, 1000)
+    large = HEADER + frame(2, [KEY | {"Value": bytes(2 << 20)}]) + ONE_ROW
+    assert verify_backup(SCHEMA, [large], len(large)) == [set()]
 
 
 def test_unknown_fields_in_rows_are_ignored() -> None:

@@ -60,6 +60,8 @@ DIGESTS: Final = Capability(
     ),
     disposable=True,
 )
+LARGE_ROWS: Final = Capability("rows", disposable=True)
+"""Restore of a row above 64 MiB. Servers of release 0.4.0 would refuse it, and keep their old state."""
 ORIGIN: Final = Capability(
     "origin",
     commands=(OriginChange,),

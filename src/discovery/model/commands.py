@@ -237,10 +237,11 @@ def encode_command(command: Command) -> bytes:
 
 def join_block(encoded: Sequence[bytes]) -> bytes:
     """Return a block (a MessagePack array) of commands that are already encoded."""
-    return _array_header(len(encoded)) + b"".join(encoded)
+    return encode_array_header(len(encoded)) + b"".join(encoded)
 
 
-def _array_header(length: int) -> bytes:
+def encode_array_header(length: int) -> bytes:
+    """Return the bytes that precede the elements of a MessagePack array."""
     if length < 16:
         return bytes((0x90 | length,))
     return b"\xdc" + length.to_bytes(2, "big") if length < 1 << 16 else b"\xdd" + length.to_bytes(4, "big")

@@ -10,19 +10,22 @@ out what may differ:
 - Topics and tombstones. They are not client data, and only give reads their index.
 """
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from hashlib import sha256
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.commands import FIRST_DISPOSABLE
+from discovery.model.commands import FIRST_DISPOSABLE, encode_array_header
 from discovery.model.feature import Schema
+from discovery.model.records import DirEntry
 
-from .snapshot import Snapshot, divide_rows
+from .snapshot import Snapshot
 
 _IGNORED_SECTIONS: Final = frozenset({"topics", "topic_tombstones", "key_tombstones", "tree_tombstones"})
+_BATCH_ROWS: Final = 500
+_BATCH_BYTES: Final = 256 * 1024
 
 _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int, order="deterministic")
 
@@ -30,26 +33,58 @@ _encoder: Final = msgspec.msgpack.Encoder(enc_hook=int, order="deterministic")
 def compute_digests(schema: Schema, snapshot: Snapshot, secret: bytes) -> Generator[None, None, dict[str, str]]:
     """Return a hexadecimal digest for the state index and for each section with rows, by name. May run in another thread.
 
-    Yields after each batch of rows. Without `secret`, a digest would let its reader test guesses of the values.
+    Yields between rows. Without `secret`, a digest would let its reader test guesses of the values.
     """
     hashes = {"index": sha256(secret + b"%d" % snapshot.index)}
     for number, (name, _) in schema.sections.items():
         if number >= FIRST_DISPOSABLE or name in _IGNORED_SECTIONS:
             continue
-        for rows in divide_rows(snapshot.rows(name)):
+        for rows in _divide_rows(snapshot.rows(name)):
             if name == "checks":
                 rows = [replace(check, interval="", timeout="") for check in rows]
-            hashes.setdefault(name, sha256(secret)).update(_encode(rows))
-            yield
+            before = hashes.get(name) or sha256(secret)
+            try:
+                hashes[name] = before.copy()
+                yield from _hash_rows(hashes[name].update, rows, _encoder.encode)
+            except TypeError:
+                # msgspec sorts only maps whose keys are text. An RPC client can put others into the configuration of a proxy.
+                hashes[name] = before
+                yield from _hash_rows(before.update, rows, _encode_with_any_keys)
     return {name: each.hexdigest() for name, each in hashes.items()}
 
 
-def _encode(rows: list[Any]) -> bytes:
-    try:
-        return _encoder.encode(rows)
-    except TypeError:
-        # msgspec sorts only maps whose keys are text. An RPC client can put others into the configuration of a proxy.
-        return _encoder.encode(_sort_maps(msgspec.msgpack.decode(msgspec.msgpack.encode(rows, enc_hook=int))))
+def _divide_rows(rows: Iterable[Any]) -> Iterator[list[Any]]:
+    """Divide rows into batches. The digest depends on their lengths, so this rule must be the same in all releases."""
+    batch: list[Any] = []
+    size = 0
+    for row in rows:
+        batch.append(row)
+        if type(row) is DirEntry and row.value is not None:
+            size += len(row.value)
+        elif type(row) is bytes:
+            size += len(row)
+        if len(batch) >= _BATCH_ROWS or size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def _hash_rows(update: Callable[[bytes], None], rows: list[Any], encode: Callable[[Any], bytes]) -> Iterator[None]:
+    """Pass the encoded list of `rows` to `update` in steps. The whole list can have gigabytes."""
+    pending = bytearray(encode_array_header(len(rows)))
+    for row in rows:
+        if len(pending) >= _BATCH_BYTES:
+            update(bytes(pending))
+            pending.clear()
+            yield
+        pending += encode(row)
+    update(bytes(pending))
+    yield
+
+
+def _encode_with_any_keys(row: Any) -> bytes:
+    return _encoder.encode(_sort_maps(msgspec.msgpack.decode(msgspec.msgpack.encode(row, enc_hook=int))))
 
 
 def _sort_maps(value: Any) -> Any:

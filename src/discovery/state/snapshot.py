@@ -9,6 +9,10 @@ A snapshot consists of frames. Each frame has a length (4 bytes, big-endian), a 
 
 Sections and rows have a fixed order, so servers with the same log write identical bytes.
 
+The rule: each state can be written and read again. A frame has at most `_FRAME_BYTES` of encoded rows, or else a single row.
+Releases up to 0.4.0 put 500 rows of any size into a frame. The reader divides such a frame while it arrives, so it needs memory
+only for the largest row.
+
 In a backup, further snapshots may follow the footer. They have data that is stored elsewhere (`server/external_data.py`).
 """
 
@@ -17,15 +21,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from heapq import merge
 from typing import Any, Final, Protocol
 
+import msgpack
 import msgspec
 
-from discovery.model.commands import FIRST_DISPOSABLE
-from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat
+from discovery.model.commands import FIRST_DISPOSABLE, encode_array_header
+from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat, RequestFailed
 from discovery.model.feature import Schema
-from discovery.model.records import (
-    DirEntry,
-)
-from discovery.model.snapshot_rows import RestoreRow
 
 from .tables import Steps
 
@@ -34,8 +35,12 @@ FORMAT: Final = 1
 _FRAME: Final = struct.Struct(">IB")
 _FRAME_BYTES: Final = 256 * 1024
 _FRAME_ROWS: Final = 500
-_MAX_FRAME: Final = 64 * 1024 * 1024
-"""Maximum size of a frame, in bytes, that the reader accepts. Frames of valid snapshots are much smaller."""
+_LONG_FRAME_BYTES: Final = 1 << 20
+"""Size above which a frame is divided before it is decoded."""
+_MAX_ROW_BYTES: Final = (1 << 32) - 2
+"""Size of the largest row whose frame has a length that fits into 4 bytes."""
+OLD_MAX_FRAME_BYTES: Final = 64 << 20
+"""Size of the largest frame that releases up to 0.4.0 read."""
 _ROWS_PER_STEP: Final = 128
 """Number of rows that are loaded at once."""
 _HEADER: Final = 0
@@ -47,6 +52,7 @@ class InvalidSnapshot(InvalidRequest):
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"failed to restore snapshot: {reason}")
+        self.reason = reason
 
 
 class NewerSnapshot(InvalidSnapshot, NewerFormat):
@@ -117,36 +123,40 @@ class Snapshot:
         return size
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the encoded snapshot. May run in another thread while the store changes."""
-        yield _encode_frame(_HEADER, Header(FORMAT, self.index, self.capabilities))
+        """Yield the frames of the snapshot. May run in another thread while the store changes.
+
+        Raises `RequestFailed` if a row cannot be encoded.
+        """
+        yield _make_frame(_HEADER, _encoder.encode(Header(FORMAT, self.index, self.capabilities)))
         count = 0
         for number, (name, _) in self._schema.sections.items():
-            for rows in divide_rows(self.rows(name)):
-                count += len(rows)
-                yield _encode_frame(number, rows)
-        yield _encode_frame(_FOOTER, Footer(count))
+            try:
+                for rows in _divide_rows(map(_encoder.encode, self.rows(name))):
+                    count += len(rows)
+                    yield _make_frame(number, _join_rows(rows))
+            except (msgspec.MsgspecError, struct.error, OverflowError, RecursionError, TypeError, ValueError) as error:
+                raise RequestFailed(f"a row of the snapshot section {name} cannot be encoded: {error}") from error
+        yield _make_frame(_FOOTER, _encoder.encode(Footer(count)))
 
 
-def _encode_frame(section: int, content: object) -> bytes:
-    body = _encoder.encode(content)
+def _make_frame(section: int, body: bytes) -> bytes:
     return _FRAME.pack(len(body), section) + body
 
 
-def divide_rows(rows: Iterable[Any]) -> Iterator[list[Any]]:
-    """Divide rows into batches of limited size, one for each frame. Large values end a batch early."""
-    batch: list[Any] = []
+def _join_rows(rows: list[bytes]) -> bytes:
+    return b"".join((encode_array_header(len(rows)), *rows))
+
+
+def _divide_rows(rows: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Divide encoded rows into batches, one for each frame."""
+    batch: list[bytes] = []
     size = 0
     for row in rows:
-        batch.append(row)
-        if type(row) is DirEntry and row.value is not None:
-            size += len(row.value)
-        elif type(row) is RestoreRow:
-            size += len(row.data)
-        elif type(row) is bytes:
-            size += len(row)
-        if len(batch) >= _FRAME_ROWS or size >= _FRAME_BYTES:
+        size += len(row)
+        if (size > _FRAME_BYTES and batch) or len(batch) == _FRAME_ROWS:
             yield batch
-            batch, size = [], 0
+            batch, size = [], len(row)
+        batch.append(row)
     if batch:
         yield batch
 
@@ -213,6 +223,107 @@ def _read_to_footer(stream: _ChunkStream) -> Iterator[bytes]:
             yield from stream.take(size)
 
 
+def limit_frames(chunks: Iterable[bytes], max_row_bytes: int = _MAX_ROW_BYTES) -> Iterator[bytes]:
+    """Yield the frames of a snapshot, with each long frame divided into short ones. Rows are not validated.
+
+    Raises `InvalidSnapshot`, also if a row has more than `max_row_bytes`.
+    """
+    frames = _FrameSplitter(max_row_bytes)
+    for chunk in chunks:
+        for section, body in frames.feed(chunk):
+            yield _make_frame(section, body)
+    frames.finish()
+
+
+class _FrameSplitter:
+    """Parser that finds the frames in the bytes of a snapshot, and divides the long ones."""
+
+    def __init__(self, max_row_bytes: int = _MAX_ROW_BYTES) -> None:
+        self._max_row_bytes = max_row_bytes
+        self._pending = bytearray()
+        self._has_header = False
+        self._long_frame: _LongFrame | None = None
+
+    def feed(self, chunk: bytes) -> Iterator[tuple[int, bytes]]:
+        """Yield the section number and the body of each frame that `chunk` completes. Raises `InvalidSnapshot`."""
+        pending = self._pending
+        pending += chunk
+        while len(pending) >= (1 if self._long_frame else _FRAME.size):
+            if frame := self._long_frame:
+                for rows in _divide_rows(frame.feed(_take(pending, min(frame.missing_bytes, _FRAME_BYTES)))):
+                    yield frame.section, _join_rows(rows)
+                self._long_frame = frame if frame.missing_bytes else None
+                continue
+            size, section = _FRAME.unpack_from(pending)
+            is_long = size > _LONG_FRAME_BYTES
+            if not self._has_header and (section != _HEADER or is_long):
+                raise InvalidSnapshot("the header is missing")
+            if not is_long and len(pending) < _FRAME.size + size:
+                return
+            self._has_header = True
+            del pending[: _FRAME.size]
+            if is_long:
+                self._long_frame = _LongFrame(section, size, self._max_row_bytes)
+            else:
+                yield section, _take(pending, size)
+
+    def finish(self) -> None:
+        if self._pending or self._long_frame:
+            raise InvalidSnapshot("the data ends within a frame")
+
+
+class _LongFrame:
+    """Frame whose rows are taken from its body while it arrives."""
+
+    def __init__(self, section: int, size: int, max_row_bytes: int) -> None:
+        self.section = section
+        self.missing_bytes = size
+        self._max_row_bytes = max_row_bytes
+        # Unlike msgspec, this parser can continue a value with the next piece.
+        self._unpacker = msgpack.Unpacker(max_buffer_size=_MAX_ROW_BYTES)
+        self._pending = bytearray()
+        self._offset = 0
+        """Position in the body at which `_pending` begins."""
+        self._missing_rows: int | None = None
+
+    def feed(self, piece: bytes) -> Iterator[bytes]:
+        """Yield the encoded rows that the next piece of the body completes. Raises `InvalidSnapshot`."""
+        self.missing_bytes -= len(piece)
+        self._pending += piece
+        try:
+            self._unpacker.feed(piece)
+            if self._missing_rows is None:
+                self._missing_rows = self._unpacker.read_array_header()
+                self._take_parsed()
+            while self._missing_rows:
+                self._unpacker.skip()
+                self._missing_rows -= 1
+                yield self._take_parsed()
+        except msgpack.OutOfData:
+            if len(self._pending) > self._max_row_bytes:
+                raise InvalidSnapshot(
+                    f"a row has more than {self._max_row_bytes} bytes, which is more than its archive; if you trust the file, "
+                    "repack it without compression (docs/backups.md)"
+                ) from None
+            if self.missing_bytes:
+                return
+        except (msgpack.UnpackException, ValueError):
+            raise InvalidSnapshot(f"a frame of section {self.section} is not a list of rows") from None
+        if self._missing_rows != 0 or self.missing_bytes or self._pending:
+            raise InvalidSnapshot(f"a frame of section {self.section} does not end with its last row")
+
+    def _take_parsed(self) -> bytes:
+        start, self._offset = self._offset, self._unpacker.tell()
+        return _take(self._pending, self._offset - start)
+
+
+def _take(buffer: bytearray, size: int) -> bytes:
+    """Remove up to `size` bytes from the start of `buffer`, and return them."""
+    taken = bytes(memoryview(buffer)[:size])
+    del buffer[:size]
+    return taken
+
+
 class SnapshotReader:
     """Decoder that receives a snapshot piece by piece.
 
@@ -222,7 +333,7 @@ class SnapshotReader:
     def __init__(self, schema: Schema, load_rows: Callable[[str, list[Any]], None]) -> None:
         self._schema = schema
         self._load_rows = load_rows
-        self._pending = bytearray()
+        self._frames = _FrameSplitter()
         self._index: int | None = None
         self._count = 0
         self._complete = False
@@ -233,25 +344,12 @@ class SnapshotReader:
 
         Raises `InvalidSnapshot`; do not call the reader again after that.
         """
-        self._pending += chunk
-        start = 0
-        while len(self._pending) - start >= _FRAME.size:
-            size, section = _FRAME.unpack_from(self._pending, start)
-            if self._index is None and (section != _HEADER or size > _MAX_FRAME):
-                raise InvalidSnapshot("the header is missing")
-            if size > _MAX_FRAME:
-                raise InvalidSnapshot(f"a frame has {size} bytes, expected at most {_MAX_FRAME}")
-            end = start + _FRAME.size + size
-            if end > len(self._pending):
-                break
-            yield from self._read_frame(section, bytes(memoryview(self._pending)[start + _FRAME.size : end]))
-            start = end
-        del self._pending[:start]
+        for section, body in self._frames.feed(chunk):
+            yield from self._read_frame(section, body)
 
     def finish(self) -> int:
         """Return the state index after the last `feed`. Raises `InvalidSnapshot` if the snapshot is incomplete."""
-        if self._pending:
-            raise InvalidSnapshot("the data ends within a frame")
+        self._frames.finish()
         if self._index is None:
             raise InvalidSnapshot("the header is missing")
         if not self._complete:

@@ -62,7 +62,7 @@ from .catalog import CHECKS, NODES, SERVICES, Catalog
 from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, Restore, to_change, watched_topics
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler, import_state
-from .snapshot import InvalidSnapshot, Snapshot
+from .snapshot import InvalidSnapshot, Snapshot, limit_frames, split_snapshots
 from .tables import START, Changes, Steps, Table
 from .txn import Txn, TxnOutcome, apply_txn
 from .watches import Watches
@@ -83,6 +83,7 @@ _KV_STEP_MASK: Final = 0x7F
 
 Such commands are fast. After each other command, the block may always pause.
 """
+_MAX_COMPRESSED_ROW_BYTES: Final = 128 << 20
 _MAX_CHECKS: Final = 100
 """Maximum number of checks in a registration that is compared with the catalog, which cannot pause."""
 _NO_TOPICS: Final = ()
@@ -589,9 +590,31 @@ def verify_snapshot(schema: Schema, chunks: Iterable[bytes]) -> set[str]:
     May run in another thread. Raises `InvalidSnapshot`.
     """
     verifier = SnapshotVerifier(schema)
-    _run_all(_load(verifier, chunks))
-    _run_all(_resume_restore(schema, verifier.restore))
+    _run_all(_verify_chunks(verifier, chunks))
     return verifier.database.used_capabilities
+
+
+def pass_verified(schema: Schema, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the chunks of a snapshot while they are checked as by `verify_snapshot`. Raises `InvalidSnapshot`."""
+    return _verify_chunks(SnapshotVerifier(schema), chunks)
+
+
+def _verify_chunks(verifier: SnapshotVerifier, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    for chunk in chunks:
+        _run_all(verifier.feed(chunk))
+        yield chunk
+    verifier.finish()
+    _run_all(_resume_restore(verifier.database.schema, verifier.restore))
+
+
+def verify_backup(schema: Schema, state: Iterable[bytes], archive_bytes: int) -> list[set[str]]:
+    """Check all snapshots in the state of an archive, and return the result of `verify_snapshot` for each.
+
+    A row is held in memory as a whole, and a small archive can expand to gigabytes. So a row above `_MAX_COMPRESSED_ROW_BYTES`
+    must not be larger than the archive. `wire/archive.py` does not compress such rows. Raises `InvalidSnapshot`.
+    """
+    max_row_bytes = max(_MAX_COMPRESSED_ROW_BYTES, archive_bytes)
+    return [verify_snapshot(schema, limit_frames(snapshot, max_row_bytes)) for snapshot in split_snapshots(state)]
 
 
 def _load(loader: SnapshotLoader, chunks: Iterable[bytes]) -> Steps[int]:

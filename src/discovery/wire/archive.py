@@ -11,7 +11,7 @@ import re
 import struct
 import tarfile
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import BinaryIO, Final, NoReturn
 
 import msgspec
@@ -43,6 +43,8 @@ _PIECE_BYTES: Final = 512 * 1024
 """Amount of data that is compressed at once."""
 _SMALL_STATE_BYTES: Final = 32 << 20
 """Size up to which a state is compressed thoroughly. That takes about a second."""
+_MAX_COMPRESSED_PIECE_BYTES: Final = 64 << 20
+"""Size above which a piece is not compressed. Such a piece is a single row, which `verify_backup` compares with the archive."""
 _SAMPLES: Final = 4
 _SAMPLE_BYTES: Final = 2048
 _USEFUL_RATIO: Final = 0.7
@@ -109,7 +111,10 @@ class Packer:
         piece, self._pending = self._pending, bytearray()
         header, self._gzip_header = self._gzip_header, b""
         self._gzip_checksum, self._gzip_size = zlib.crc32(piece, self._gzip_checksum), self._gzip_size + len(piece)
-        level = 6 if self._state_size <= _SMALL_STATE_BYTES else 1 if _is_compressible(piece) else 0
+        if self._state_size <= _SMALL_STATE_BYTES:
+            level = 6
+        else:
+            level = 1 if len(piece) <= _MAX_COMPRESSED_PIECE_BYTES and _is_compressible(piece) else 0
         compressor = zlib.compressobj(level, wbits=-zlib.MAX_WBITS)
         return b"".join((header, compressor.compress(piece), compressor.flush(zlib.Z_SYNC_FLUSH)))
 
@@ -131,16 +136,34 @@ def _is_compressible(data: bytearray) -> bool:
     return sum(len(zlib.compress(sample, 1)) for sample in samples) < sum(map(len, samples)) * _USEFUL_RATIO
 
 
-def verify(file: BinaryIO) -> ArchiveMeta:
-    """Read a whole archive, check its structure and its checksums, and return the metadata. Raises `RequestFailed`."""
+def verify(file: BinaryIO, check_state: Callable[[Iterator[bytes]], object] = iter) -> ArchiveMeta:
+    """Read a whole archive once, check its structure and its checksums, and return the metadata. Raises `RequestFailed`.
+
+    `check_state` gets the chunks of `state.bin`. Its `RequestFailed` is raised only if the archive itself is intact.
+    """
     digests = {name: hashlib.sha256() for name in _MEMBERS}
     small_members = {_META: bytearray(), _CHECKSUMS: bytearray()}
     found: set[str] = set()
-    for name, chunk in _read_members(file):
-        found.add(name)
-        digests[name].update(chunk)
-        if name in small_members:
-            small_members[name] += chunk
+    reader = _GzipReader(file)
+
+    def read_all() -> Iterator[bytes]:
+        for name, chunk in _read_members(reader):
+            found.add(name)
+            digests[name].update(chunk)
+            if name in small_members:
+                small_members[name] += chunk
+            elif chunk:
+                yield chunk
+
+    state, state_error = read_all(), None
+    try:
+        check_state(state)
+    except RequestFailed as error:
+        if error.kind is ErrorKind.INVALID_ARCHIVE:
+            raise
+        state_error = error
+    for _ in state:
+        pass
     missing = [name for name in _MEMBERS if name not in found]
     if missing:
         raise InvalidRequest(
@@ -159,12 +182,14 @@ def verify(file: BinaryIO) -> ArchiveMeta:
         raise InvalidRequest(f"failed to decode snapshot metadata: {error}", kind=ErrorKind.INVALID_ARCHIVE) from None
     if meta.version > VERSION:
         raise NewerFormat(f"the snapshot archive has version {meta.version}, expected {VERSION}; {NEWER_FORMAT_ADVICE}")
+    if state_error is not None:
+        raise state_error
     return meta
 
 
 def read_state(file: BinaryIO) -> Iterator[bytes]:
     """Yield the content of `state.bin` from a verified archive, in chunks of 256 KiB. The last chunk may be shorter."""
-    return (chunk for name, chunk in _read_members(file) if name == _STATE and chunk)
+    return (chunk for name, chunk in _read_members(_GzipReader(file)) if name == _STATE and chunk)
 
 
 def read_start(file: BinaryIO) -> bytes:
@@ -191,9 +216,8 @@ def _parse_checksums(text: bytes) -> dict[str, str]:
     return {name: checksum for checksum, _, name in lines}
 
 
-def _read_members(file: BinaryIO) -> Iterator[tuple[str, bytes]]:
+def _read_members(reader: "_GzipReader") -> Iterator[tuple[str, bytes]]:
     """Yield (name, chunk) for the content of all files in the archive. The first chunk of each file is empty."""
-    reader = _GzipReader(file)
     found: set[str] = set()
     while any(block := reader.read(tarfile.BLOCKSIZE)):
         name, size = _read_member_header(block, reader)

@@ -8,12 +8,19 @@ import pytest
 
 from discovery.wire.archive import ArchiveMeta
 from tests.cli.programs import FakeAgent, run
+from tests.state.test_snapshot import HEADER, NO_ROWS, ONE_ROW, SERVICE, frame
 from tests.support.archives import pack
 
 META = ArchiveMeta(
     version=1, id="2-354-1795444020186", index=354, term=2, peers=None, configuration={}, configuration_index=1, size=5
 )
-ARCHIVE = pack(META, b"state")
+ARCHIVE = pack(META, HEADER + NO_ROWS)
+UNLOADABLE = {
+    "no frames": (b"state", "the header is missing"),
+    "wrong type": (HEADER + frame(2, [{"Key": 5}]) + ONE_ROW, "Expected `str`, got `int`"),
+    "missing node": (HEADER + frame(6, [SERVICE]) + ONE_ROW, 'services: node "n" is missing'),
+    "damaged range": (HEADER + NO_ROWS + HEADER, "the footer is missing"),
+}
 
 
 @pytest.fixture
@@ -24,13 +31,13 @@ def archive(tmp_path: Path) -> Path:
 
 
 def test_inspect_prints_the_metadata(archive: Path) -> None:
-    expected = "ID           2-354-1795444020186\nSize         5\nIndex        354\nTerm         2\nVersion      1\n\n"
+    expected = "ID           2-354-1795444020186\nSize         33\nIndex        354\nTerm         2\nVersion      1\n\n"
     assert run("snapshot", "inspect", str(archive)) == (0, expected, "")
 
 
 def test_inspect_prints_json(archive: Path) -> None:
     assert run("snapshot", "inspect", "-format=json", str(archive)).out == (
-        '{\n    "ID": "2-354-1795444020186",\n    "Size": 5,\n    "Index": 354,\n    "Term": 2,\n    "Version": 1\n}\n'
+        '{\n    "ID": "2-354-1795444020186",\n    "Size": 33,\n    "Index": 354,\n    "Term": 2,\n    "Version": 1\n}\n'
     )
 
 
@@ -64,6 +71,32 @@ def test_save_keeps_the_old_file_if_the_snapshot_is_damaged(fake_agent: FakeAgen
     assert result.err.startswith("Error verifying snapshot: ")
     assert archive.read_bytes() == ARCHIVE
     assert len(list(archive.parent.iterdir())) == 1
+
+
+@pytest.mark.parametrize("command", ["save", "inspect"])
+@pytest.mark.parametrize(("state", "reason"), UNLOADABLE.values(), ids=UNLOADABLE)
+def test_state_that_cannot_be_restored_is_not_verified(
+    fake_agent: FakeAgent, archive: Path, command: str, state: bytes, reason: str
+) -> None:
+    fake_agent.set_response("GET /v1/snapshot", pack(META, state))
+    archive.write_bytes(before := ARCHIVE if command == "save" else pack(META, state))
+    result = fake_agent.run("snapshot", command, str(archive))
+    assert (result.code, result.out) == (1, "")
+    assert result.err.startswith(f"Error verifying snapshot: its state cannot be restored: {reason}")
+    assert [path.read_bytes() for path in archive.parent.iterdir()] == [before]
+
+
+def test_save_keeps_the_snapshot_of_a_later_release_with_a_warning(fake_agent: FakeAgent, archive: Path) -> None:
+    fake_agent.set_response("GET /v1/snapshot", later := pack(META, HEADER + frame(99, []) + NO_ROWS))
+    result = fake_agent.run("snapshot", "save", str(archive))
+    assert (result.code, result.out, archive.read_bytes()) == (0, "Saved snapshot to index 354\n", later)
+    assert result.err.startswith("Warning: only the checksums were verified")
+    assert "section 99 is unknown" in run("snapshot", "inspect", str(archive)).err
+
+
+def test_save_accepts_a_snapshot_of_consul(fake_agent: FakeAgent, archive: Path) -> None:
+    fake_agent.set_response("GET /v1/snapshot", pack(META, b"\x81\xa9LastIndex\x01"))
+    assert fake_agent.run("snapshot", "save", str(archive)) == (0, "Saved and verified snapshot to index 354\n", "")
 
 
 def test_save_reports_a_missing_directory(fake_agent: FakeAgent, tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ from discovery.model.requests import KeyRequest
 from discovery.raft.messages import InstallSnapshot
 from discovery.server.replication import compaction, log_retention, replica, snapshots
 from discovery.server.replication.snapshots import SnapshotPolicy
-from discovery.state.snapshot import InvalidSnapshot
+from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import LONG_LIST, StateLost
 from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
@@ -66,6 +66,26 @@ async def test_snapshot_compacts_the_log(tmp_path: Path) -> None:
         await cluster.leader()
         await check(only, 300)
         assert only.server.store.index >= 300
+
+
+@pytest.mark.parametrize("row", [{"Key": 5}, {"Flags": 1 << 64}], ids=["unreadable", "unwritable"])
+async def test_snapshot_that_cannot_be_loaded_replaces_nothing(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, row: object
+) -> None:
+    async with start_cluster(tmp_path, 1, snapshots=SnapshotPolicy(threshold=1, interval=3600, trailing=0)) as cluster:
+        (only,) = cluster.nodes
+        await only.server.raft_node.snapshots.take()
+        before = snapshot_files(only)
+        with mock.patch.object(Snapshot, "rows", lambda _view, section: [row] if section == "kv" else []):
+            for prefix in "abc":
+                await fill(only, 3, prefix)
+                await only.server.raft_node.snapshots.take()
+        assert snapshot_files(only) == before
+        assert "failed to take a snapshot that can be loaded" in caplog.text
+        await only.restart()
+        await cluster.leader()
+        for prefix in "abc":
+            await check(only, 3, prefix)
 
 
 async def test_trailing_commands_remain_in_the_log(tmp_path: Path) -> None:

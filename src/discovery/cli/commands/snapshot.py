@@ -29,7 +29,8 @@ from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema, SnapshotFormat
 from discovery.model.go_text import format_fields
 from discovery.model.records import DirEntry
-from discovery.state.snapshot import read_rows
+from discovery.state.snapshot import InvalidSnapshot, NewerSnapshot, read_rows
+from discovery.state.store import verify_backup
 from discovery.storage.files import LargeFile, fsync_dir
 from discovery.wire.archive import ArchiveMeta, read_start, read_state, verify
 
@@ -83,8 +84,12 @@ def _save(args: Arguments) -> None:
     if args.text("append-filename"):
         path = path.with_name("-".join((path.stem, *_describe_agent(args))) + path.suffix)
     with error_context("Error saving snapshot"), Progress("Saving snapshot", "bytes") as progress:
-        meta = write_verified(path, create_client(args).with_progress(progress.advance).download("/v1/snapshot"), progress)
-    print_result(args, f"Saved and verified snapshot to index {meta.index}", {"File": str(path), "Index": meta.index})
+        chunks = create_client(args).with_progress(progress.advance).download("/v1/snapshot")
+        meta, unknown = write_verified(args.load_schema(), path, chunks, progress)
+    if unknown:
+        print(f"Warning: only the checksums were verified, because this program cannot decode it: {unknown}", file=sys.stderr)
+    outcome = "Saved" if unknown else "Saved and verified"
+    print_result(args, f"{outcome} snapshot to index {meta.index}", {"File": str(path), "Index": meta.index})
 
 
 def _describe_agent(args: Arguments) -> list[str]:
@@ -100,8 +105,11 @@ def _describe_agent(args: Arguments) -> list[str]:
     return [part.replace("/", "_") for name, part in parts.items() if name in selected]
 
 
-def write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> ArchiveMeta:
-    """Write the snapshot. An earlier file with this name remains until the new one is verified. Raises `CommandError`."""
+def write_verified(schema: Schema, path: Path, chunks: Iterable[bytes], progress: Progress) -> tuple[ArchiveMeta, str]:
+    """Write the snapshot, and return the result of `_verify`. Raises `CommandError`.
+
+    An earlier file with this name remains until the new one is verified.
+    """
     if os.path.isdir(path):
         raise CommandError(f"Error writing snapshot file: {path} is a directory, expected the name of a file")
     try:
@@ -114,7 +122,7 @@ def write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> A
         file.finish()
         progress.restart("Verifying snapshot")
         with open_archive(str(file.path), progress) as written:
-            meta = _verify(written)
+            result = _verify(schema, written)
         file.path.replace(path)
         with suppress(PermissionError):
             fsync_dir(path.parent)
@@ -122,14 +130,14 @@ def write_verified(path: Path, chunks: Iterable[bytes], progress: Progress) -> A
         raise CommandError(f"Error writing unverified snapshot file: write {file.path}: {error.strerror}") from None
     finally:
         file.discard()
-    return meta
+    return result
 
 
 def _inspect(args: Arguments) -> None:
     require_arguments(1, args.positional, _MISSING_FILE)
     with Progress("Verifying snapshot", "bytes read") as progress, open_archive(args.positional[0], progress) as file:
         conversion = _convert(args.load_schema(), file)
-        meta = conversion.meta if conversion else _verify(file)
+        meta = conversion.meta if conversion else _require_readable(args.load_schema(), file)
         report, text = _describe_conversion(args.load_schema(), file, conversion)
         table = ""
         if args.flag("kvdetails"):
@@ -192,11 +200,35 @@ def _describe_conversion(schema: Schema, file: BinaryIO, conversion: Any) -> tup
     return {"TakenOver": conversion.count_rows(), "NotTakenOver": conversion.describe_losses()}, text
 
 
-def _verify(archive: BinaryIO) -> ArchiveMeta:
+def _verify(schema: Schema, archive: BinaryIO) -> tuple[ArchiveMeta, str]:
+    """Check the checksums, and decode the state as a restore does, unless another program wrote it. Raises `CommandError`.
+
+    Return the metadata and a text. The text is empty, unless it explains that only a later release can decode the state.
+    """
+    unknown = ""
+
+    def check_state(state: Iterator[bytes]) -> None:
+        nonlocal unknown
+        try:
+            if not schema.find_format(start := next(state, b"")):
+                verify_backup(schema, chain([start], state), os.fstat(archive.fileno()).st_size)
+        except NewerSnapshot as error:
+            unknown = error.reason
+
     try:
-        return verify(archive)
+        meta = verify(archive, check_state)
+    except InvalidSnapshot as error:
+        raise CommandError(f"Error verifying snapshot: its state cannot be restored: {error.reason}") from None
     except RequestFailed as error:
         raise CommandError(f"Error verifying snapshot: {error}") from None
+    return meta, unknown
+
+
+def _require_readable(schema: Schema, archive: BinaryIO) -> ArchiveMeta:
+    meta, unknown = _verify(schema, archive)
+    if unknown:
+        raise CommandError(f"Error verifying snapshot: {unknown}")
+    return meta
 
 
 def _restore(args: Arguments) -> None:
@@ -346,7 +378,7 @@ def _open_entries(schema: Schema, file: BinaryIO) -> Callable[[], Iterator[DirEn
     if not file.seekable():
         raise CommandError("Error opening snapshot file: keys cannot be read from a pipe. Save the snapshot to a file first.")
     if not (conversion := _convert(schema, file)):
-        _verify(file)
+        _require_readable(schema, file)
     return partial(_read_entries, schema, file, conversion)
 
 
@@ -428,7 +460,7 @@ SNAPSHOT: Final = Group(
             "Saves the state of the servers to a file",
             _save,
             (*SERVER_FLAGS, FORMAT, Flag("append-filename", help="Additions to the file name: some of version,dc,node,status.")),
-            "The file is written only if the checksums of the snapshot are correct.",
+            "The file is written only if its checksums are correct and its state can be decoded.",
             examples=("backup.snap",),
         ),
         "restore": Action(

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from discovery.model.feature import Schema
-from discovery.state.snapshot import read_rows
+from discovery.state.store import verify_backup
 from discovery.storage.archive_file import ArchiveFile
 from discovery.storage.files import fsync_dir, make_directory
 from discovery.tasks import runtime
@@ -71,9 +71,6 @@ def _describe(path: Path) -> BackupFile:
 
 
 def _verify(schema: Schema, path: Path) -> None:
-    """Check the checksums and decode all rows. Loading them into a store would double the memory of the server."""
+    """Check the checksums, and the state as a restore does. Raises `RequestFailed`."""
     with path.open("rb") as file:
-        archive.verify(file)
-        file.seek(0)
-        for _ in read_rows(schema, archive.read_state(file)):
-            pass
+        archive.verify(file, lambda state: verify_backup(schema, state, path.stat().st_size))

@@ -59,7 +59,7 @@ def _export(args: Arguments) -> None:
                     "Change these objects and save a new snapshot, or pass -accept-losses to lose this data."
                 )
             with Progress("Writing snapshot", "bytes") as progress:
-                meta = write_verified(target, _count(export.pack(), progress), progress)
+                meta, _ = write_verified(args.load_schema(), target, _count(export.pack(), progress), progress)
         except RequestFailed as error:
             raise CommandError(f"Error exporting snapshot: {error}") from None
     print(f"Exported snapshot with index {meta.index} for Consul {args.text('release')}")

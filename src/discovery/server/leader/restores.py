@@ -5,6 +5,7 @@ Each server verifies the chunks while it applies them. At the last one it drops 
 
 import asyncio
 import logging
+import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
@@ -12,12 +13,12 @@ from functools import partial
 from typing import BinaryIO, Final
 
 from discovery.model import commands as c
+from discovery.model.capabilities import LARGE_ROWS
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.feature import Schema
 from discovery.server.external_data import FindExternalData
 from discovery.server.replication.replica import Replica
-from discovery.state.snapshot import InvalidSnapshot, split_snapshots
-from discovery.state.store import Result, StateStore, verify_snapshot
+from discovery.state.snapshot import OLD_MAX_FRAME_BYTES, InvalidSnapshot, limit_frames, split_snapshots
+from discovery.state.store import Result, StateStore, verify_backup
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
 from discovery.wire.archive import read_start, read_state
@@ -27,7 +28,7 @@ from .duties import LeaderDuties
 _log = logging.getLogger(__name__)
 
 _CHUNK_BYTES: Final = 768 * 1024
-"""Minimum bytes of a restore chunk, except the last. It is over half of a log entry's limit, so each chunk gets its own entry."""
+"""Bytes of a restore chunk, except the last. It is over half of a log entry's limit, so each chunk gets its own entry."""
 _CHUNKS_IN_FLIGHT: Final = 8
 
 
@@ -55,29 +56,29 @@ class Restores:
 
         Raises `RequestFailed` if the state is unchanged, and the errors of `Replica.propose` for the last chunk.
         """
-        schema = self._store.schema
+        schema, size = self._store.schema, archive.seek(0, os.SEEK_END)
         if foreign := schema.find_format(await asyncio.to_thread(read_start, archive)):
             conversion = await asyncio.to_thread((await load_module(foreign.module)).Conversion, archive)
             for loss in conversion.describe_losses():
                 _log.warning(f"part of {foreign.program}'s snapshot is not restored", extra=fields(part=loss))
-            await self._restore_snapshots(lambda: split_snapshots(conversion.encode()))
+            await self._restore_snapshots(conversion.encode, size)
         else:
-            await self._restore_snapshots(partial(_read_snapshots, archive))
+            await self._restore_snapshots(partial(_read_state, archive), size)
 
-    async def _restore_snapshots(self, read: Callable[[], Iterator[Iterator[bytes]]]) -> None:
+    async def _restore_snapshots(self, read: Callable[[], Iterator[bytes]], archive_bytes: int) -> None:
         """Restore the state, and any data that a feature stores outside the state.
 
-        Each call of `read` returns a new iterator over the archive's snapshots, starting with the first.
+        Each call of `read` returns a new iterator over the bytes of the archive's snapshots.
         """
-        used_capabilities, has_more = await asyncio.to_thread(_verify_all, self._store.schema, read())
-        if has_more and not await self._find_external_data(used_capabilities):
+        used_capabilities, *others = await asyncio.to_thread(verify_backup, self._store.schema, read(), archive_bytes)
+        if others and not await self._find_external_data(used_capabilities):
             raise InvalidSnapshot("there is data after the footer")
         external = await self._find_external_data(used_capabilities | self._store.used_capabilities)
         self._require_capabilities(used_capabilities)
         # Another leader discards the external data of an unfinished restore.
         term = self._replica.term
-        async with external.restore(read()) if external else nullcontext():
-            await self._write_chunks(next(read()), term)
+        async with external.restore(split_snapshots(read())) if external else nullcontext():
+            await self._write_chunks(next(split_snapshots(read())), term)
             self._announce()
 
     async def replace_state(self, chunks: Iterator[bytes], used_capabilities: Iterable[str]) -> None:
@@ -93,8 +94,12 @@ class Restores:
         async with self._lock:
             restore_id = runtime.create_uuid()
             proposed: deque[asyncio.Future[Result]] = deque()
+            # All servers must accept the chunks, and those of release 0.4.0 refuse the longest frames of their own backups.
+            frames, pending = limit_frames(chunks), bytearray()
             try:
-                while chunk := await asyncio.to_thread(_join_chunks, chunks):
+                while chunk := await asyncio.to_thread(_take_chunk, frames, pending):
+                    if len(chunk) + len(pending) > OLD_MAX_FRAME_BYTES:
+                        self._replica.hooks.require_capability(LARGE_ROWS)
                     await _wait_for_results(proposed, remaining=_CHUNKS_IN_FLIGHT - 1)
                     proposed.append(self._propose(c.RestoreChunk(restore_id, chunk, last=False), term))
                 await _wait_for_results(proposed, remaining=0)
@@ -128,21 +133,9 @@ class Restores:
             _log.warning("unfinished restore discarded, the state is unchanged; repeat the restore if it is still needed")
 
 
-def _read_snapshots(archive: BinaryIO) -> Iterator[Iterator[bytes]]:
+def _read_state(archive: BinaryIO) -> Iterator[bytes]:
     archive.seek(0)
-    return split_snapshots(read_state(archive))
-
-
-def _verify_all(schema: Schema, snapshots: Iterator[Iterator[bytes]]) -> tuple[set[str], bool]:
-    """Verify all snapshots of an archive. Return the capabilities that the first uses, and whether there are more snapshots.
-
-    Raises `InvalidSnapshot`.
-    """
-    used_capabilities, has_more = verify_snapshot(schema, next(snapshots)), False
-    for snapshot in snapshots:
-        verify_snapshot(schema, snapshot)
-        has_more = True
-    return used_capabilities, has_more
+    yield from read_state(archive)
 
 
 async def _wait_for_results(proposed: deque[asyncio.Future[Result]], *, remaining: int) -> None:
@@ -153,9 +146,10 @@ async def _wait_for_results(proposed: deque[asyncio.Future[Result]], *, remainin
             raise result
 
 
-def _join_chunks(chunks: Iterator[bytes]) -> bytes:
-    """Join the next chunks until they are large enough for one log entry. Return empty bytes if no chunks are left."""
-    joined = bytearray()
-    while len(joined) < _CHUNK_BYTES and (chunk := next(chunks, None)) is not None:
-        joined += chunk
-    return bytes(joined)
+def _take_chunk(frames: Iterator[bytes], pending: bytearray) -> bytes:
+    """Return the data for the next log entry, or empty bytes at the end. `pending` keeps the rest of the last frame."""
+    while len(pending) < _CHUNK_BYTES and (frame := next(frames, None)) is not None:
+        pending += frame
+    chunk = bytes(pending[:_CHUNK_BYTES])
+    del pending[:_CHUNK_BYTES]
+    return chunk

@@ -9,7 +9,8 @@ a shallow copy, and a thread encodes that copy. For example:
 
 1. The periodic check finds that a snapshot is due (`log_retention.decide_snapshot`). The server has applied entry 900.
 2. The event loop captures the state, and continues with entry 901.
-3. A thread encodes the copy and writes the file, with a pause after each chunk.
+3. A thread encodes the copy and writes the file, with a pause after each chunk. It also decodes each chunk again. If the
+   snapshot could not be loaded, the file is discarded, and the log and the older snapshots remain.
 4. The log is compacted up to entry 900, except for some *trailing* entries, which let a slow follower catch up without the
    snapshot.
 
@@ -34,7 +35,7 @@ import msgspec
 from discovery.model.errors import RequestFailed
 from discovery.raft.messages import InstallSnapshot, SnapshotMeta, SnapshotProgress
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
-from discovery.state.store import StateStore, verify_snapshot
+from discovery.state.store import StateStore, pass_verified, verify_snapshot
 from discovery.storage.errors import CorruptSnapshot
 from discovery.storage.snapshots import Receiver, SnapshotStore
 from discovery.tasks import BackgroundTasks, keep_running, read_in_thread, run_in_steps, runtime
@@ -223,11 +224,13 @@ class Snapshots:
                 await self._take()
             except _StateReplaced:
                 self._log.info("snapshot cancelled, the state is being replaced")
-            except OSError as error:
+            except (OSError, RequestFailed) as error:
                 pause = max(min(self.policy.interval, 30.0), _RETRY_FACTOR * (runtime.monotonic() - started))
                 self._retry_at, self._failed_share = runtime.monotonic() + pause, share
                 self._log.error(
-                    "failed to take a snapshot, the log is not compacted; check the disk and its free space",
+                    "failed to take a snapshot, the log is not compacted; check the disk and its free space"
+                    if isinstance(error, OSError)
+                    else "failed to take a snapshot that can be loaded, the log is not compacted; report this as a defect",
                     extra=fields(error=error, last_snapshot_bytes=self._last.bytes, retry_seconds=round(pause, 1)),
                 )
             self._replica.space.new_snapshot_bytes, now = 0, runtime.monotonic()
@@ -256,9 +259,9 @@ class Snapshots:
             expected_bytes = self._last.estimate_remaining_bytes(state) + self._compaction.measure_log()[1]
             if self._replica.space.spare_bytes < expected_bytes and self._replica.snapshot is not None:
                 await asyncio.to_thread(self._files.remove_older, self._replica.snapshot)
-            chunks = self._throttle(view.chunks(), drops)
+            chunks = self._throttle(pass_verified(self._store.schema, view.chunks()), drops)
             finished = await asyncio.to_thread(self._files.save, meta, self._replica.space.guard(chunks))
-        except (OSError, _StateReplaced):
+        except (OSError, RequestFailed, _StateReplaced):
             await run_in_steps(view.release())
             raise
         self._metrics.raft_fsm_snapshot.observe(captured - started)
