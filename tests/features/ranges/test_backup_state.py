@@ -84,6 +84,13 @@ def test_new_range_gets_rows_locks_and_index_of_the_saved_one() -> None:
     assert new.kv.get("v/lock").value is None
 
 
+def test_large_sessions_do_not_enlarge_the_log_entries_of_a_restore() -> None:
+    _, old = create_groups()
+    holders = [Session(id=uuid(number + 1), name="n" * 4096, node_checks=["c" * 4096] * 32) for number in range(10)]
+    apply(old, *(s.WithSessions([each], c.KV("lock", f"v/{each.id}", session=each.id)) for each in holders))
+    assert len(c.encode_block(list(read_commands(SCHEMA, capture_rows(old, SPAN).chunks(), NEW, SPAN)))) < 4096
+
+
 def test_range_of_an_archive_must_have_only_its_own_keys() -> None:
     _, old = create_groups()
     with pytest.raises(InvalidSnapshot, match="has other data in its section kv"):

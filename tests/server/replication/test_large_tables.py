@@ -15,10 +15,12 @@ from msgspec.structs import replace
 
 from discovery.features.etcd.state import operations as o
 from discovery.model.capabilities import CapabilityUnavailable
+from discovery.model.errors import TooLarge
 from discovery.model.sizes import MAX_JOINED_TEXT, MAX_TEXT, describe_excess
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.state.snapshot import OLD_MAX_FRAME_BYTES, InvalidSnapshot, Snapshot, read_rows
 from discovery.state.store import StateStore, pass_verified, verify_backup, verify_snapshot
+from discovery.transport.raft.frames import MAX_FRAME_BYTES
 from tests.cli.commands.test_snapshot import META
 from tests.features.etcd.state.helpers import command
 from tests.server.rig import Node, start_cluster, wait_until
@@ -211,3 +213,11 @@ async def test_row_that_an_older_server_refuses_is_not_restored(tmp_path: Path, 
             await restore(leader, pack(META, encode_snapshot(create_role(2))))
         assert await leader.get("kept") == b"v"
         await wait_until(lambda: not leader.server.store.is_restoring, "the end of the restore")
+
+
+async def test_write_that_no_follower_could_receive_is_refused(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
+        with pytest.raises(TooLarge, match="can't be stored"):
+            await leader.put("large", bytes(MAX_FRAME_BYTES))
+        assert await leader.put("small")

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.model import commands as c
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, TooLarge
 from discovery.raft.core import Raft
 from discovery.raft.errors import NotLeader, ProposalRefused
 from discovery.raft.messages import Entry
@@ -24,6 +24,8 @@ from discovery.telemetry import Metrics
 MAX_BLOCK_COMMANDS: Final = 1024
 MAX_BLOCK_BYTES: Final = 1 << 20
 """Maximum bytes of the commands in one block, which is one log entry. A larger command gets a block of its own."""
+MAX_PROPOSAL_BYTES: Final = 63 << 20
+"""Maximum bytes of the commands of one caller. Their log entry must fit into a frame of `transport/raft/frames.py`."""
 MAX_BLOCKS_IN_FLIGHT: Final = 2
 """Maximum number of blocks (log entries) that are proposed but not applied yet. Further commands wait for the next block.
 
@@ -79,7 +81,7 @@ class Proposals:
         return bool(self._waiting) and not self._is_paused
 
     def add(self, command: c.Command) -> asyncio.Future[Result]:
-        """Queue a command, and return a future of its result. Raises `RequestFailed` if the command cannot be encoded.
+        """Queue a command, and return a future of its result. Raises `RequestFailed` if it cannot be encoded, or is too large.
 
         The future fails with `NoLeader` if the command was certainly not executed, and with `OutcomeUnknown` if it may still be.
         """
@@ -97,8 +99,9 @@ class Proposals:
             encoded = list(map(c.encode_command, commands))
         except (ValueError, OverflowError) as error:
             raise InvalidRequest(f"the request can't be stored: {error}") from None
+        if (size := sum(map(len, encoded))) > MAX_PROPOSAL_BYTES:
+            raise TooLarge(f"the request can't be stored: it has {size} bytes, and the limit is {MAX_PROPOSAL_BYTES}")
         future = self._loop.create_future()
-        size = sum(map(len, encoded))
         self._waiting.append(_Proposal(encoded, size, is_group, future))
         self._waiting_bytes += size
         self.on_added(size)

@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from discovery.features.ranges.schema import Chunk, Cursor, Load, Move, RaiseIndex, Range, RangedPrefix, RangeTable
 from discovery.features.ranges.schema.spans import MAIN, Span
 from discovery.features.ranges.state.source import CHUNK_BYTES, CHUNK_KEYS
@@ -64,7 +66,8 @@ class _Collector:
 
     def add(self, section: str, rows: list[Any]) -> None:
         if section == "sessions":
-            self._sessions |= {row.id: row for row in rows}
+            # All sessions go into one log entry, so leave out the large fields, which a range never reads.
+            self._sessions |= {row.id: replace(row, name="", checks=None, node_checks=None, service_checks=None) for row in rows}
         elif section == "kv" and all(row.key in self._span for row in rows):
             self._rows += rows
             self._size += sum(map(entry_size, rows))
