@@ -189,7 +189,7 @@ def verify(file: BinaryIO, check_state: Callable[[Iterator[bytes]], object] = it
 
 def read_state(file: BinaryIO) -> Iterator[bytes]:
     """Yield the content of `state.bin` from a verified archive, in chunks of 256 KiB. The last chunk may be shorter."""
-    return (chunk for name, chunk in _read_members(_GzipReader(file)) if name == _STATE and chunk)
+    yield from (chunk for name, chunk in _read_members(_GzipReader(file)) if name == _STATE and chunk)
 
 
 def read_start(file: BinaryIO) -> bytes:
