@@ -34,6 +34,7 @@ VALUES: dict[str, Any] = {
     "keys": [f"key{number}" for number in range(1000)],
     "entries": [DirEntry(key=f"k{number}", value=b"v") for number in range(100)],
     "instances by service": {f"s{number}": [instance(each) for each in range(number * 7 % 80)] for number in range(50)},
+    "instances with many checks": [instance(2), CheckServiceNode(Node(), NodeService(), [HealthCheck(notes="<")] * 300)] * 2,
     "nodes of different sizes": [node_info(number) for number in range(90)],
     "node with many services": NodeServices(Node(node="x"), {f"s{number}": NodeService(id=str(number)) for number in range(200)}),
     "list of the services of a node": NodeServiceList(Node(node="x"), [NodeService(id=str(number)) for number in range(200)]),

@@ -11,7 +11,8 @@ Source: Consul documentation, "expose paths configuration reference".
 """
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -62,6 +63,8 @@ class ExposedChecks:
         """Route (proxy, host and listener) of each exposed check, by service ID and then by check ID."""
         self._waiting: FoldedDict[None] = FoldedDict()
         """Services with a check for which no port was free."""
+        self._deferred: dict[str, None] | None = None
+        """Services that the current `batch` has to update, or None outside a batch."""
 
     def finish_start(self) -> None:
         """Release the stored ports that no check uses."""
@@ -85,11 +88,25 @@ class ExposedChecks:
         url = parse_url(spec.http)
         return replace(spec, http=f"http://{'' if url.userinfo is None else f'{url.userinfo}@'}{address}{url.target}")
 
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """Update each service once, at the end of the block, because an update visits all checks of the service."""
+        outer, self._deferred = self._deferred, {}
+        try:
+            yield
+        finally:
+            deferred, self._deferred = self._deferred, outer
+            for service_id in deferred or ():
+                self.update(service_id)
+
     def update(self, service_id: str) -> None:
         """Recompute how the checks of a service are exposed.
 
         If the service is or was a proxy, do the same for the service behind it.
         """
+        if self._deferred is not None:
+            self._deferred[service_id] = None
+            return
         affected = [service_id]
         if previous := self._destinations.get(service_id):
             affected.append(previous)

@@ -10,6 +10,7 @@ from discovery.model.identifiers import FoldedDict
 from discovery.model.records import CRITICAL, HealthCheck, NodeService
 
 from .entries import Change, CheckEntry, ServiceEntry, service_to_api
+from .registration import DUPLICATE_PREFIX
 
 
 class _HealthChecks(Mapping[str, HealthCheck]):
@@ -42,6 +43,8 @@ class Registry:
         self.api_services: FoldedDict[AgentService] = FoldedDict()
         self.on_change: Callable[[Change], None] = lambda change: None
         self._check_ids: FoldedDict[set[str]] = FoldedDict()
+        self._duplicates: dict[str, set[str]] = {}
+        """IDs of the checks that were renamed to `duplicate:<ID>`, by their original ID."""
         self._watchers: FoldedDict[list[Callable[[], None]]] = FoldedDict()
         self._definition_waiters: FoldedDict[list[asyncio.Future[None]]] = FoldedDict()
 
@@ -56,6 +59,10 @@ class Registry:
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
         return [self.checks[check_id].check for check_id in self.check_ids_of(service_id)]
+
+    def list_duplicates(self, check_id: str) -> list[str]:
+        """Return the IDs of the checks that once had `check_id`."""
+        return sorted(self._duplicates.get(check_id, ()))
 
     def health_checks(self) -> Mapping[str, HealthCheck]:
         return _HealthChecks(self.checks)
@@ -93,12 +100,15 @@ class Registry:
         if previous is not None:
             entry.critical_since = previous.critical_since
             self._check_ids[previous.check.service_id].discard(previous.check.check_id)
+            self._forget_duplicate(previous.check.check_id)
             if previous.check.service_id != check.service_id:
                 self._notify(previous.check.service_id, Change())
         if check.status == CRITICAL and entry.critical_since is None:
             entry.critical_since = now
         self.checks[check.check_id] = entry
         self._check_ids.setdefault(check.service_id, set()).add(check.check_id)
+        if DUPLICATE_PREFIX in check.check_id:
+            self._duplicates.setdefault(check.check_id.replace(DUPLICATE_PREFIX, ""), set()).add(check.check_id)
         if previous is None or previous.check != check or previous.token != entry.token:
             self._notify(check.service_id, Change())
 
@@ -127,9 +137,15 @@ class Registry:
         service_id = check.service_id
         ids = self._check_ids[service_id]
         ids.discard(check.check_id)
+        self._forget_duplicate(check.check_id)
         if not ids:
             del self._check_ids[service_id]
         self._notify(service_id, Change())
+
+    def _forget_duplicate(self, check_id: str) -> None:
+        original = check_id.replace(DUPLICATE_PREFIX, "")
+        if others := self._duplicates.pop(original, set()) - {check_id}:
+            self._duplicates[original] = others
 
     # --- Notification ------------------------------------------------------------------------------------------------
 

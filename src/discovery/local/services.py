@@ -144,7 +144,7 @@ class LocalState:
         Raises `DiscoveryError` if a file has an invalid definition.
         """
         self.reload_definitions(services, checks)
-        with _refusing_unstorable():
+        with _refusing_unstorable(), self._exposed.batch():
             saved_services = list(self._store.services.load_all())
             dropped = {saved.service.id for saved in saved_services if not self._restore_service(saved)}
             for saved_check in list(self._store.checks.load_all(lambda name: self._substitute_check(name, saved_services))):
@@ -251,11 +251,12 @@ class LocalState:
         for service in prepared:
             self._register(service)
             self._registered_at[service.service_id] = self._wall()
-        for service in prepared if replace_existing_checks else ():
-            new_ids = {check.check_id for check in service.checks}
-            for check_id in set(self._registry.check_ids_of(service.service_id)) - new_ids:
-                if not check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
-                    self.remove_check(check_id)
+        with self._exposed.batch():
+            for service in prepared if replace_existing_checks else ():
+                new_ids = {check.check_id for check in service.checks}
+                for check_id in set(self._registry.check_ids_of(service.service_id)) - new_ids:
+                    if not check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
+                        self.remove_check(check_id)
         warnings = [text for each in services for text in find_service_name_warnings(each.kind, each.service, each.tags)]
         _log_unusable(warnings, checks, service=prepared[0].service_id)
         warnings += [str(gap) for each in services for gap in find_service_gaps(each)]
@@ -272,8 +273,9 @@ class LocalState:
         has_new_checks = any(check.check_id not in self._registry.checks for check in prepared.checks)
         try:
             self._put_service(entry, save=not is_new)
-            for check in prepared.checks:
-                self._put_check(check, REMOTE)
+            with self._exposed.batch():
+                for check in prepared.checks:
+                    self._put_check(check, REMOTE)
             if is_new or has_new_checks:
                 self._save_service(entry)
         except DiscoveryError:
@@ -350,10 +352,11 @@ class LocalState:
         self._refused.pop(service_id, None)
         self._store.remove_service(service_id)
         self.tag_overrides.remove(service_id)
-        for check_id in list(self._registry.check_ids_of(service_id)):
-            self.remove_check(check_id)
-        self._registry.remove_service(service_id)
-        self._exposed.update(service_id)
+        with self._exposed.batch():
+            for check_id in list(self._registry.check_ids_of(service_id)):
+                self.remove_check(check_id)
+            self._registry.remove_service(service_id)
+            self._exposed.update(service_id)
         self._release_central_config(service_id)
         if sidecars := self.list_sidecars(service_id):
             self.remove_service(sidecars[0].id)
@@ -452,8 +455,8 @@ class LocalState:
 
         `spec` replaces them.
         """
-        for check_id in list(self._registry.check_ids_of(spec.service_id)):
-            if check_id != spec.check_id and check_id.replace(DUPLICATE_PREFIX, "") == spec.check_id:
+        for check_id in self._registry.list_duplicates(spec.check_id):
+            if check_id in self._registry.check_ids_of(spec.service_id):
                 self.remove_check(check_id)
 
     def discard_restored_results(self) -> None:

@@ -37,6 +37,18 @@ MAX_JOINED_TEXT: Final = 131_072
 """Maximum total number of characters of all texts in one list or map, such as the tags of a service."""
 MAX_REPEATED_BYTES: Final = 32 << 20
 """Maximum number of bytes that one request may cause by repeating data, such as a node's data in each of its instances."""
+FREE_COPIES: Final = 16
+"""Number of checks of an instance, or of a service's instances on one node, that do not count towards `MAX_COPIED_BYTES`.
+
+So the limit never applies to a service only because it has many instances.
+"""
+MAX_COPIED_BYTES: Final = 64 << 20
+"""Maximum bytes that one service may repeat in total: its tags in its checks, or the data of its nodes in its instances."""
+FREE_NODE_BYTES: Final = 16_384
+"""Bytes of a node and its checks that do not count as repeated in the node's instances.
+
+The exemption lets a usual node have any number of instances.
+"""
 
 _TEXT_LIMITS: Final = {
     # An agent derives these from the ID or the name of a service.

@@ -9,9 +9,11 @@ The health of each service is cached until the service changes, because DNS and 
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import itemgetter
 from typing import Final, TypeVar
 
 from discovery.model.config_entries import WILDCARD
+from discovery.model.errors import InvalidRequest
 from discovery.model.gateway_services import DESTINATION_KIND, SERVICE_KIND, has_wildcard, index_sidecars, is_outside_mesh
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
@@ -29,6 +31,7 @@ from discovery.model.records import (
 )
 from discovery.model.requests import NodeInfo, NodeServiceList, NodeServices, ServiceUsage
 from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.model.sizes import FREE_COPIES, FREE_NODE_BYTES, MAX_COPIED_BYTES, measure_bytes
 
 from .catalog import (
     CHECKS,
@@ -189,17 +192,31 @@ class CatalogReads:
         self, name: str, *, tags: Sequence[str] = (), connect: bool = False, ingress: bool = False, meta: MetaFilters = None
     ) -> QueryResult[list[CheckServiceNode]]:
         keys, topics = self._select_instances(name, connect=connect, ingress=ingress)
-        found = self._build_health(keys) if connect or ingress else self._cached_health(fold(name), keys)
+        found = self._build_health(self._limit_copies(keys)) if connect or ingress else self._cached_health(fold(name), keys)
         return self._topics.read(narrow_instances(found, tags, meta, connect=connect), *topics)
 
     def _cached_health(self, name: str, keys: Iterable[Key]) -> list[CheckServiceNode]:
         health = self._catalog.health_cache.get(name)
         if health is None:
-            health = self._build_health(keys)
+            health = self._build_health(self._limit_copies(keys))
             # Empty results are not cached, or queries for unknown names would fill the cache.
             if health:
                 self._catalog.health_cache[name] = health
         return health.copy()
+
+    def _limit_copies(self, keys: Iterable[Key]) -> Iterable[Key]:
+        """Return `keys`, or raise `InvalidRequest` if these instances of a service repeat too much data of their nodes."""
+        copied = 0
+        for node, count in Counter(map(itemgetter(0), keys)).items():
+            if count > FREE_COPIES:
+                size = measure_bytes((self._nodes.rows[node], self._list_checks(self._checks.by_instance[node, ""])))
+                copied += (count - FREE_COPIES) * max(0, size - FREE_NODE_BYTES)
+                if copied > MAX_COPIED_BYTES:
+                    raise InvalidRequest(
+                        f"the instances of this service repeat more than {MAX_COPIED_BYTES} bytes of their nodes and node checks;"
+                        f' node "{node}" has {size} bytes and {count} instances. Remove instances or checks of that node.'
+                    )
+        return keys
 
     def _select_instances(self, name: str, *, connect: bool, ingress: bool) -> tuple[Iterable[Key], tuple[Topic, ...]]:
         """Return the keys of the instances that a service query selects, and the topics to watch."""
@@ -274,7 +291,7 @@ class CatalogReads:
     def instance_keys(self, name: str, *, connect: bool) -> QueryResult[set[Key]]:
         """Return the keys of the instances that `check_service_nodes` returns, with the same index and topics."""
         keys, topics = self._select_instances(name, connect=connect, ingress=False)
-        return self._topics.read(set(keys), *topics)
+        return self._topics.read(set(self._limit_copies(keys)), *topics)
 
     def build_instance(self, key: Key) -> CheckServiceNode:
         """Return an existing instance with its node and checks."""
@@ -286,6 +303,7 @@ class CatalogReads:
         This is for services with thousands of instances.
         """
         folded = fold(name)
+        self._limit_copies(self._services.by_name[folded])
         return self._scan(
             lambda rows: [
                 row for row in list_instances(self._show_rows(rows), with_times=with_times) if fold(row.service.service) == folded

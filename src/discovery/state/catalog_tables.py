@@ -1,12 +1,14 @@
 """Tables of the catalog with their indexes and counters."""
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
 from discovery.model.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
 from discovery.model.service_rules import GATEWAYS
+from discovery.model.sizes import measure_bytes
 
 from .ordered_map import OrderedMap
 from .services import connect_name
@@ -65,10 +67,15 @@ class ServiceTable(Table[Key, NodeService]):
         )
         self.tag_counts: dict[str, dict[str | None, int]] = {}
         """Number of instances by service name (case-sensitive) and tag. The count under the tag None is the service's total."""
+        self.tag_bytes: Counter[str] = Counter()
+        """Size of the tags of all instances, by service name in lower case."""
         super().__init__(changes, self.by_node, self.by_name, self.by_connect_name, self.by_upstream, self.by_gateway_kind)
 
     def _set_row(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
         super()._set_row(key, old, new)
+        for row, sign in ((new, 1), (old, -1)):
+            if row is not None and row.tags:
+                _add_tag_bytes(self.tag_bytes, row.service, sign * measure_tags(row.tags))
         if old is not None and new is not None and old.service == new.service:
             if old.tags != new.tags:
                 self._update_counts(new.service, set(new.tags) - set(old.tags), 1)
@@ -127,9 +134,29 @@ class CheckTable(Table[Key, HealthCheck]):
         self.by_session_name: Index[tuple[str, str], Key, HealthCheck] = Index(
             lambda key, check: ((key[0], check.definition.session_name),) if is_session_check(check) else ()
         )
+        self.tag_bytes: Counter[str] = Counter()
+        """Size of the tags that checks have copied from their instances, by `ServiceName` in lower case."""
         super().__init__(
             changes, self.by_node, self.by_instance, self.by_service, self.not_passing_by_status, self.by_session_name
         )
+
+    def _set_row(self, key: Key, old: HealthCheck | None, new: HealthCheck | None) -> None:
+        super()._set_row(key, old, new)
+        for row, sign in ((new, 1), (old, -1)):
+            if row is not None and row.service_tags and row.service_id:
+                _add_tag_bytes(self.tag_bytes, row.service_name, sign * measure_tags(row.service_tags))
+
+
+def measure_tags(tags: Sequence[str] | None) -> int:
+    """Return the approximate size of encoded tags in bytes."""
+    return measure_bytes(tags) if tags else 0
+
+
+def _add_tag_bytes(sizes: Counter[str], service: str, size: int) -> None:
+    name = fold(service)
+    sizes[name] += size
+    if not sizes[name]:
+        del sizes[name]
 
 
 def with_status_time(check: HealthCheck, time: str | None) -> HealthCheck:

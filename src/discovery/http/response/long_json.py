@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model.records import Record
+from discovery.model.records import CheckServiceNode, Record
 from discovery.model.requests import NodeInfo
 from discovery.tasks import Pauses
 from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
@@ -19,10 +19,14 @@ from .reply import LazyParts, to_json
 
 _MAX_ROWS: Final = 32
 """Maximum number of rows that are encoded without a pause. It is low, because a row may be a key with a value of 512 KiB."""
+_CHECKS_PER_ROW: Final = 4
+"""Number of checks that count as one row of an instance, so that a usual instance is a single row."""
+_NESTED: Final = (NodeInfo, CheckServiceNode)
+"""Types of list items that can have many rows themselves."""
 _PART_BYTES: Final = 256 * 1024
 """Approximate size of the parts."""
 _MAX_HELD_BYTES: Final = 32 << 20
-"""Maximum size of an encoded list that is held in memory. A longer list is encoded twice: to count its bytes, and to send it."""
+"""Maximum size of an encoded list or map that is held in memory. A longer one is encoded twice: to measure it, and to send it."""
 _INDENT: Final = 4
 _PLACEHOLDER: Final = "\x00placeholder for a long value\x00"
 """Text that replaces a long value while the rest of its record is encoded."""
@@ -42,7 +46,7 @@ async def encode_json(value: Any, *, pretty: bool = False) -> list[bytes] | Lazy
 
 async def encode_within(share: Share, value: Any, *, pretty: bool) -> list[bytes] | LazyParts:
     """Encode like `encode_json`, but raise `LimitReached` instead of waiting."""
-    if _count_rows(value) <= _MAX_ROWS:
+    if not is_long(value):
         data = to_json(value, pretty=pretty)
         if len(data) > LARGE_BYTES and not share.try_acquire():
             raise LimitReached
@@ -54,13 +58,13 @@ async def encode_within(share: Share, value: Any, *, pretty: bool) -> list[bytes
         size += len(part)
         if part and size > LARGE_BYTES and not share.try_acquire():
             raise LimitReached
-        if size > _MAX_HELD_BYTES and type(value) is list:
+        if size > _MAX_HELD_BYTES and type(value) in (list, dict):
             parts, is_held = [], False
         elif part:
             parts.append(part)
         await pauses.pause_if_due()
     # The caller may empty its list afterwards.
-    return parts if is_held else LazyParts(size, partial(_encode_parts, list(value), pretty=pretty))
+    return parts if is_held else LazyParts(size, partial(_encode_parts, value.copy(), pretty=pretty))
 
 
 def _encode_parts(value: Any, *, pretty: bool) -> Iterator[bytes]:
@@ -78,14 +82,21 @@ def _encode_parts(value: Any, *, pretty: bool) -> Iterator[bytes]:
     yield b"".join(pending) + (b"\n" if pretty else b"")
 
 
+def is_long(value: Any) -> bool:
+    """Return whether `value` has too many rows to be encoded without a pause."""
+    return _count_rows(value) > _MAX_ROWS
+
+
 def _count_rows(value: Any) -> int:
     """Return the approximate number of rows in `value`. Counting stops early once it is clear that the value is long."""
     if type(value) is list:
-        if len(value) > _MAX_ROWS or not value or type(value[0]) is not NodeInfo:
+        if len(value) > _MAX_ROWS or not value or type(value[0]) not in _NESTED:
             return len(value)
         return sum(map(_count_rows, value))
     if type(value) is dict:
         return len(value) if len(value) > _MAX_ROWS else sum(map(_count_rows, value.values()))
+    if type(value) is CheckServiceNode:
+        return 1 + len(value.checks or ()) // _CHECKS_PER_ROW
     if isinstance(value, Record):
         return 1 + sum(_count_rows(getattr(value, name)) for name in _collection_fields(value))
     return 1
@@ -100,7 +111,7 @@ def _collection_fields(record: Record) -> list[str]:
 
 
 def _encode(value: Any, depth: int | None) -> Iterator[bytes]:
-    if _count_rows(value) <= _MAX_ROWS:
+    if not is_long(value):
         yield _format(to_json(value), depth)
     elif type(value) is list:
         yield from _encode_items(value, depth)
@@ -116,7 +127,7 @@ def _encode_items(items: list[Any], depth: int | None) -> Iterator[bytes]:
     rows = 0
     separator = b""
     for item in items:
-        count = _count_rows(item) if type(item) is NodeInfo else 1
+        count = _count_rows(item) if type(item) in _NESTED else 1
         if batch and rows + count > _MAX_ROWS:
             yield separator + _strip(to_json(batch), depth)
             batch, rows, separator = [], 0, _separator(depth)

@@ -17,8 +17,10 @@ from typing import Any, Final
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import ROW_BYTES
 from discovery.model.panic_threshold import Selection
+from discovery.model.records import CheckServiceNode
 from discovery.tasks import Pauses
 
+from .long_json import is_long
 from .reply import GZIP_ENCODING, Reply, gzip, to_json
 
 MIN_ROWS: Final = 32
@@ -54,7 +56,7 @@ class _EncodedList:
     async def update(self, rows: list[Any], index: int) -> bool:
         """Set `body` to the JSON of `rows`, reusing rows that are already encoded.
 
-        Return False if it would exceed `MAX_BYTES`.
+        Return False if it would exceed `MAX_BYTES`, or if a row is too long to be encoded at once.
         """
         # Without the index, a value that has changed from 1 to true would count as equal.
         if index == self.index and rows == self.rows:
@@ -64,6 +66,8 @@ class _EncodedList:
         for position, piece in enumerate(pieces):
             size += len(piece)
             if not piece:
+                if type(rows[position]) is CheckServiceNode and is_long(rows[position]):
+                    return False
                 pieces[position] = to_json(rows[position])
                 size += len(pieces[position])
                 await pauses.pause_if_due()

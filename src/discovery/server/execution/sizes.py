@@ -6,6 +6,9 @@ status of a check that an earlier release has stored, and an operator could not 
 Some data of a registration is multiplied. Each check stores the tags of its service, and each instance is returned together with
 its node and the node's checks. For example, 100 kB of node metadata on a node with 1,000 instances make 100 MB. `RepeatedData`
 limits such products, even if one of the factors is already in the catalog.
+
+The copies of tags are stored, so they are also in each snapshot and in the lists of all checks, which must not fail. Therefore
+their total for one service has a limit too. The data of a node is repeated only in replies, so `CatalogReads` limits that total.
 """
 
 from collections import Counter
@@ -18,19 +21,25 @@ import msgspec
 from discovery.model import requests as r
 from discovery.model.errors import TooLarge
 from discovery.model.identifiers import fold
-from discovery.model.records import HealthCheck, NodeService
-from discovery.model.sizes import MAX_LOOKUP_TEXT, MAX_REPEATED_BYTES, MAX_TEXT, find_excess, is_small, measure_bytes
+from discovery.model.records import SERVICE_MAINTENANCE_PREFIX, HealthCheck, NodeService
+from discovery.model.sizes import (
+    FREE_COPIES,
+    FREE_NODE_BYTES,
+    MAX_COPIED_BYTES,
+    MAX_LOOKUP_TEXT,
+    MAX_REPEATED_BYTES,
+    MAX_TEXT,
+    find_excess,
+    is_small,
+    measure_bytes,
+)
 from discovery.state.catalog import Catalog
+from discovery.state.catalog_tables import Key, measure_tags
 from discovery.state.store import StateStore
 from discovery.tasks import run_in_steps
 
 _MIN_ROW_BYTES: Final = 256
 """Minimum size that is counted for a change of a node or its checks. Even a tiny change touches all instances of the node."""
-_FREE_NODE_BYTES: Final = 16_384
-"""Bytes of a node's data that are exempt from the limit of `RepeatedData`, which multiplies them by the node's instances.
-
-The exemption lets a usual check update pass on a node with any number of instances.
-"""
 _FREE_INSTANCES: Final = 1
 """Maximum number of instances that a request may add to a node without counting the node's stored data for each of them.
 
@@ -81,8 +90,11 @@ def _list_stored_excess(catalog: Catalog, request: object) -> Generator[None, No
     return values
 
 
-def _list_registrations(request: object) -> Iterator[r.RegisterRequest]:
-    """Yield the nodes, services and checks that a request names, in the form of registrations."""
+def _list_registrations(request: object, *, only_stored: bool = False) -> Iterator[r.RegisterRequest]:
+    """Yield the nodes, services and checks that a request names, in the form of registrations.
+
+    With `only_stored`, skip those that a transaction reads, deletes or ignores.
+    """
     if isinstance(request, r.RegisterRequest):
         yield request
     elif isinstance(request, r.RegisterManyRequest):
@@ -93,14 +105,17 @@ def _list_registrations(request: object) -> Iterator[r.RegisterRequest]:
         )
     elif isinstance(request, r.TxnRequest):
         for op in request.ops:
+            part = op.node or op.service or op.check
+            if part is None or (only_stored and (op.kv is not None or part.verb not in ("set", "cas"))):
+                continue
             if op.node is not None:
                 node = op.node.node
                 yield r.RegisterRequest(
                     id=node.id, node=node.node, address=node.address, tagged_addresses=node.tagged_addresses, node_meta=node.meta
                 )
-            if op.service is not None:
+            if op.service is not None and (op.service is part or not only_stored):
                 yield r.RegisterRequest(node=op.service.node, service=op.service.service, skip_node_update=True)
-            if op.check is not None:
+            if op.check is not None and (op.check is part or not only_stored):
                 yield r.RegisterRequest(node=op.check.check.node, check=op.check.check, skip_node_update=True)
 
 
@@ -129,9 +144,11 @@ def check_repeated_reads(store: StateStore, ops: Sequence[r.TxnOp]) -> None:
 
 
 class _Additions(NamedTuple):
-    """Amount of data that a request adds to the catalog. The counters are keyed by the case-folded node name."""
+    """Amount of data that a request adds to the catalog. `node_bytes` and `instances` are keyed by the case-folded node name."""
 
     tag_bytes: int
+    copied_bytes: Counter[str]
+    """Growth of `_count_copied_tags`, by the case-folded name of each service whose checks get more bytes of tags."""
     node_bytes: Counter[str]
     instances: Counter[str]
 
@@ -151,16 +168,21 @@ class RepeatedData:
 
         Raises `TooLarge`.
         """
-        if is_small(request):
-            yield
-            return
         added = await run_in_steps(_measure_additions(catalog, request))
-        total = added.tag_bytes + sum(self._count_for_node(catalog, node, added) for node in added.node_bytes | added.instances)
+        nodes = () if is_small(request) else added.node_bytes | added.instances
+        total = added.tag_bytes + sum(self._count_for_node(catalog, node, added) for node in nodes)
         if total > MAX_REPEATED_BYTES:
             raise TooLarge(
                 f"Registration is too large: it repeats {total} bytes, and the limit is {MAX_REPEATED_BYTES}. Each check repeats"
                 " the Tags of its service, and each instance repeats its Node with the Checks of the node. Use fewer of them."
             )
+        for service in +added.copied_bytes:
+            copied = _count_copied_tags(catalog, service) + sum(each.copied_bytes[service] for each in (added, *self._pending))
+            if copied > MAX_COPIED_BYTES:
+                raise TooLarge(
+                    f'Registration is too large: with it, the checks of service "{service}" repeat {copied} bytes of Tags,'
+                    f" and the limit is {MAX_COPIED_BYTES}. Use fewer checks, or shorter Tags."
+                )
         self._pending.append(added)
         try:
             yield
@@ -173,22 +195,29 @@ class RepeatedData:
         That is the node's new data times all its instances, plus its existing data times the new instances.
         """
         total = 0
-        if (new_bytes := added.node_bytes[node] - _FREE_NODE_BYTES) > 0:
+        if (new_bytes := added.node_bytes[node] - FREE_NODE_BYTES) > 0:
             instances = len(catalog.services.by_node[node]) + sum(each.instances[node] for each in (added, *self._pending))
             total += new_bytes * instances
         if added.instances[node] > _FREE_INSTANCES:
             checks = [catalog.checks.rows[key] for key in catalog.checks.by_instance[node, ""]]
             other_bytes = measure_bytes((catalog.nodes.rows.get(node), checks))
             other_bytes += sum(each.node_bytes[node] for each in self._pending)
-            total += max(0, other_bytes - _FREE_NODE_BYTES) * added.instances[node]
+            total += max(0, other_bytes - FREE_NODE_BYTES) * added.instances[node]
         return total
+
+
+def _count_copied_tags(catalog: Catalog, service: str) -> int:
+    """Return the bytes of tags in the checks of a service, minus the free copies. The result may be negative."""
+    return catalog.checks.tag_bytes[service] - FREE_COPIES * catalog.services.tag_bytes[service]
 
 
 def _measure_additions(catalog: Catalog, request: object) -> Generator[None, None, _Additions]:
     tag_bytes = 0
+    copied_bytes: Counter[str] = Counter()
+    free_bytes: Counter[str] = Counter()
     node_bytes: Counter[str] = Counter()
     instances: Counter[str] = Counter()
-    tags: dict[tuple[str, str], int] = {}
+    services: dict[Key, NodeService] = {}
     latest: dict[tuple[str, str | None], object] = {}
 
     def add_version(node: str, check_id: str | None, version: object, stored: object) -> None:
@@ -197,22 +226,34 @@ def _measure_additions(catalog: Catalog, request: object) -> Generator[None, Non
             latest[node, check_id] = version
             node_bytes[node] += max(measure_bytes(version) - measure_bytes(stored), _MIN_ROW_BYTES)
 
-    for each in _list_registrations(request):
+    for each in _list_registrations(request, only_stored=True):
         node = fold(each.node)
         if not each.skip_node_update:
             fields = (each.id, each.node, each.address, each.datacenter, each.tagged_addresses, each.node_meta, each.locality)
             add_version(node, None, fields, catalog.nodes.rows.get(node))
         if each.service is not None:
             key = (node, fold(each.service.id or each.service.service))
-            instances[node] += key not in tags and key not in catalog.services.rows
-            tags[key] = measure_bytes((each.service.service, each.service.tags))
+            previous = services.get(key) or catalog.services.rows.get(key)
+            instances[node] += previous is None
+            services[key] = each.service
+            for version, sign in ((each.service, 1), (previous, -1)):
+                if version is not None:
+                    free_bytes[fold(version.service)] += sign * FREE_COPIES * measure_tags(version.tags)
         for check in _list_checks(each):
             key = (node, fold(check.service_id))
+            stored = catalog.checks.rows.get((node, fold(check.check_id or check.name)))
             if not check.service_id:
-                add_version(node, check.check_id, check, catalog.checks.rows.get((node, fold(check.check_id))))
-            elif key not in tags and (service := catalog.services.rows.get(key)) is not None:
-                tags[key] = measure_bytes((service.service, service.tags))
-            tag_bytes += tags.get(key, 0)
+                add_version(node, check.check_id, check, stored)
+            elif (service := services.get(key) or catalog.services.rows.get(key)) is not None:
+                name, growth = fold(service.service), measure_tags(service.tags)
+                tag_bytes += len(name) + growth
+                if stored is not None and stored.service_id and fold(stored.service_name) == name:
+                    growth -= measure_tags(stored.service_tags)
+                # An instance can always report its status, and enter maintenance mode.
+                if growth > 0 and check.check_id != SERVICE_MAINTENANCE_PREFIX + check.service_id:
+                    copied_bytes[name] += growth
             yield
         yield
-    return _Additions(tag_bytes, node_bytes, instances)
+    for name in copied_bytes:
+        copied_bytes[name] -= free_bytes[name]
+    return _Additions(tag_bytes, copied_bytes, node_bytes, instances)
