@@ -21,6 +21,7 @@ from discovery.state import catalog_reads
 from tests.cluster.agents import Cluster, running, until
 from tests.cluster.virtual_agents import run_virtual_agents
 
+from .counting import count_work
 from .growth import encode_json
 from .target import OWNER, Target
 
@@ -159,6 +160,22 @@ def test_repeated_requests_stay_within_the_budget(target: Target, name: str) -> 
             problems.append(f"{label}: {cost.error}")
     assert problems == []
     assert target.manage("GET", "/v1/health/node/n1") == []
+
+
+def test_checks_at_an_agent_are_not_multiplied_by_each_other(target: Target) -> None:
+    def count_calls(path: str, body: Any = None) -> int:
+        with count_work() as work:
+            target.manage("PUT", f"/v1/{path}", body)
+        return work.calls
+
+    def count_registration_and_removal(count: int) -> int:
+        checks = [{"CheckID": str(number), "HTTP": "http://127.0.0.1:1/", "Interval": "1h"} for number in range(count)]
+        return count_calls("agent/service/register", {"Name": "web", "Checks": checks}) + count_calls(
+            "agent/service/deregister/web"
+        )
+
+    count_calls(*CASES["exposed checks at the agent"].first)
+    assert count_registration_and_removal(100) < 5 * count_registration_and_removal(25)
 
 
 def test_service_at_the_limit_of_tags_still_reports_and_grows(target: Target) -> None:
