@@ -133,7 +133,7 @@ class Catalog:
     # --- Registration -------------------------------------------------------------------------------------------------
 
     def register(self, request: RegisterRequest) -> Steps[None]:
-        """Register a node with its service and checks. Rows that stay the same keep their index."""
+        """Register a node with its service and checks. Rows that stay the same keep their index. Raises `RequestFailed`."""
         service = validate_service(request.service) if request.service is not None else None
         if needs_transaction(service):
             raise InvalidRequest(format_errors([f"Port must be non-zero for a {API_GATEWAY}"]))
