@@ -209,6 +209,16 @@ def test_user_info_does_not_replace_claims_of_the_id_token(agent: Agent, provide
     assert_refused(agent, begin(agent, provider), "no binding rule")
 
 
+def test_claim_that_the_provider_omits_is_absent_for_selectors(agent: Agent, provider: FakeProvider) -> None:
+    create_method(agent, describe(provider, ClaimMappings={"team": "team"}))
+    rule = {"AuthMethod": "sso", "Selector": '"team" in value or "groups" in list', "BindType": "role", "BindName": "ops"}
+    agent.http("PUT", f"/v1/acl/binding-rule?token={ROOT}", rule)
+    provider.claims, provider.user = {}, {"sub": provider.user["sub"]}
+    assert_refused(agent, begin(agent, provider), "no binding rule")
+    provider.user["team"] = ""
+    assert finish(agent, begin(agent, provider))[0] == 200
+
+
 def test_expired_token_does_not_hinder_a_login(agent: Agent, provider: FakeProvider) -> None:
     url = call(agent, "POST", "acl/oidc/auth-url", {"AuthMethod": "sso", "RedirectURI": REDIRECT}, "expired")[1]["AuthURL"]
     assert call(agent, "POST", "acl/oidc/callback", {"AuthMethod": "sso", **provider.authorize(url)}, "expired")[0] == 200

@@ -21,6 +21,8 @@ from discovery.model.patterns import InvalidPattern, PatternBudget
 from .syntax import And, Comparison, Expression, FilterError, Not, Or, parse_filter
 
 Predicate = Callable[[Any], bool]
+Adapter = Callable[[Comparison, Predicate], Predicate]
+"""Function that gets each comparison of an expression with its predicate, and returns the predicate to use for it."""
 
 _MAX_DIGITS: Final = 19
 _NOT_SELECTABLE: Final = frozenset(
@@ -34,18 +36,18 @@ _list_fields: Final = cache(msgspec.structs.fields)
 """Cached version of `msgspec.structs.fields`, which evaluates the annotations in each call and leaves a reference cycle."""
 
 
-def compile_filter(expression: str, record_type: type) -> Predicate:
+def compile_filter(expression: str, record_type: type, adapt: Adapter = lambda _comparison, holds: holds) -> Predicate:
     """Compile an expression to a predicate for records of `record_type`. Raises `FilterError`."""
-    return _compile(parse_filter(expression), record_type, PatternBudget())
+    return _compile(parse_filter(expression), record_type, PatternBudget(), adapt)
 
 
-def _compile(expression: Expression, record_type: type, patterns: PatternBudget) -> Predicate:
+def _compile(expression: Expression, record_type: type, patterns: PatternBudget, adapt: Adapter) -> Predicate:
     if isinstance(expression, Comparison):
         matches = _compile_selector(record_type, expression.selector, expression, patterns)
-        return _negate(matches) if _is_negative(expression) else matches
+        return adapt(expression, _negate(matches) if _is_negative(expression) else matches)
     if isinstance(expression, Not):
-        return _negate(_compile(expression.part, record_type, patterns))
-    parts = [_compile(part, record_type, patterns) for part in expression.parts]
+        return _negate(_compile(expression.part, record_type, patterns, adapt))
+    parts = [_compile(part, record_type, patterns, adapt) for part in expression.parts]
     if isinstance(expression, And):
         return lambda item: all(part(item) for part in parts)
     assert isinstance(expression, Or)

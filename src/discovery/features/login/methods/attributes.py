@@ -1,6 +1,6 @@
 """Attributes of a verified login, for the selectors and names of binding rules."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -11,7 +11,7 @@ OIDC: Final = "oidc"
 
 
 class JwtFields(msgspec.Struct, frozen=True):
-    """Mapped claims of a JWT: single values and lists."""
+    """Mapped claims that a JWT has: single values and lists."""
 
     value: dict[str, str]
     list: dict[str, list[str]]
@@ -34,10 +34,13 @@ class Attributes(msgspec.Struct, frozen=True):
 
     fields: JwtFields | KubernetesFields
     variables: Mapping[str, str]
+    missing: Sequence[str] = ()
+    """Names of the mapped single values that a JWT lacks. They are not in `fields`, and their variables are empty."""
 
 
-def from_claims(values: dict[str, str], lists: dict[str, list[str]]) -> Attributes:
-    return Attributes(JwtFields(values, lists), {f"value.{name}": value for name, value in values.items()})
+def from_claims(values: dict[str, str], lists: dict[str, list[str]], missing: Sequence[str] = ()) -> Attributes:
+    variables = {f"value.{name}": values.get(name, "") for name in (*values, *missing)}
+    return Attributes(JwtFields(values, lists), variables, missing)
 
 
 def from_service_account(account: ServiceAccount) -> Attributes:

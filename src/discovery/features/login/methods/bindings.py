@@ -19,12 +19,12 @@ from discovery.model.acl import (
     TemplateVariables,
 )  # fmt: skip
 from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.filters.evaluation import compile_filter
-from discovery.model.filters.syntax import FilterError
+from discovery.model.filters.evaluation import Predicate, compile_filter
+from discovery.model.filters.syntax import Comparison, FilterError
 from discovery.server.access.tokens import check_name
 from discovery.transport.filtering import load_parser
 
-from .attributes import JWT, OIDC, Attributes, ServiceAccount, from_claims, from_service_account
+from .attributes import JWT, OIDC, Attributes, JwtFields, ServiceAccount, from_claims, from_service_account
 from .config import read_jwt_config, read_oidc_config
 
 _PLACEHOLDER: Final = re.compile(r"\$\{\s*([^}]*?)\s*\}")
@@ -59,11 +59,33 @@ def bind(rules: Iterable[BindingRule], attributes: Attributes, datacenter: str) 
     bindings = Bindings([], [], [], [], [])
     for rule in rules:
         try:
-            if not rule.selector or compile_filter(rule.selector, type(attributes.fields))(attributes.fields):
+            if not rule.selector or _is_selected(rule.selector, attributes):
                 _add(bindings, rule, attributes.variables, datacenter)
         except (FilterError, RequestFailed, _UnknownVariable) as error:
             raise PermissionDenied(f"Permission denied: binding rule {rule.id}: {error}") from None
     return bindings
+
+
+def _is_selected(selector: str, attributes: Attributes) -> bool:
+    """Return whether a selector matches both as in Consul, and if its comparisons read missing claims as empty text.
+
+    In Consul, a missing claim satisfies `value.team != ""` and every `matches`, although operators write these to require the
+    claim. The second reading refuses such logins. In both readings, `"team" in value` tells whether the JWT has the claim.
+    """
+    fields = attributes.fields
+    if not isinstance(fields, JwtFields):
+        return compile_filter(selector, type(fields))(fields)
+    filled = JwtFields(dict.fromkeys(attributes.missing, "") | fields.value, fields.list)
+
+    def read_like_consul(comparison: Comparison, holds: Predicate) -> Predicate:
+        if comparison.operator.endswith("Matches") and comparison.selector[-1] not in fields.value:
+            return lambda _: True
+        return holds
+
+    def read_as_empty(comparison: Comparison, holds: Predicate) -> Predicate:
+        return holds if comparison.selector == ("value",) else lambda _: holds(filled)
+
+    return all(compile_filter(selector, JwtFields, reading)(fields) for reading in (read_like_consul, read_as_empty))
 
 
 async def check_rule(rule: BindingRule, method: AuthMethod) -> None:
@@ -79,14 +101,8 @@ async def check_rule(rule: BindingRule, method: AuthMethod) -> None:
         raise InvalidRequest("Invalid Binding Rule: no BindName is set")
     if rule.bind_type not in _BIND_TYPES:
         raise InvalidRequest(f'Invalid Binding Rule: unknown BindType "{rule.bind_type}"')
-    sample = Bindings([], [], [], [], [])
     try:
-        _add(sample, rule, attributes.variables, datacenter="dc1")
-        for link in sample.roles:
-            check_name("Role", link.name)
-        for link in sample.policies:
-            if link.name != GLOBAL_READ_ONLY.name:
-                check_name("Policy", link.name)
+        _add(Bindings([], [], [], [], []), rule, attributes.variables, datacenter="dc1")
     except (_UnknownVariable, RequestFailed) as error:
         raise InvalidRequest(f"Invalid Binding Rule: invalid BindName: {error}") from None
 
@@ -134,8 +150,11 @@ def _add(bindings: Bindings, rule: BindingRule, variables: Mapping[str, str], da
             check_identities(AclToken(node_identities=[node]), "token")
             bindings.node_identities.append(node)
         case "role":
+            check_name("Role", name)
             bindings.roles.append(AclLink(name=name))
         case "policy":
+            if name != GLOBAL_READ_ONLY.name:
+                check_name("Policy", name)
             bindings.policies.append(AclLink(name=name))
         case "templated-policy":
             given = rule.bind_vars.name if rule.bind_vars else ""

@@ -132,21 +132,22 @@ def _check_no_references(config: JwtConfig, documents: Sequence[Mapping[str, Any
 
 
 def map_claims(config: JwtConfig, *documents: Mapping[str, Any]) -> Attributes:
-    """Return the attributes that the mappings select, each from the first document that has its claim, or else empty.
+    """Return the attributes that the mappings select, each from the first document that has its claim.
 
-    Raises `InvalidClaim`.
+    A claim that is null counts as missing. Raises `InvalidClaim`.
     """
     _check_no_references(config, documents)
     values = {
-        target: "" if (value := _find(documents, source)) is None else _to_text(value, source)
+        target: _to_text(value, source)
         for source, target in config.value_claims.items()
+        if (value := _find(documents, source)) is not None
     }
-    lists = {}
-    for source, target in config.list_claims.items():
-        value = _find(documents, source)
-        items = value if isinstance(value, list) else [] if value is None else [value]
-        lists[target] = [text for item in items if (text := _to_text(item, source))]
-    return from_claims(values, lists)
+    lists = {
+        target: [text for item in (value if isinstance(value, list) else [value]) if (text := _to_text(item, source))]
+        for source, target in config.list_claims.items()
+        if (value := _find(documents, source)) is not None
+    }
+    return from_claims(values, lists, [name for name in config.value_claims.values() if name not in values])
 
 
 def _find(documents: Sequence[Mapping[str, Any]], source: str) -> Any:
