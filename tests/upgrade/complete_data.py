@@ -93,7 +93,8 @@ def verify(
 ) -> None:
     """Assert that `server` returns `responses`. `local`: also those about its own services and its history."""
     for name, expected in responses.items():
-        if local or not name.startswith(("agent/", "history/")):
+        # The chains show the virtual IPs of its own services, which an agent with an empty data directory deregisters.
+        if local or not name.startswith(("agent/", "history/", "discovery-chain/")):
             # Ranges and etcd's API may still be starting.
             compare(until(partial(_read, server, name), name, SETTLE_SECONDS), expected, name)
 
