@@ -120,7 +120,7 @@ class Group(Generic[IdentitiesT]):
             catch_up=self._catch_up,
             is_frozen=lambda: replica.condition.is_frozen,
         )
-        self.lock_delays = LockDelays(replica, store)
+        self.lock_delays = LockDelays(store)
         self.dispatcher = Dispatcher(
             datacenter=options.datacenter,
             replica=replica,

@@ -225,13 +225,29 @@ async def test_lock_delay_survives_change_of_leader(tmp_path: Path) -> None:
         assert not await lock(new, second)
 
 
-async def test_lock_delay_does_not_survive_restart(tmp_path: Path) -> None:
+@pytest.mark.parametrize("servers", [1, 3])
+async def test_lock_delay_survives_restart_of_all_servers(tmp_path: Path, servers: int) -> None:
+    async with start_cluster(tmp_path, servers) as cluster:
+        old = await cluster.leader()
+        first, second = await create_session(old, lock_delay=60 * 10**9), await create_session(old)
+        await lock(old, first)
+        await destroy_session(old, first)
+        await cluster.wait_for_replication()
+        for node in cluster.nodes:
+            await node.restart()
+        new = await cluster.leader()
+        assert not await lock(new, second)
+        assert not await lock_in_transaction(new, second)
+
+
+async def test_replayed_lock_delay_does_not_affect_a_later_holder(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         first, second = await create_session(only, lock_delay=60 * 10**9), await create_session(only)
         await lock(only, first)
         await destroy_session(only, first)
-        assert not await lock(only, second)
+        # The leader writes this entry once the delay has passed.
+        await only.server.replica.propose(c.KV("lock", "lock", session=second))
         await only.restart()
         await cluster.leader()
         assert await lock(only, second)

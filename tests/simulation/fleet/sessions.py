@@ -12,6 +12,7 @@ import random
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tests.cluster.virtual_agents import list_children
@@ -32,8 +33,6 @@ _CHECK_TTL_SECONDS: Final = 3
 _OUTAGE_REQUEST_SECONDS: Final = 4.0
 _LATE_SECONDS: Final = 1.0
 """Time by which an expiry, a release in a range or the end of a lock-delay may be late without a fault."""
-_CATCH_UP_SECONDS: Final = 5.0
-"""Time after its start in which a replica may take new entries for those that it had before."""
 _TICK_SECONDS: Final = 1e-8
 """Added to the time for each `tick`, to order the calls of one moment."""
 _ROUNDING_SECONDS: Final = 0.01
@@ -116,14 +115,14 @@ class _Operation:
     result: object = None
     is_calm: bool = False
     forgotten_at: float = 0.0
-    """Last time before the response at which a replica may have lost its lock-delays."""
+    """Latest time of a snapshot that a replica may have loaded before the response. It lacks the lock-delays until then."""
 
     @property
     def known(self) -> bool:
         return self.returned < math.inf
 
     def may_skip_delay(self, lost_by: _Session) -> bool:
-        return self.forgotten_at > lost_by.earliest_end - _CATCH_UP_SECONDS
+        return self.forgotten_at > lost_by.earliest_end
 
     def __repr__(self) -> str:
         session = self.session.id[:8] if self.session else ""
@@ -182,8 +181,12 @@ class Sessions(Part):
         super().__init__(fleet)
         self._workers: list[asyncio.Task[None]] = []
         self._is_working = False
-        self._replicas: tuple[float, int, list[object]] = 0.0, 0, []
-        """Time of the last sample, the number of received snapshots, and the range processes."""
+        self._replicas: tuple[float, int, list[object], set[Path]] = 0.0, 0, [], set()
+        """Time of the last sample, the number of received snapshots, the range processes, and the snapshot files."""
+        self._snapshot_at = 0.0
+        """Time of the last sample that found a new snapshot file."""
+        self._has_started = False
+        """Whether a server has started since the last sample."""
         self._begin_period()
 
     def _begin_period(self) -> None:
@@ -196,27 +199,28 @@ class Sessions(Part):
         self._restored: float = math.inf
         """`tick` before the first restore."""
         self._gaps: list[tuple[float, float, bool]] = []
-        """Times between which a replica has started or received a snapshot, and whether it was only one of a range.
-
-        Such a replica does not know the lock-delays that were running then.
+        """For each snapshot that a replica may have loaded: the earliest time of the load, the latest time of the snapshot's
+        state, and whether the replica was only one of a range.
         """
 
     def _sample_replicas(self) -> None:
-        fleet, (sampled_at, old_snapshots, old_processes) = self.fleet, self._replicas
-        snapshots = sum(machine.log().count(_INSTALLED) for machine in (*fleet.machines, *fleet.retired))
+        fleet, (sampled_at, old_received, old_processes, old_files) = self.fleet, self._replicas
+        received = sum(machine.log().count(_INSTALLED) for machine in (*fleet.machines, *fleet.retired))
         processes: list[object] = [child for server in fleet.servers if server.process for child in list_children(server)]
-        if (snapshots, processes) != (old_snapshots, old_processes):
-            self._gaps.append((sampled_at, fleet.now(), snapshots == old_snapshots))
-        self._replicas = fleet.now(), snapshots, processes
+        files = {path for server in fleet.servers for path in server.data_dir.glob("ra*/**/*.snapshot")}
+        if files - old_files or received != old_received:
+            self._snapshot_at = fleet.now()
+        if (has_loaded := self._has_started or received != old_received) or processes != old_processes:
+            self._gaps.append((sampled_at, self._snapshot_at, not has_loaded))
+        self._replicas, self._has_started = (fleet.now(), received, processes, files), False
 
     def configure(self, machine: Machine) -> None:
         if machine.is_server:
             machine.config["session_ttl_min"] = "1s"
 
     def before_start(self, machine: Machine) -> None:
-        self._starts.setdefault(machine, now := self.fleet.now())
-        if machine.is_server:
-            self._gaps.append((now, now, False))
+        self._starts.setdefault(machine, self.fleet.now())
+        self._has_started |= machine.is_server
 
     def on_restore(self, state: Any, called: int, is_certain: bool) -> None:
         self._restored = min(self._restored, called)

@@ -1,13 +1,16 @@
 """Lock-delay: after a session that held a lock is invalidated, the lock cannot be acquired for a while.
 
-The former holder may not know yet that it lost the lock, and gets time to notice. Every server keeps the delays in memory, so
-that they survive a change of leader. (Consul keeps them only on the leader.) They do not survive a restart, because the log does
-not contain the times at which sessions ended. Source: Consul documentation of sessions. The delay is at most 60 seconds.
+The former holder may not know yet that it lost the lock, and gets time to notice. Every server starts the delay when it applies
+the end of the session, so the delay survives a change of leader. Source: Consul documentation of sessions. The delay is at most
+60 seconds.
+
+The log does not contain the times at which sessions ended. So a server that replays its log after a restart, or that catches up,
+starts each delay again in full, however old the entry is. Consul does the same. Snapshots do not contain the delays, so a server
+that gets the end of a session only as part of a snapshot has no delay for it.
 """
 
 from typing import Final
 
-from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
 
@@ -19,10 +22,10 @@ _MAX_EXPIRED: Final = 10_000
 class LockDelays:
     """Keys that cannot currently be locked, because the session that held their lock has just ended."""
 
-    def __init__(self, replica: Replica, store: StateStore) -> None:
-        self._replica = replica
+    def __init__(self, store: StateStore) -> None:
         self._store = store
         self._until: dict[str, float] = {}
+        self._max_size = _MAX_EXPIRED
 
     def update(self) -> None:
         """Start the delays of the locks that were released since the last call.
@@ -30,16 +33,15 @@ class LockDelays:
         Call it whenever log entries have been applied.
         """
         released = self._store.take_released_locks()
-        if self._replica.applied_index <= self._replica.recovered_index:
-            # These sessions ended before this server started, at unknown times.
-            return
         now = runtime.monotonic()
         for key, delay_ns in released:
             delay = min(delay_ns / 1e9, MAX_DELAY)
             if delay > 0:
                 self._until[key] = now + delay
-        if len(self._until) > _MAX_EXPIRED:
+        if len(self._until) > self._max_size:
             self._until = {key: until for key, until in self._until.items() if until > now}
+            # A replay can start many delays at once. They must not be searched again after each entry.
+            self._max_size = max(_MAX_EXPIRED, 2 * len(self._until))
 
     def list_remaining(self) -> dict[str, int]:
         """Return the remaining delay of each key in nanoseconds."""
@@ -60,6 +62,8 @@ class LockDelays:
         if until is None:
             return False
         if until > runtime.monotonic():
-            return True
+            # A key with a holder was locked after its delay, which a replay has started again. The holder may repeat its lock.
+            entry = self._store.kv.rows.get(key)
+            return entry is None or not entry.session
         del self._until[key]
         return False
