@@ -61,9 +61,11 @@ async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPo
     existing = service.acl.policies.rows.get(policy.id)
     if existing is None or existing.rules != policy.rules:
         await asyncio.to_thread(parse, policy.rules)
-        await service.server.replica.finish_entry()
-        # It may have been deleted meanwhile.
-        policy = complete_policy(service.acl, request.policy)
+    if existing is not None:
+        await service.server.access_duty.revocations.record_holders(existing, policy)
+    await service.server.replica.finish_entry()
+    # It may have been deleted meanwhile.
+    policy = complete_policy(service.acl, request.policy)
     stored: AclPolicy = await service.write(AclSet(policies=[with_hash(policy)]))
     return stored
 
@@ -75,6 +77,7 @@ async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) ->
     if policy is None:
         return ""
     check_policy_deletion(policy)
+    await service.server.access_duty.revocations.record_holders(policy, None)
     await service.delete(AclDelete(policies=[policy.id]))
     return policy.name
 
@@ -112,8 +115,13 @@ def _resolve_roles(service: AclService, acl: AccessControl, request: a.RoleBatch
 
 
 async def _set_role(service: AclService, request: a.RoleSetRequest) -> AclRole:
-    role = await service.write(AclSet(roles=[with_hash(complete_role(service.acl, request.role))]))
-    return service.acl.show_role(role)
+    role = complete_role(service.acl, request.role)
+    if (existing := service.acl.roles.rows.get(role.id)) is not None:
+        await service.server.access_duty.revocations.record_holders(existing, role)
+        # It may have been deleted meanwhile.
+        role = complete_role(service.acl, request.role)
+    stored = await service.write(AclSet(roles=[with_hash(role)]))
+    return service.acl.show_role(stored)
 
 
 async def _delete_role(service: AclService, request: a.RoleDeleteRequest) -> str:
@@ -123,5 +131,6 @@ async def _delete_role(service: AclService, request: a.RoleDeleteRequest) -> str
     if role is None:
         return ""
     check_role_change(role)
+    await service.server.access_duty.revocations.record_holders(role, None)
     await service.delete(AclDelete(roles=[role.id]))
     return role.name

@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.acl.identities import GLOBAL_MANAGEMENT, has_service_identity
+from discovery.acl.identities import has_service_identity
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
 from discovery.acl.permissions import ACL
 from discovery.model import acl as a
@@ -174,8 +174,8 @@ async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.A
     acl, now = service.acl, int(runtime.time() * 1e9)
     row = create_token(acl, token, now) if is_new else update_token(acl, token, now)
     old = acl.tokens.rows.get(row.accessor)
-    if old is not None and GLOBAL_MANAGEMENT.id in old.policies and GLOBAL_MANAGEMENT.id not in row.policies:
-        await service.server.access_duty.revocations.record(old, is_deleted=False)
+    if old is not None:
+        await service.server.access_duty.revocations.record_if_demoted(old, row)
         # The token may have been deleted meanwhile, and must not return.
         row = update_token(service.acl, token, now)
     stored = await service.write(AclSet(tokens=[row]))

@@ -56,7 +56,9 @@ class AccessDuty:
         self._servers = servers
         self._log = log
         self._ready = asyncio.Event()
-        self.revocations = Revocations(replica, store, secret=options.initial_management, is_primary=self._is_primary, log=log)
+        self.revocations = Revocations(
+            replica, store, secret=options.initial_management, datacenter=datacenter, is_primary=self._is_primary, log=log
+        )
 
     async def run(self) -> None:
         """Run until cancelled."""

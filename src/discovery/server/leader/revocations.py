@@ -2,7 +2,8 @@
 
 A leader creates the configured management token if no token has its secret. So it must tell a revoked secret from a new one. It
 cannot know which secrets are in the configuration files of the other servers, and those files change. So it records each
-management token before it deletes the token or removes its policy. For example:
+management token before the token is deleted or loses that right. Here, a management token is any token with `acl = "write"`,
+whichever policy or role grants it. For example:
 
 1. The configured secret leaks, and an operator deletes its token. The leader first writes a record for the secret.
 2. Another server becomes the leader. It still has the secret in its configuration, and finds no token with it.
@@ -28,8 +29,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT
+from discovery.acl.permissions import ACL, Access
+from discovery.acl.rules import InvalidRules, parse
 from discovery.model import commands as c
-from discovery.model.acl import REVOCATION_PREFIX, AclRole, TokenRow
+from discovery.model.acl import REVOCATION_PREFIX, AclPolicy, AclRole, TokenRow
+from discovery.server.access.sources import NO_ORIGINALS, Originals, list_sources
 from discovery.server.replication.replica import Replica
 from discovery.state.acl import with_hash
 from discovery.state.store import StateStore
@@ -43,6 +47,8 @@ _INITIAL_DESCRIPTIONS: Final = (INITIAL_DESCRIPTION, "Master Token")
 """Descriptions that leaders give to the configured token, including those of Consul."""
 _PERMANENT_PREFIX: Final = f"{REVOCATION_PREFIX}configured-"
 MAX_RECENT: Final = 1000
+_MAX_HOLDERS: Final = 100
+"""Maximum number of tokens that one change of a policy or role records. The change waits for their records."""
 _HASH_ROUNDS: Final = 20_000
 """Rounds of the hash of a revoked secret. A configured secret may be weak, and a fast hash would let a reader guess it."""
 
@@ -53,22 +59,25 @@ class Revocations:
     `secret` is the management secret in this server's configuration.
     """
 
-    def __init__(self, replica: Replica, store: StateStore, *, secret: str, is_primary: bool, log: logging.Logger) -> None:
+    def __init__(
+        self, replica: Replica, store: StateStore, *, secret: str, datacenter: str, is_primary: bool, log: logging.Logger
+    ) -> None:
         self._replica = replica
         self._store = store
         self._secret = secret
+        self._datacenter = datacenter
         self._is_primary = is_primary
         self._log = log
         self._permanent: dict[str, AclRole] = {}
         """Permanent records that this server has seen as leader. It writes them again after a restore."""
 
     async def record(self, token: TokenRow, *, is_deleted: bool = True) -> None:
-        """Record a token's secret as revoked before the token is deleted or loses its management policy.
+        """Record a token's secret as revoked before the token is deleted or loses the right to manage ACLs.
 
         Only secrets that a server may have in its configuration file are recorded.
         """
         is_configured = token.secret == self._secret or token.description in _INITIAL_DESCRIPTIONS
-        if not is_configured and (not self._is_primary or token.auth_method or GLOBAL_MANAGEMENT.id not in token.policies):
+        if not is_configured and (not self._is_primary or token.auth_method or not await self._can_manage(token)):
             return
         key = await _compute_id(token.secret)
         await self._replica.finish_entry()
@@ -79,6 +88,52 @@ class Revocations:
             await propose(self._replica, c.AclDelete(roles=[each.id for each in oldest]))
         if token.secret == self._secret:
             self.report()
+
+    async def record_if_demoted(self, old: TokenRow, new: TokenRow) -> None:
+        """Record a token before an update, if the update removes `global-management` or the right to manage ACLs."""
+        if GLOBAL_MANAGEMENT.id in new.policies:
+            return
+        if GLOBAL_MANAGEMENT.id in old.policies or (await self._can_manage(old) and not await self._can_manage(new)):
+            await self.record(old, is_deleted=False)
+
+    async def record_holders(self, old: AclPolicy | AclRole, new: AclPolicy | AclRole | None) -> None:
+        """Record the tokens of a policy or role before it stops granting the right to manage ACLs. `new` is None for a deletion.
+
+        When such a token is deleted later, nothing shows that it was a management token.
+        """
+        if not await self._grants_management(old) or (new is not None and await self._grants_management(new)):
+            return
+        acl = self._store.acl
+        roles = {role.id for role in acl.roles.rows.values() if old.id in (role.id, *(link.id for link in role.policies or ()))}
+        holders = [
+            token
+            async for batch in in_batches(list(acl.tokens.rows.values()))
+            for token in batch
+            if old.id in token.policies or not roles.isdisjoint(token.roles)
+            if not token.auth_method and GLOBAL_MANAGEMENT.id not in token.policies
+        ]
+        await self._replica.finish_entry()
+        for token in sorted(holders, key=lambda each: each.create_index)[:_MAX_HOLDERS]:
+            if token.accessor in self._store.acl.tokens.rows:
+                await self.record(token, is_deleted=False)
+
+    async def _grants_management(self, linked: AclPolicy | AclRole) -> bool:
+        # No stored policy or role has the empty ID, so this version is used.
+        if isinstance(linked, AclPolicy):
+            return await self._can_manage(TokenRow("", "", policies=("",)), Originals({"": linked}, {}))
+        return await self._can_manage(TokenRow("", "", roles=("",)), Originals({}, {"": linked}))
+
+    async def _can_manage(self, token: TokenRow, originals: Originals = NO_ORIGINALS) -> bool:
+        """Return whether any of a token's rules grants `acl = "write"`. The store may be read afterwards."""
+        if GLOBAL_MANAGEMENT.id in token.policies:
+            return True
+        await self._replica.finish_entry()
+        sources = list_sources(self._store.acl, token, self._datacenter, originals)
+        # Most rules need not be parsed. An escape sequence could hide the name of the resource.
+        texts = [source.rules for source in sources if ACL in source.rules.lower() or "\\" in source.rules]
+        can_manage = bool(texts) and await asyncio.to_thread(any, map(_has_management_rule, texts))
+        await self._replica.finish_entry()
+        return can_manage
 
     async def allow(self, token: TokenRow) -> None:
         """Record that a client has deliberately written a token with a revoked secret, so that `enforce` does not delete it."""
@@ -145,6 +200,14 @@ class Revocations:
 def is_permanent(role: AclRole) -> bool:
     """Return whether a role is the record of a secret that a server is known to have had in its configuration."""
     return role.name.startswith(_PERMANENT_PREFIX)
+
+
+def _has_management_rule(text: str) -> bool:
+    try:
+        return any(rule.resource == ACL and rule.access is Access.WRITE for rule in parse(text, strict=False).rules)
+    except InvalidRules:
+        # Such rules may have been in effect in Consul, before a restore.
+        return True
 
 
 async def _compute_id(secret: str) -> str:
