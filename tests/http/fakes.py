@@ -171,7 +171,7 @@ class FakeServices:
     def drain_service(self, service_id: str, wait: float, reason: str, switched_by: str = "") -> None:
         self._record_call("drain_service", service_id, wait, reason)
 
-    async def wait_until_stored(self) -> None:
+    async def wait_until_stored(self, *, service_id: str = "", check_id: str = "") -> None:
         pass
 
     async def wait_for_service_change(self, service_id: str) -> None:

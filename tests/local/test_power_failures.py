@@ -11,6 +11,7 @@ import logging
 import os
 import random
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -18,9 +19,11 @@ from unittest import mock
 import pytest
 
 from discovery.local.pending_files import RETRY_SECONDS
+from discovery.local.persist import file_name
 from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import RequestFailed
+from discovery.model.records import NODE_MAINTENANCE
 from tests.cluster.synced_files import follow_syncs, read_renamed, read_synced
 from tests.local.helpers import simulate
 from tests.local.test_persist import TTL, read_files, start_local_state
@@ -170,3 +173,68 @@ def test_shutdown_names_a_hanging_disk_and_continues(tmp_path: Path, caplog: pyt
 
     simulate(scenario())
     assert "the disk of the data directory does not respond" in caplog.text
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+@pytest.mark.parametrize(
+    ("folder", "key"),
+    [("services", "db"), ("checks", "service:db"), ("services/draining", "db"), ("checks/state", "service:db")],
+)
+def test_file_that_cannot_be_changed_affects_only_its_service(tmp_path: Path, folder: str, key: str, is_removed: bool) -> None:
+    stuck = tmp_path / folder / file_name(key)
+
+    async def scenario() -> None:
+        local = start_local_state(tmp_path)
+        register(local, "db", 80)
+        register(local, "cache", 80)
+        local.drain_service("db", 600, "")
+        await local.wait_until_stored(service_id="db")
+        stuck.unlink(missing_ok=True)
+        stuck.mkdir()
+        if is_removed:
+            local.remove_service("db")
+            assert not local.has_service("db")
+        else:
+            register(local, "db", 81)
+            local.drain_service("db", 900, "")
+        register(local, "web", 80)
+        local.remove_service("cache")
+        local.set_node_maintenance(True, "")
+        for _ in range(2):
+            with nullcontext() if folder == "checks/state" else pytest.raises(RequestFailed, match="a restart would undo it"):
+                await local.wait_until_stored(service_id="DB")
+            await local.wait_until_stored(service_id="web")
+            await local.wait_until_stored(service_id="cache")
+            await local.wait_until_stored(check_id=NODE_MAINTENANCE)
+        files = {path.name for name in ("services", "checks") for path in (tmp_path / name).iterdir()}
+        assert files >= {file_name(each) for each in ("web", "service:web", NODE_MAINTENANCE)}
+        assert file_name("cache") not in files
+        if (tmp_path / "services" / file_name("db")).exists():
+            assert (tmp_path / "checks" / file_name("service:db")).exists()
+        stuck.rmdir()
+        await local.wait_until_stored(service_id="db")
+        await local.close()
+        restarted = start_local_state(tmp_path)
+        assert {name: each.port for name, each in restarted.services().items()} == {"web": 80} | (
+            {} if is_removed else {"db": 81}
+        )
+        await restarted.close()
+
+    simulate(scenario())
+
+
+def test_service_is_not_stored_without_its_check(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        local = start_local_state(tmp_path)
+        (tmp_path / "checks" / file_name("service:db")).mkdir()
+        register(local, "db", 80)
+        register(local, "web", 80)
+        local.add_check(CheckSpec(name="extra", service_id="db", ttl=TTL))
+        with pytest.raises(RequestFailed):
+            await local.wait_until_stored(check_id="extra")
+        await local.close()
+        restarted = start_local_state(tmp_path)
+        assert list(restarted.services()) == ["web"]
+        await restarted.close()
+
+    simulate(scenario())

@@ -26,12 +26,14 @@ import msgspec
 
 from discovery.model.definitions import CheckSpec
 from discovery.model.duration import Duration, decode_duration
+from discovery.model.identifiers import fold
 from discovery.model.naming import always, new_dict, null
 from discovery.model.records import HealthCheck, NodeService, Record
 from discovery.storage.files import TEMPORARY_FILES, atomic_write, make_directory
 from discovery.telemetry import fields
 
-from .pending_files import PendingFiles
+from .pending_files import Owner, PendingFiles
+from .sidecar import sidecar_id
 
 _log = logging.getLogger(__name__)
 
@@ -146,7 +148,7 @@ class RegistrationStore:
         return "PeerName" in self.services.load_fields(service_id).get("Service", ())
 
     def remove_service(self, service_id: str) -> None:
-        """Remove the file of a service, and Consul's copy of its central configuration. Raises `OSError`."""
+        """Remove the file of a service, and Consul's copy of its central configuration."""
         self.services.remove(service_id)
         if self._consul_defaults is not None:
             for name in list_file_names(service_id):
@@ -166,6 +168,7 @@ class Folder(Generic[T]):
         self._pending = pending
         self._encoder = msgspec.json.Encoder(enc_hook=_encode_duration)
         self._record_type: type[T] = record_type
+        self._to_owner = to_check_owner if record_type in (SavedCheck, SavedPort) else to_service_owner
         if path is not None:
             make_directory(path)
             for temporary in path.glob(TEMPORARY_FILES):
@@ -189,23 +192,26 @@ class Folder(Generic[T]):
             else:
                 path.replace(target)
 
-    def save(self, key: str, record: T) -> None:
-        """Write `record`, replacing an earlier one with the same key. Raises `OSError`."""
+    def save(self, key: str, record: T, *owners: Owner) -> None:
+        """Write `record`, replacing an earlier one with the same key. Raises `OSError`.
+
+        `owners` are those of the change besides the service or check that `key` names (`pending_files.py`).
+        """
         if self._path is None:
             return
         path, data = self._path / file_name(key), self._encoder.encode(record)
         if self._pending is None:
             atomic_write(path, data, is_durable=False)
         else:
-            self._pending.write(path, data)
+            self._pending.write(path, data, {self._to_owner(key), *owners})
 
-    def remove(self, key: str) -> None:
+    def remove(self, key: str, *owners: Owner) -> None:
         if self._path is None:
             return
         if self._pending is None:
             _remove_file(self._path, file_name(key))
         else:
-            self._pending.remove(self._path / file_name(key))
+            self._pending.remove(self._path / file_name(key), {self._to_owner(key), *owners})
 
     def has_file(self, key: str) -> bool:
         """Return whether a file exists for `key`, even if it is damaged."""
@@ -260,7 +266,7 @@ class Folder(Generic[T]):
         except (OSError, msgspec.DecodeError, ValueError) as error:
             if self._pending is None:
                 _log.info("damaged file was deleted; the agent replaces it by itself", extra=fields(file=path, error=error))
-                path.unlink()
+                _remove_file(path.parent, path.name)
                 return None
             _log.error(
                 "damaged file was renamed to .corrupt; if it contained a service or check, register that again",
@@ -279,6 +285,20 @@ class Folder(Generic[T]):
         return record
 
 
+def to_service_owner(service_id: str) -> Owner:
+    """Return the owner of a service's files. One request changes a service and its sidecar, so they have the same owner."""
+    return "service", fold(service_id).partition(sidecar_id(""))[0]
+
+
+def to_check_owner(check_id: str) -> Owner:
+    return "check", fold(check_id)
+
+
+def list_owners(service_id: str) -> list[Owner]:
+    """Return the further owners of the file of a check with this service. A check of the node has none."""
+    return [to_service_owner(service_id)] if service_id else []
+
+
 def file_name(key: str) -> str:
     """Return the name of the file for the record with this key."""
     return hashlib.md5(key.encode(), usedforsecurity=False).hexdigest()
@@ -291,8 +311,12 @@ def list_file_names(key: str) -> tuple[str, str]:
 
 def _remove_file(folder: Path, name: str) -> None:
     # To build a `Path` takes longer than the system call.
-    with suppress(FileNotFoundError):
-        os.unlink(f"{folder}/{name}")
+    try:
+        with suppress(FileNotFoundError):
+            os.unlink(f"{folder}/{name}")
+    except OSError as error:
+        # The caller must finish its work. A check that is only half removed would keep its status forever.
+        _log.warning("outdated file cannot be deleted; delete it by hand", extra=fields(file=folder / name, error=error))
 
 
 def _encode_duration(value: Any) -> int:

@@ -61,7 +61,7 @@ from .diff import normalize_service
 from .draining import DrainTimers
 from .entries import FILE, LOCAL, REMOTE, Change, CheckEntry, Runner, ServiceEntry, is_proxy
 from .exposed_checks import ExposedChecks
-from .persist import RegistrationStore, SavedCheck, SavedService, list_file_names
+from .persist import RegistrationStore, SavedCheck, SavedService, list_file_names, list_owners, to_check_owner
 from .registration import (
     DUPLICATE_PREFIX,
     PreparedService,
@@ -168,9 +168,14 @@ class LocalState:
         self._states.save_heartbeat()
         await self._store.pending.close()
 
-    async def wait_until_stored(self) -> None:
-        """Wait until all earlier changes of registrations would survive a power failure. Raises `RequestFailed`."""
-        if error := await self._store.pending.flush():
+    async def wait_until_stored(self, *, service_id: str = "", check_id: str = "") -> None:
+        """Wait until the earlier changes of a service or check would survive a power failure. Raises `RequestFailed`.
+
+        Without an ID, this applies to all registrations.
+        """
+        entry = self._registry.checks.get(check_id)
+        owners = list_owners(entry.check.service_id if entry else service_id) + ([to_check_owner(check_id)] if check_id else [])
+        if error := await self._store.pending.flush(owners):
             raise RequestFailed(
                 f"the change is in effect, but a restart would undo it, because the data directory failed: {error.strerror}."
                 " The agent keeps trying to store it, and its log has the details"
@@ -539,12 +544,15 @@ class LocalState:
         if save:
             self._save_check(entry)
         for name in list_file_names(check_id):
-            self.remove_check(LOST_CHECK_PREFIX + name)
+            if LOST_CHECK_PREFIX + name in self._registry.checks:
+                # The substitute must stay on the disk until the check is there.
+                self._store.checks.remove(LOST_CHECK_PREFIX + name, to_check_owner(check_id))
+                self.remove_check(LOST_CHECK_PREFIX + name)
         previous = self._registry.checks.get(check_id)
         if previous is not None:
             _stop_runner(previous.runner)
             if previous.check.check_id != check_id:
-                self._store.checks.remove(previous.check.check_id)
+                self._store.checks.remove(previous.check.check_id, *list_owners(previous.check.service_id))
             if (previous.check.check_id, previous.check.service_id) != (check_id, entry.check.service_id):
                 self._states.remove(previous.check.check_id)
         self._registry.put_check(entry, asyncio.get_running_loop().time())
@@ -558,11 +566,11 @@ class LocalState:
         if entry.source == FILE:
             # At the start, `_restore_check` decides about a stored check with this ID.
             if entry.check.check_id in self._registry.checks:
-                self._store.checks.remove(entry.check.check_id)
+                self._store.checks.remove(entry.check.check_id, *list_owners(entry.check.service_id))
             return
         saved = SavedCheck(check=entry.check, chk_type=entry.spec, token=entry.token, source=entry.source)
         with _refusing_unstorable():
-            self._store.checks.save(entry.check.check_id, saved)
+            self._store.checks.save(entry.check.check_id, saved, *list_owners(entry.check.service_id))
 
     def _publish(self, check_id: str, status: str, output: str) -> None:
         """Store a new result of a check."""
@@ -585,7 +593,7 @@ class LocalState:
             return
         check_id = entry.check.check_id
         _stop_runner(entry.runner)
-        self._store.checks.remove(check_id)
+        self._store.checks.remove(check_id, *list_owners(entry.check.service_id))
         self._states.remove(check_id)
         self._registry.remove_check(check_id)
         self._exposed.update(entry.check.service_id)
@@ -764,7 +772,7 @@ class LocalState:
         is_orphan = check.service_id and (check.service_id in dropped_services or check.service_id not in self._registry.services)
         if is_overridden or is_orphan:
             _log.debug("check not restored from disk", extra=fields(check=check.check_id, service=check.service_id))
-            self._store.checks.remove(check.check_id)
+            self._store.checks.remove(check.check_id, *list_owners(check.service_id))
             return
         if saved.chk_type is None:
             restored = msgspec.structs.replace(
@@ -798,7 +806,7 @@ class LocalState:
         is_renamed = spec.check_id != check.check_id
         self._put_check(spec, REMOTE, restored=True, save=is_renamed, unset_duration=unset_duration)
         if is_renamed:
-            self._store.checks.remove(check.check_id)
+            self._store.checks.remove(check.check_id, to_check_owner(spec.check_id))
 
     # --- Services that stay critical ---------------------------------------------------------------------------------
 

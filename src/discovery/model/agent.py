@@ -147,8 +147,8 @@ class LocalServices(Protocol):
     def drain_service(self, service_id: str, wait: float, reason: str, switched_by: str = "") -> None:
         """Remove the service from health results and DNS now, and deregister it after `wait` seconds."""
 
-    async def wait_until_stored(self) -> None:
-        """Wait until all earlier changes of registrations would survive a power failure."""
+    async def wait_until_stored(self, *, service_id: str = "", check_id: str = "") -> None:
+        """Wait until the earlier changes of a service or check, or else all, would survive a power failure."""
 
     async def wait_for_service_change(self, service_id: str) -> None:
         """Return when the definition of the service changes or is removed."""

@@ -12,6 +12,7 @@ from discovery.features.agent_commands.schema import AGENT_COMMAND_REPORT, AGENT
 from discovery.model.agent import CheckRun, parse_drain_seconds
 from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.errors import DiscoveryError
+from discovery.model.records import NODE_MAINTENANCE
 from discovery.model.requests import NodeSpecificRequest
 from discovery.model.server_members import ALIVE, find_servers
 from discovery.tasks import Pacing, follow, runtime
@@ -99,7 +100,9 @@ class CommandReceiver:
             self._require_owner(stored)
             result = a.CommandResult(check=await self._execute(stored.command, COMMAND_PREFIX + stored.id))
             await self._agent.syncer.wait_for_sync()
-            await self._services.wait_until_stored()
+            service_id = stored.command.service_id
+            check_id = stored.command.check_id or ("" if service_id else NODE_MAINTENANCE)
+            await self._services.wait_until_stored(service_id=service_id, check_id=check_id)
         except DiscoveryError as error:
             result = a.CommandResult(error=error.text, status=error.status)
         except OSError as error:

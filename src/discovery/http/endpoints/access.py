@@ -81,22 +81,24 @@ async def on_removed_service(context: RequestContext) -> None:
     """Require the permission to remove the service with the ID in the path. Raises `NotFound` if there is none."""
     await on_service_and_sidecars(context)
     if _refuses_unknown(context) and context.subpath not in context.api.services.services():
-        await refuse_removal(context, NotFound(f"Unknown service {{{go_quote(context.subpath)} {{}}}}"))
+        await refuse_removal(
+            context, NotFound(f"Unknown service {{{go_quote(context.subpath)} {{}}}}"), service_id=context.subpath
+        )
 
 
 async def on_removed_check(context: RequestContext) -> None:
     """Require the permission to write the check with the ID in the path. Raises `NotFound` if there is none."""
     await on_check_id(context)
     if _refuses_unknown(context) and context.subpath not in context.api.services.checks():
-        await refuse_removal(context, NotFound(f"Unknown check {go_quote(context.subpath)}"))
+        await refuse_removal(context, NotFound(f"Unknown check {go_quote(context.subpath)}"), check_id=context.subpath)
 
 
-async def refuse_removal(context: RequestContext, error: NotFound) -> None:
-    """Raise `error` for the deregistration of an unknown service or check, once all earlier changes are on the disk.
+async def refuse_removal(context: RequestContext, error: NotFound, *, service_id: str = "", check_id: str = "") -> None:
+    """Raise `error` for the deregistration of an unknown service or check, once its earlier changes are on the disk.
 
     A client that repeats a deregistration takes the status 404 for proof that its first attempt has succeeded.
     """
-    await context.api.services.wait_until_stored()
+    await context.api.services.wait_until_stored(service_id=service_id, check_id=check_id)
     raise error
 
 

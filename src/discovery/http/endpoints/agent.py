@@ -27,7 +27,7 @@ from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.filters.evaluation import compile_filter
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
-from discovery.model.records import CRITICAL, PASSING, WARNING, Coordinate, HealthCheck, Record
+from discovery.model.records import CRITICAL, NODE_MAINTENANCE, PASSING, WARNING, Coordinate, HealthCheck, Record
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import parse_level
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
@@ -258,14 +258,14 @@ async def reload(context: RequestContext) -> Reply:
 @documented("Starts or ends the maintenance mode of the agent's node.", params=("enable", "reason"))
 async def set_node_maintenance(context: RequestContext) -> Reply:
     context.api.services.set_node_maintenance(_parse_enable(context), context.params.get("reason"), _name_token(context))
-    return await _reply_when_stored(context)
+    return await _reply_when_stored(context, check_id=NODE_MAINTENANCE)
 
 
-async def _reply_when_stored(context: RequestContext) -> Reply:
+async def _reply_when_stored(context: RequestContext, *, service_id: str = "", check_id: str = "") -> Reply:
     """Reply as `_reply_when_synced` does, but not before the changed registration is on the disk."""
     # The disk works meanwhile. In the other order, a sync that had begun but not ended would not be awaited.
     reply = await _reply_when_synced(context)
-    await context.api.services.wait_until_stored()
+    await context.api.services.wait_until_stored(service_id=service_id, check_id=check_id)
     return reply
 
 
@@ -363,15 +363,15 @@ async def register_service(context: RequestContext) -> Reply:
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
     context.warn(context.api.services.add_service(spec, replace_existing_checks=replace, permit=await create_permit(context)))
-    return await _reply_when_stored(context)
+    return await _reply_when_stored(context, service_id=spec.id or spec.name)
 
 
 @documented("Deregisters a service from the agent.", subpath="{service}")
 async def deregister_service(context: RequestContext) -> Reply:
     if context.subpath not in context.api.services.services():
-        await refuse_removal(context, unknown_id_error("service", context.subpath))
+        await refuse_removal(context, unknown_id_error("service", context.subpath), service_id=context.subpath)
     context.api.services.remove_service(context.subpath)
-    return await _reply_when_stored(context)
+    return await _reply_when_stored(context, service_id=context.subpath)
 
 
 @documented("Starts or ends the maintenance mode of a service.", subpath="{service}", params=("enable", "reason"))
@@ -379,7 +379,7 @@ async def set_service_maintenance(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
     enable = _parse_enable(context)
     context.api.services.set_service_maintenance(service_id, enable, context.params.get("reason"), _name_token(context))
-    return await _reply_when_stored(context)
+    return await _reply_when_stored(context, service_id=service_id)
 
 
 # --- Checks --------------------------------------------------------------------------------------------------------
@@ -404,15 +404,15 @@ async def register_check(context: RequestContext) -> Reply:
     if context.own_token and not spec.token:
         spec = msgspec.structs.replace(spec, token=context.own_token)
     context.warn(context.api.services.add_check(spec, permit=await create_permit(context)))
-    return await _reply_when_stored(context)
+    return await _reply_when_stored(context, check_id=spec.id or spec.check_id or spec.name)
 
 
 @documented("Deregisters a check from the agent.", subpath="{check}")
 async def deregister_check(context: RequestContext) -> Reply:
     if context.subpath not in context.api.services.checks():
-        await refuse_removal(context, unknown_id_error("check", context.subpath))
+        await refuse_removal(context, unknown_id_error("check", context.subpath), check_id=context.subpath)
     context.api.services.remove_check(context.subpath)
-    return await _reply_when_stored(context)
+    return await _reply_when_stored(context, check_id=context.subpath)
 
 
 @documented("Sets a TTL check to passing.", subpath="{check}", params=("note",))
@@ -475,7 +475,7 @@ async def drain_service(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
     wait = parse_drain_seconds(context.params.get("wait"))
     context.api.services.drain_service(service_id, wait, context.params.get("reason"), _name_token(context))
-    await context.api.services.wait_until_stored()
+    await context.api.services.wait_until_stored(service_id=service_id)
     return DONE
 
 
