@@ -48,7 +48,8 @@ _CONFIGURATION: Final[dict[str, Any]] = {
 _FROM_JSON: Final = {
     SqlType.BYTEA: "unhex({})",
     SqlType.INET: "_read_inet({})",
-    SqlType.TIMESTAMPTZ: "CAST({} AS TIMESTAMPTZ)",
+    SqlType.TIMESTAMPTZ: "TRY_CAST({} AS TIMESTAMPTZ)",
+    **{each: f"TRY_CAST({{}} AS {get_storage(TYPE_NAMES[each])})" for each in (SqlType.INT4, SqlType.INT8)},
     **{each: """from_json({}, '["VARCHAR"]')""" for each, name in TYPE_NAMES.items() if name.endswith("[]")},
 }
 _SHORT_ZONES: Final = ("CET", "EET", "EST", "HST", "MET", "MST", "PRC", "ROC", "ROK", "WET")
@@ -96,7 +97,10 @@ class Connection:
             self._functions[name] = [new, *(old for old in self._functions.get(name, ()) if old.parameters != new.parameters)]
 
     def load(self, name: str, rows: Iterable[Row]) -> None:
-        """Append rows with the values of `SqlType`. A time may also be a text in the format of RFC 3339."""
+        """Append rows with the values of `SqlType`. A time may also be a text in the format of RFC 3339.
+
+        An integer or time that does not fit its column becomes NULL, so that one object cannot fail a table for all readers.
+        """
         values = (_FROM_JSON.get(each.type, "{}").format(f"r[{number}]") for number, each in enumerate(self._tables[name], 1))
         source = """(SELECT unnest(from_json(?, '[["VARCHAR"]]')) AS r)"""
         sql = f"INSERT INTO {quote_name(name)} SELECT {', '.join(values)} FROM {source}"
