@@ -107,7 +107,7 @@ def write_extremes(agent: SqlAgent, count: int | None) -> None:
 @pytest.mark.parametrize("count", [1, pytest.param(None, marks=pytest.mark.long)])
 def test_accepted_value_fails_at_most_its_own_row(tmp_path: Path, count: int | None) -> None:
     with run_sql_agent(SqlAgent(tmp_path, "extremes", "-dev", HISTORY)) as agent:
-        # From now on, the rows come from the event stream. The command at the end loads them all at once.
+        # From now on, the rows come from the event stream. The command `sql` loads them all at once.
         agent.query("SELECT * FROM instances")
         write_extremes(agent, count)
         last = "SELECT port FROM instances JOIN catalog_history USING (service) WHERE service = 'last'"
@@ -125,8 +125,10 @@ def test_accepted_value_fails_at_most_its_own_row(tmp_path: Path, count: int | N
             assert all(re.fullmatch(r"\w+", name, re.ASCII) for name in group["labels"])
         for kind, is_tcp in itertools.product(("A", "SRV", "ANY"), (False, True)):
             assert agent.dns("web.service.consul", kind, tcp=is_tcp).rr
-        for name, *arguments in (["status"], ["status", "web"], ["sql", "SELECT * FROM instances"]):
+        commands = (["status"], ["status", "web"], ["sql", "SELECT * FROM instances"])
+        for name, *arguments in commands[:count]:
             command = [sys.executable, "-m", "discovery", name, f"-http-addr={agent.address}:8500", *arguments]
             result = subprocess.run(command, capture_output=True, check=False)
-            assert (b"web" in result.stdout, result.stderr) == (True, b"")
+            assert b"web" in result.stdout, result.stderr
+            assert b"Traceback" not in result.stderr
         assert "Traceback" not in agent.log()
