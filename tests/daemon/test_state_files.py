@@ -193,7 +193,7 @@ def test_lost_check_is_critical_until_it_is_registered_again(tmp_path: Path, dam
 
 def test_service_whose_check_cannot_be_stored_is_not_registered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save = Folder.save
-    monkeypatch.setattr(Folder, "save", lambda self, key, record: (fill_disk if key == "own" else save)(self, key, record))
+    monkeypatch.setattr(Folder, "save", lambda self, key, *rest: (fill_disk if key == "own" else save)(self, key, *rest))
 
     async def scenario() -> None:
         local = start_local_state(tmp_path)
