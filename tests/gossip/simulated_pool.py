@@ -83,7 +83,7 @@ class SimulatedPool:
         return self._start_peer(replace(options, **changes))
 
     def _start_peer(self, options: SerfOptions) -> Peer:
-        rng = random.Random(self.rng.random())
+        rng, options = random.Random(self.rng.random()), replace(options, unix_time=self.now)
         protection = Protection(rng, Keyring([self._key]) if self._key else None)
         peer = Peer(options.name, options.address, Serf(options, protection, rng, self.now), protection)
         self.peers[options.address] = peer

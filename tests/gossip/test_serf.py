@@ -549,8 +549,8 @@ def test_lamport_ring_rejects_duplicate_and_old_items() -> None:
     for time in range(1, 2 * RING_SIZE):
         assert ring.add_if_new(time, "x")
         assert not ring.add_if_new(time, "x")
-    slots = ring.slots()
-    assert [slot[0] for slot in slots if slot] == [time or RING_SIZE for time in [*range(RING_SIZE, 2 * RING_SIZE)]]
+    assert not ring.add_if_new(RING_SIZE - 1, "y")
+    assert ring.add_if_new(RING_SIZE, "y")
     ring.min_time = 3 * RING_SIZE
     assert not ring.add_if_new(3 * RING_SIZE - 1, "y")
     assert ring.add_if_new(3 * RING_SIZE, "y")

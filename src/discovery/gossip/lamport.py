@@ -2,21 +2,20 @@
 
 from typing import Final, Generic, TypeVar
 
-from .codec import MalformedMessage
-
 T = TypeVar("T")
 
 RING_SIZE: Final = 512
-_MAX_LEAP: Final = 1 << 32
-"""Maximum amount by which a received Lamport time may be ahead of this node's clock.
-
-Clocks count messages, so no pool of real members comes close to this difference.
-"""
 _MAX_ITEMS_PER_TIME: Final = 1024
 
 
-class ImplausibleTime(MalformedMessage):
-    """Lamport time that is too far ahead. If it were accepted, a few messages could exhaust the clocks of the whole pool."""
+def find_max_time(unix_seconds: float) -> int:
+    """Return the highest Lamport time that a member accepts at this time of day.
+
+    Without a limit, one forged message could exhaust the clocks. A fixed limit could be reached too, and a limit for each step
+    adds up to times that new members refuse. This one is the same for all members, and grows faster than a pool sends messages.
+    So a clock at the limit can still advance. The limit stays below 2^63, from which our earlier releases cannot decode a time.
+    """
+    return (1 << 62) + int(unix_seconds * 1e6)
 
 
 class LamportClock:
@@ -31,13 +30,7 @@ class LamportClock:
         return self.time - 1
 
     def witness(self, time: int) -> None:
-        """Advance the clock past a time that another node used. Raises `ImplausibleTime`."""
-        if time > self.time + _MAX_LEAP:
-            raise ImplausibleTime(f"Lamport time {time} is too far ahead of the clock, which is at {self.time}")
-        self.time = max(self.time, time + 1)
-
-    def restore(self, time: int) -> None:
-        """Continue after the last time of an earlier run."""
+        """Advance the clock past a time that another node or an earlier run used."""
         self.time = max(self.time, time + 1)
 
 
@@ -65,7 +58,3 @@ class LamportRing(Generic[T]):
             return False
         items.append(item)
         return True
-
-    def slots(self) -> list[tuple[int, list[T]] | None]:
-        """Return all items with their times, in the order of the ring."""
-        return list(self._slots)

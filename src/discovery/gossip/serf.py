@@ -25,10 +25,13 @@ alive. After that, the member may join any cluster, such as one that replaces th
 Consul agents, are accepted everywhere.
 """
 
+import hashlib
 import math
 import random
+from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from itertools import accumulate
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -37,7 +40,7 @@ from discovery.model.server_members import CLUSTER_TAG, RECONNECT_TIMEOUT_TAG
 
 from . import serf_messages
 from .broadcasts import BroadcastQueue
-from .codec import MalformedMessage, unpack
+from .codec import MalformedMessage, pack_value, unpack
 from .events import (
     ClaimRefuted,
     Event,
@@ -54,7 +57,7 @@ from .events import (
     UserEvent,
 )
 from .keys import KeyResult
-from .lamport import LamportClock, LamportRing
+from .lamport import RING_SIZE, LamportClock, LamportRing, find_max_time
 from .members import VSN_SIZE, Address, Node, format_ip, is_valid_name
 from .messages import NodeRecord, NodeState
 from .packets import MAX_USER_MESSAGE_BYTES, Packet
@@ -78,6 +81,8 @@ from .swim import GossipWarning, InboundStream, OutboundStream, Swim
 from .timers import Timer, Timers
 from .timing import LAN, Timing
 from .vivaldi import Coordinate, Vivaldi, decode_payload, encode_payload
+
+_Timed = TypeVar("_Timed", LeaveIntent, JoinIntent, UserEventMessage, Query)
 
 VSN: Final = bytes((1, 5, 2, 2, 5, 4))
 """Versions that Consul uses: memberlist's protocol 1 to 5, currently 2; Serf's protocol 2 to 5, currently 4."""
@@ -106,6 +111,16 @@ _MIN_STATE_ITEMS: Final = 16_384
 
 The bound is generous because a push/pull also lists the members that left within the last day.
 """
+_ITEM_BYTES: Final = 32
+"""Bytes that an event or a member needs in a push/pull, besides its texts."""
+_STATE_EVENT_BYTES: Final = RING_SIZE * (USER_EVENT_LIMIT_BYTES + _ITEM_BYTES)
+_STATE_LEFT_BYTES: Final = 256 << 10
+"""Sizes up to which a push/pull has the latest events, and the latest members that left.
+
+Together they stay below the lowest `StreamLimits`. Otherwise the receivers would refuse all push/pulls and joins after a flood.
+"""
+_REFUSAL_LIFETIME: Final = 600.0
+"""Seconds for which the statistics show a refused Lamport time."""
 
 
 class RefusedMerge(Exception):
@@ -136,6 +151,8 @@ class SerfOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     If it is higher than in earlier runs, an attacker cannot replay messages of those runs.
     """
+    unix_time: float = 0.0
+    """Time of day at which this node is created. The limit of Lamport times depends on it."""
     timing: Timing = LAN
     merge_check: Callable[[Sequence[Member]], None] = accept_all_members
     identity_tag: str = ""
@@ -209,7 +226,13 @@ class Serf:
         self._rng = rng
         self._timers = Timers()
         self._clock = LamportClock()
-        self._user_events: LamportRing[tuple[str, bytes]] = LamportRing()
+        self._unix_offset = options.unix_time - now
+        self._refused_time, self._refused_at = 0, now
+        """Latest received Lamport time that was above the limit, or 0, and when it arrived."""
+        self._user_events: LamportRing[bytes] = LamportRing()
+        """Digests of the recent user events."""
+        self._recent_events: deque[UserEventMessage] = deque()
+        self._recent_event_bytes = 0
         self._vivaldi = Vivaldi(rng)
         self._ack_payload: bytes | None = None
         self._members: dict[str, _MemberState] = {}
@@ -334,14 +357,23 @@ class Serf:
             "query_queue": str(len(self._query_queue)),
             "query_time": str(self._queries.ring.clock.time),
             **({"probes_without_udp": str(count)} if (count := self.swim.probes_without_udp) else {}),
+            **({"refused_time": str(self._refused_time)} if self._refused_time else {}),
         }
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Continue with the clocks of an earlier run, so that its user events are not delivered again."""
-        self._clock.restore(snapshot.clocks["clock"])
+        """Continue with the clocks of an earlier run, so that its user events are not delivered again.
+
+        A clock above the limit starts anew, because no other member would accept its times.
+        """
+        times = dict(snapshot.clocks)
+        for kind, time in snapshot.clocks.items():
+            if time > find_max_time(self._options.unix_time):
+                self.swim.warn("stored Lamport time is too high, resetting the clock", clock=kind, time=time)
+                times[kind] = 0
+        self._clock.witness(times["clock"])
         for ring, kind in ((self._user_events, "event-clock"), (self._queries.ring, "query-clock")):
-            ring.clock.restore(snapshot.clocks[kind])
-            ring.min_time = snapshot.clocks[kind] + 1
+            ring.clock.witness(times[kind])
+            ring.min_time = times[kind] + 1
 
     def join(self, destination: Address) -> OutboundStream:
         """Return a push/pull stream that joins the cluster of `destination`.
@@ -617,17 +649,17 @@ class Serf:
             raise MalformedMessage("user message is empty")
         kind, body = data[0], data[1:]
         if kind == SerfKind.LEAVE:
-            if self._handle_leave_intent(unpack(body, LeaveIntent), now):
+            if self._handle_leave_intent(self._unpack_timed(body, LeaveIntent, now), now):
                 self._rebroadcast(self._intent_queue, data, now)
         elif kind == SerfKind.JOIN:
-            if self._handle_join_intent(unpack(body, JoinIntent), now):
+            if self._handle_join_intent(self._unpack_timed(body, JoinIntent, now), now):
                 self._rebroadcast(self._intent_queue, data, now)
         elif kind == SerfKind.USER_EVENT:
-            if self._handle_user_event(unpack(body, UserEventMessage)):
+            if self._handle_user_event(self._unpack_timed(body, UserEventMessage, now)):
                 self._rebroadcast(self._event_queue, data, now)
         elif kind == SerfKind.QUERY:
             self.swim.counters["queries"] += 1
-            self._queries.receive_query(unpack(body, Query), data, now)
+            self._queries.receive_query(self._unpack_timed(body, Query, now), data, now)
         elif kind == SerfKind.QUERY_RESPONSE:
             self.swim.counters["query responses"] += 1
             self._queries.receive_response(unpack(body, QueryResponse))
@@ -635,6 +667,20 @@ class Serf:
             self._queries.relay(body)
         else:
             raise MalformedMessage(f"unknown Serf message type {kind}")
+
+    def _unpack_timed(self, body: bytes, message_type: type[_Timed], now: float) -> _Timed:
+        """Decode a message that has a Lamport time. Raises `MalformedMessage`, also if that time is above the limit."""
+        message = unpack(body, message_type)
+        if not self._admit_time(message.l_time, now):
+            raise MalformedMessage(f"Lamport time {message.l_time} is above the limit; run 'discovery doctor' if this continues")
+        return message
+
+    def _admit_time(self, time: int, now: float) -> bool:
+        """Return whether a received Lamport time is within the limit. If not, record it for the statistics."""
+        if time <= find_max_time(now + self._unix_offset):
+            return True
+        self._refused_time, self._refused_at = time, now
+        return False
 
     def _rebroadcast(self, queue: BroadcastQueue, message: bytes, now: float) -> None:
         """Queue a received message for gossip. Drop it if it is too large for a packet.
@@ -714,35 +760,57 @@ class Serf:
     def _handle_user_event(self, event: UserEventMessage) -> bool:
         """Process a user event. Return whether it is new."""
         payload = event.payload or b""
-        if not self._user_events.add_if_new(event.l_time, (event.name, payload)):
+        digest = hashlib.sha256(pack_value((event.name, payload))).digest()
+        if not self._user_events.add_if_new(event.l_time, digest):
             return False
+        self._recent_events.append(event)
+        self._recent_event_bytes += _measure_event(event)
+        while self._recent_event_bytes > _STATE_EVENT_BYTES:
+            self._recent_event_bytes -= _measure_event(self._recent_events.popleft())
         self._emit(UserEvent(event.name, payload, event.l_time, event.coalesce))
         return True
 
     # --- Delegate of SWIM: push/pull ---
 
     def local_state(self, nodes: Sequence[Node]) -> bytes:
-        """Return Serf's part of a push/pull: the state of `nodes`, and of all members that have left.
+        """Return Serf's part of a push/pull: the state of `nodes`, and of the members that have left most recently.
 
         Members that are still leaving are omitted. The receiver would take their status times for the times of join intents, and
         would then ignore their leave intents as outdated.
         """
-        names = {node.name for node in nodes}
+        names, left = {node.name for node in nodes}, self._select_left_members()
         members = [
             member
             for member in self._members.values()
-            if member.status is MemberStatus.LEFT or (member.name in names and member.status is not MemberStatus.LEAVING)
+            if member.name in left or (member.name in names and member.status is not MemberStatus.LEAVING)
         ]
         push_pull_state = SerfState(
             l_time=self._clock.time,
             status_l_times={member.name: member.status_ltime for member in members},
             left_members=[member.name for member in members if member.status is MemberStatus.LEFT],
             event_l_time=self._user_events.clock.time,
-            events=[slot and EventsAt(slot[0], [RecentEvent(*item) for item in slot[1]]) for slot in self._user_events.slots()],
+            events=self._arrange_recent_events(),
             query_l_time=self._queries.ring.clock.time,
             pruned_members={name: intent.time for name, intent in self._pruned.items()},
         )
         return serf_messages.encode(push_pull_state)
+
+    def _select_left_members(self) -> set[str]:
+        """Return the names of the members that have left most recently, as many as fit into a push/pull."""
+        left = [member for member in self._members.values() if member.status is MemberStatus.LEFT]
+        left.sort(key=lambda member: -member.left_at)
+        totals = accumulate(2 * len(member.name.encode()) + _ITEM_BYTES for member in left)
+        return {member.name for member, total in zip(left, totals, strict=True) if total <= _STATE_LEFT_BYTES}
+
+    def _arrange_recent_events(self) -> list[EventsAt | None]:
+        """Return the recent user events in the slots of Serf's ring buffer. A slot has those of its latest time."""
+        slots: list[EventsAt | None] = [None] * RING_SIZE
+        for event in self._recent_events:
+            slot = slots[event.l_time % RING_SIZE]
+            if slot is None or slot.l_time != event.l_time:
+                slot = slots[event.l_time % RING_SIZE] = EventsAt(event.l_time)
+            slot.events.append(RecentEvent(event.name, event.payload or b""))
+        return slots
 
     def merge_state(self, data: bytes, now: float, *, skip_events: bool) -> None:
         """Merge Serf's part of a received push/pull into the state of this node.
@@ -752,7 +820,7 @@ class Serf:
         """
         if data[:1] != bytes((SerfKind.PUSH_PULL,)):
             raise MalformedMessage(f"unexpected type {data[:1].hex()} of the user state in a push/pull")
-        remote = unpack(data[1:], SerfState, max(_MIN_STATE_ITEMS, 4 * len(self._members)))
+        remote = self._drop_high_times(unpack(data[1:], SerfState, max(_MIN_STATE_ITEMS, 4 * len(self._members))), now)
         self._witness_clocks(remote)
         left = set(remote.left_members)
         for name in remote.left_members:
@@ -773,6 +841,26 @@ class Serf:
             for event in slot.events:
                 self._handle_user_event(UserEventMessage(slot.l_time, event.name, event.payload))
 
+    def _drop_high_times(self, remote: SerfState, now: float) -> SerfState:
+        """Return a push/pull without the parts whose Lamport times are above the limit.
+
+        The rest is used, because Consul's agents accept any time, and could otherwise never join again.
+        """
+
+        def admit(time: int) -> bool:
+            return self._admit_time(time, now)
+
+        refused = {name for name, time in remote.status_l_times.items() if not admit(time)}
+        return SerfState(
+            l_time=remote.l_time if admit(remote.l_time) else 0,
+            status_l_times={name: time for name, time in remote.status_l_times.items() if name not in refused},
+            left_members=[name for name in remote.left_members if name not in refused],
+            event_l_time=remote.event_l_time if admit(remote.event_l_time) else 0,
+            events=[slot for slot in remote.events if slot and admit(slot.l_time)],
+            query_l_time=remote.query_l_time if admit(remote.query_l_time) else 0,
+            pruned_members={name: time for name, time in remote.pruned_members.items() if admit(time)},
+        )
+
     def _witness_clocks(self, remote: SerfState) -> None:
         """Advance the Lamport clocks to those of another node. `remote` has the next times to use, not the last used ones."""
         for clock, time in (
@@ -790,6 +878,7 @@ class Serf:
         """
         member = self._members.get(name)
         if member is not None and member.status is MemberStatus.LEFT:
+            self._clock.witness(time)
             member.status_ltime = max(member.status_ltime, time)
         else:
             self._handle_leave_intent(LeaveIntent(time + 1, name), now)
@@ -844,6 +933,8 @@ class Serf:
             {name: intent for name, intent in intents.items() if now - intent.received_at <= _INTENT_LIFETIME}
             for intents in (self._recent_intents, self._pruned)
         )
+        if now - self._refused_at > _REFUSAL_LIFETIME:
+            self._refused_time = 0
         self._check_leaving_members()
 
     def _check_leaving_members(self) -> None:
@@ -876,6 +967,11 @@ class Serf:
         if failed and self._rng.random() <= len(failed) / max(self.alive_count(), 1):
             member = self._rng.choice(failed)
             self.reconnect(member.name, member.address)
+
+
+def _measure_event(event: UserEventMessage) -> int:
+    """Return the bytes that an event needs in a push/pull, at most."""
+    return len(event.name.encode()) + len(event.payload or b"") + _ITEM_BYTES
 
 
 def _read_tag(meta: bytes, key: str) -> str:

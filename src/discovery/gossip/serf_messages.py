@@ -11,8 +11,8 @@ import msgspec
 from .codec import MalformedMessage, pack, pack_value, unpack_value
 from .messages import U8, U16, U32, WireStruct
 
-LTime = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-"""Lamport time. Only the lower half of the 64-bit range is accepted, so that a peer cannot make a clock overflow."""
+LTime = Annotated[int, msgspec.Meta(ge=0, le=(1 << 64) - 1)]
+"""Lamport time. The receiver must compare it with `lamport.find_max_time`."""
 Nanoseconds = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 MAX_META_BYTES: Final = 512

@@ -273,6 +273,7 @@ class GossipPool:
             tags=options.tags,
             # The clock is a simple source of a number that grows from run to run.
             incarnation=int(runtime.time()) & MAX_INCARNATION,
+            unix_time=runtime.time(),
             timing=options.timing,
             merge_check=self._check_members,
             identity_tag=options.identity_tag,
