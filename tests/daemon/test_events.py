@@ -2,6 +2,7 @@
 
 import asyncio
 
+import msgpack
 import pytest
 
 from discovery.daemon.events import EVENT_PREFIX, UserEvents, create_event, decode_event, encode_event
@@ -11,7 +12,7 @@ from discovery.model.errors import RequestFailed
 
 def receive_event(event: UserEvent, *services: AgentService) -> list[str]:
     events = UserEvents("node-1", lambda: services)
-    events.receive(EVENT_PREFIX + event.name, encode_event(event), 7)
+    events.receive(EVENT_PREFIX + event.name, encode_event(create_event(event)), 7)
     return [each.name for each in events.events()]
 
 
@@ -39,6 +40,18 @@ def test_internal_and_invalid_events_are_ignored() -> None:
     assert events.events() == []
 
 
+@pytest.mark.parametrize("key", ["ID", "n", "p", "nf", "sf", "tf", "v"])
+@pytest.mark.parametrize("value", [1.5, [1], {"a": 1}, msgpack.ExtType(1, b"")], ids=repr)
+def test_event_with_a_field_of_another_type_is_ignored(key: str, value: object) -> None:
+    document = msgpack.unpackb(encode_event(create_event(UserEvent(name="deploy"))))
+    assert decode_event(msgpack.packb(document | {key: value})) is None
+
+
+@pytest.mark.parametrize("event_id", ["", "x", "0" * 16])
+def test_event_whose_id_gives_no_index_is_ignored(event_id: str) -> None:
+    assert decode_event(encode_event(UserEvent(id=event_id, name="deploy"))) is None
+
+
 def test_event_keeps_all_fields_and_its_lamport_time() -> None:
     created = create_event(UserEvent(name="deploy", payload=b"\x00\xff", node_filter="n"))
     assert decode_event(encode_event(created)) == created
@@ -50,7 +63,7 @@ def test_event_keeps_all_fields_and_its_lamport_time() -> None:
 def test_only_latest_256_events_are_stored() -> None:
     events = UserEvents("n", list)
     for number in range(300):
-        events.receive(EVENT_PREFIX + str(number), encode_event(UserEvent(name=str(number))), number)
+        events.receive(EVENT_PREFIX + str(number), encode_event(create_event(UserEvent(name=str(number)))), number)
     assert [events.events()[0].name, events.events()[-1].name, len(events.events())] == ["44", "299", 256]
 
 
@@ -65,5 +78,5 @@ async def test_next_event_wakes_all_waiters() -> None:
     events = UserEvents("n", list)
     waiters = [asyncio.create_task(events.wait_for_event()) for _ in range(2)]
     await asyncio.sleep(0)
-    events.receive(EVENT_PREFIX + "x", encode_event(UserEvent(name="x")), 1)
+    events.receive(EVENT_PREFIX + "x", encode_event(create_event(UserEvent(name="x"))), 1)
     await asyncio.wait_for(asyncio.gather(*waiters), 30)

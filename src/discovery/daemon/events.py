@@ -12,8 +12,8 @@ import msgpack
 import msgspec
 
 from discovery.model.agent import AgentService, UserEvent
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
+from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.identifiers import compute_event_index, fold
 from discovery.model.patterns import InvalidPattern, compile_pattern
 from discovery.tasks import runtime
 
@@ -98,18 +98,23 @@ def encode_event(event: UserEvent) -> bytes:
 
 
 def decode_event(data: bytes) -> UserEvent | None:
-    """Return the event in `data`, or None if `data` has another format."""
+    """Return the event in `data`, or None if `data` has another format.
+
+    Any member can send an event. One with other types or without a UUID would make lists and watches of all events fail.
+    """
     try:
         document = msgpack.unpackb(data, raw=False, max_map_len=64)
         payload = document.get("p")
-        return UserEvent(
-            id=document["ID"],
-            name=document["n"],
-            payload=payload.encode() if isinstance(payload, str) else payload,
-            node_filter=document.get("nf", ""),
-            service_filter=document.get("sf", ""),
-            tag_filter=document.get("tf", ""),
-            version=document.get("v", 0),
+        event = UserEvent(
+            id=msgspec.convert(document["ID"], str),
+            name=msgspec.convert(document["n"], str),
+            payload=payload.encode() if isinstance(payload, str) else msgspec.convert(payload, bytes | None),
+            node_filter=msgspec.convert(document.get("nf", ""), str),
+            service_filter=msgspec.convert(document.get("sf", ""), str),
+            tag_filter=msgspec.convert(document.get("tf", ""), str),
+            version=msgspec.convert(document.get("v", 0), int),
         )
-    except (ValueError, KeyError, AttributeError, msgpack.UnpackException):
+        compute_event_index(event.id)
+    except (ValueError, KeyError, AttributeError, msgpack.UnpackException, msgspec.ValidationError, DiscoveryError):
         return None
+    return event
