@@ -449,6 +449,8 @@ class GossipPools:
         return {pool: file for pool, file in files.items() if file is not None}
 
     def _save_keys(self, keys: Sequence[bytes], *, wan: bool) -> None:
+        # Any member can cause this, without a token. The line shows when an unexpected change happened.
+        _limited_log.log(logging.INFO, "gossip keys were changed", pool="WAN" if wan else "LAN", keys=len(keys))
         file = keyring_file(self._options, self._data_dir, wan=wan)
         if file is not None:
             keyring.save(file, keys)

@@ -16,9 +16,12 @@ import pytest
 
 from discovery.features.diagnostics.doctor.cluster import _check_health
 from discovery.features.diagnostics.doctor.target import Target
+from discovery.gossip.keys import INSTALL, REMOVE, USE
+from discovery.gossip.serf_messages import UserEventMessage
 from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
 from tests.cli.programs import FakeAgent, run_in_process
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
+from tests.cluster.forged_packets import create_key_queries, send_packet
 from tests.transport.certificates import Authority
 
 pytestmark = pytest.mark.processes("real clock", "signals")  # `doctor` runs its checks in threads.
@@ -132,6 +135,36 @@ def test_wrong_gossip_key_is_found_despite_corrected_option(tmp_path: Path, serv
     assert "gossip keys differ" in report["error gossip"]
     assert "ignores encrypt" in report["warning gossip"]
     assert "encrypt will replace that key" in report["warning gossip"]
+
+
+@pytest.mark.parametrize("operations", [pytest.param((INSTALL, USE), marks=pytest.mark.long), (INSTALL, USE, REMOVE)], ids=len)
+def test_forged_change_of_keys_is_named_and_can_be_repaired(tmp_path: Path, start: Start, operations: tuple[str, ...]) -> None:
+    server = start(Agent(tmp_path, "s1", "-server", "-bootstrap", f"-encrypt={KEY}"))
+    client = start(Agent(tmp_path, "client", f"-encrypt={KEY}", f"-retry-join={server.address}"))
+
+    def count_live(agent: Agent) -> int:
+        return sum(member["Status"] == 1 for member in agent.http("GET", "/v1/agent/members"))
+
+    until(lambda: count_live(server) == 2, "the client to join")
+    key, other = base64.b64decode(KEY), base64.b64decode(OTHER_KEY)
+    send_packet(server.address, key, create_key_queries(operations, 100, key, other))
+    until(lambda: count_live(server) == 1, "the client to fail")
+    report = examine(server)
+    assert "this agent's stored primary key does not" in report["error gossip"]
+    assert "All members" not in report.get("ok gossip", "")
+    assert ("UDP is blocked" if REMOVE in operations else "lacks the primary key") in examine(client)["error gossip"]
+    server.kill()
+    for file in server.data_dir.glob("serf/*.keyring"):
+        file.unlink()
+    start(server)
+    until(lambda: count_live(server) == count_live(client) == 2, "the client to return")
+
+
+def test_lamport_time_above_the_limit_gets_a_warning(tmp_path: Path, start: Start) -> None:
+    agent = start(Agent(tmp_path, "client", f"-encrypt={KEY}"))
+    send_packet(agent.address, base64.b64decode(KEY), [UserEventMessage((1 << 64) - 1, "forged")])
+    until(lambda: "refused_time" in agent.http("GET", "/v1/agent/self")["Stats"]["serf_lan"], "the packet")
+    assert "times that are too high" in examine(agent)["warning gossip"]
 
 
 def test_unfinished_key_rotation_gets_a_warning(server: Agent) -> None:

@@ -1,11 +1,13 @@
-"""Checks of the gossip keys. A ping tests a key and the UDP path without joining the pool."""
+"""Checks of the gossip keys and clocks. A ping tests a key and the UDP path without joining the pool."""
 
 import base64
 import random
 import socket
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
+from typing import Any, Final
 
+from discovery.cli.output import get_status
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.daemon import keyring
@@ -13,7 +15,8 @@ from discovery.daemon.pools import keyring_file
 from discovery.features.diagnostics.connections import try_connection
 from discovery.gossip.codec import encode
 from discovery.gossip.messages import Ping
-from discovery.gossip.security import Keyring
+from discovery.gossip.packets import PacketCodec
+from discovery.gossip.security import Keyring, Protection
 from discovery.membership.pool import split_address
 from discovery.model.identifiers import join_host_port
 
@@ -22,42 +25,61 @@ from .target import Target
 
 _PING_ATTEMPTS: Final = 3
 _PING_TIMEOUT_SECONDS: Final = 1.0
+_MAX_FAILED_PEERS: Final = 5
+"""Number of failed members of a pool that get a ping."""
+_REPAIR_KEYS: Final = 'See "The gossip keys differ" in docs/troubleshooting.md.'
+_UPDATE_OR_REPAIR: Final = f"After a key rotation, update encrypt. If encrypt is right, the stored keys are not. {_REPAIR_KEYS}"
 
 
 def check_gossip(target: Target) -> Findings:
     if target.options:
-        yield from _check_own_key(target, target.options)
+        yield from _check_lan_keys(target, target.options)
+        yield from _check_wan_keys(target, target.options)
     elif target.description:
         yield Finding(Level.SKIPPED, "A test of the key against the join addresses needs the options of the agent.")
     if not target.description:
         return
+    yield from _check_times(target.description["Stats"])
     if target.description["Stats"]["serf_lan"]["encrypted"] != "true":
         yield Finding(Level.SKIPPED, "Gossip is not encrypted, so there are no keys to compare.")
     elif target.list_servers():
         yield from _compare_keys(target)
 
 
-def _check_own_key(target: Target, options: Options) -> Findings:
-    configured = [base64.b64decode(options.encrypt)] if options.encrypt else []
+def _check_times(stats: dict[str, Any]) -> Findings:
+    for pool in ("LAN", "WAN"):
+        if time := stats.get(f"serf_{pool.lower()}", {}).get("refused_time"):
+            yield Finding(
+                Level.WARNING,
+                f"A member of the {pool} pool has sent the Lamport time {time}, which only a forged message can cause. "
+                "Events, leaves and keyring operations may not pass between that member and this agent.",
+                'See "Gossip has times that are too high" in docs/troubleshooting.md.',
+            )
+
+
+def _read_keys(target: Target, options: Options, *, wan: bool) -> list[bytes]:
+    """Return the keys with which a pool starts, the primary one first. Raises `KeyringError` and `OSError`."""
+    file = keyring_file(options, target.find_data_dir(), wan=wan)
+    return keyring.read(file) if file and file.exists() else _list_configured_keys(options)
+
+
+def _list_configured_keys(options: Options) -> list[bytes]:
+    return [base64.b64decode(options.encrypt)] if options.encrypt else []
+
+
+def _check_lan_keys(target: Target, options: Options) -> Findings:
     file = keyring_file(options, target.find_data_dir(), wan=False)
     try:
-        keys = keyring.read(file) if file and file.exists() else configured
+        keys = _read_keys(target, options, wan=False)
         is_replaced = file is not None and file.exists() and keyring.is_unconfirmed(file)
     except (keyring.KeyringError, OSError) as error:
-        yield Finding(Level.ERROR, str(error), "Correct the permissions of the file, or copy it from a working agent.")
+        yield _describe_unreadable(error)
         return
-    if configured and configured[0] not in keys:
-        action = "After a key rotation, update encrypt. If encrypt is right, delete the .keyring files and restart the agent."
+    if any(key not in keys for key in _list_configured_keys(options)):
+        action = _UPDATE_OR_REPAIR
         if is_replaced:
             action = "Restart the agent. It has met no other agent with the stored key, so encrypt will replace that key."
         yield Finding(Level.WARNING, f"The agent ignores encrypt, because {file} contains different keys.", action)
-    ping = encode(Ping(seq_no=1))
-    if keys and options.encrypt_verify_outgoing:
-        ping = Keyring(keys).encrypt(ping, random.SystemRandom())
-    yield from _check_peers(target, options, ping)
-
-
-def _check_peers(target: Target, options: Options, ping: bytes) -> Findings:
     addresses = {(server["Addr"], server["Port"]) for server in target.list_servers()}
     for host in (*options.retry_join, *options.start_join):
         try:
@@ -67,39 +89,83 @@ def _check_peers(target: Target, options: Options, ping: bytes) -> Findings:
             yield Finding(Level.ERROR, f"The join address {host} is invalid.", "Write it as host or host:port.")
     peers = sorted(addresses - {(options.advertise_addr, options.ports.serf_lan)})
     with ThreadPoolExecutor() as threads:
-        problems = list(threads.map(lambda peer: _find_problem(peer, ping), peers))
+        problems = list(threads.map(lambda peer: _find_problem(peer, options, keys), peers))
     yield from filter(None, problems)
     if working := [join_host_port(*peer) for peer, problem in zip(peers, problems, strict=True) if not problem]:
         yield Finding(Level.OK, f"Gossip of this agent is accepted by {format_names(working)}.")
+    yield from _check_failed([each for each in target.members if (each["Addr"], each["Port"]) not in peers], options, keys)
 
 
-def _find_problem(peer: tuple[str, int], ping: bytes) -> Finding | None:
-    address = join_host_port(*peer)
+def _check_wan_keys(target: Target, options: Options) -> Findings:
+    if not (members := target.read_wan_members()):
+        return
+    try:
+        keys = _read_keys(target, options, wan=True)
+    except (keyring.KeyringError, OSError) as error:
+        yield _describe_unreadable(error)
+        return
+    if any(key not in keys for key in _list_configured_keys(options)):
+        yield Finding(Level.WARNING, "The stored keys of the WAN pool do not include that of encrypt.", _UPDATE_OR_REPAIR)
+    yield from _check_failed(members, options, keys)
+
+
+def _describe_unreadable(error: Exception) -> Finding:
+    return Finding(Level.ERROR, str(error), "Correct the permissions of the file, or copy it from a working agent.")
+
+
+def _check_failed(members: Sequence[dict[str, Any]], options: Options, keys: Sequence[bytes]) -> Findings:
+    """Report failed members that still run, but cannot exchange gossip with this agent."""
+    peers = [(each["Addr"], each["Port"]) for each in members if get_status(each) == "failed"][:_MAX_FAILED_PEERS]
+    with ThreadPoolExecutor() as threads:
+        problems = threads.map(lambda peer: None if try_connection(peer) else _test_keys(peer, options, keys), peers)
+    yield from filter(None, problems)
+
+
+def _find_problem(peer: tuple[str, int], options: Options, keys: Sequence[bytes]) -> Finding | None:
     if error := try_connection(peer):
         action = "Start that agent, allow the port for TCP and UDP in firewalls, or correct retry_join."
-        return Finding(Level.WARNING, f"Cannot reach {SUBJECTS}: {error}.", action, address)
-    if any(_is_acknowledged(peer, ping) for _ in range(_PING_ATTEMPTS)):
-        return None
+        return Finding(Level.WARNING, f"Cannot reach {SUBJECTS}: {error}.", action, join_host_port(*peer))
+    return _test_keys(peer, options, keys)
+
+
+def _test_keys(peer: tuple[str, int], options: Options, keys: Sequence[bytes]) -> Finding | None:
+    """Return why a running peer and an agent with `keys` cannot exchange gossip, or None if they can."""
+    address = join_host_port(*peer)
+    codec = _create_codec(options, keys)
+    if response := _ping(peer, codec):
+        if codec.decode(response).messages:
+            return None
+        text = f"The gossip keys differ: this agent lacks the primary key of {SUBJECTS}."
+        return Finding(Level.ERROR, text, _REPAIR_KEYS, address)
+    configured = _list_configured_keys(options)
+    if configured and configured[0] not in keys[:1] and _ping(peer, _create_codec(options, configured)):
+        text = f"The gossip keys differ: the key of encrypt works with {SUBJECTS}, but this agent's stored primary key does not."
+        return Finding(Level.ERROR, text, _REPAIR_KEYS, address)
     return Finding(
         Level.ERROR,
         f"The gossip keys differ, or UDP is blocked: connections to {SUBJECTS} work, but a gossip ping is ignored.",
-        'Compare encrypt with "discovery keyring -list" on that agent. To change the key, also delete serf/*.keyring in '
-        "data_dir. If the keys match, check firewalls and serf_lan_allowed_cidrs.",
+        f"Run doctor on that agent too. {_REPAIR_KEYS} If the keys match, check firewalls and serf_lan_allowed_cidrs.",
         address,
     )
 
 
-def _is_acknowledged(peer: tuple[str, int], ping: bytes) -> bool:
-    """Return whether any IP address of the peer responds. An agent responds only to packets that it can decrypt."""
-    for family, kind, _, _, address in socket.getaddrinfo(*peer, type=socket.SOCK_DGRAM):
+def _create_codec(options: Options, keys: Sequence[bytes]) -> PacketCodec:
+    ring = Keyring(keys) if keys else None
+    return PacketCodec(Protection(random.SystemRandom(), ring, options.encrypt_verify_incoming, options.encrypt_verify_outgoing))
+
+
+def _ping(peer: tuple[str, int], codec: PacketCodec) -> bytes:
+    """Return the response from any IP address of the peer, or nothing. An agent responds only to packets that it can decrypt."""
+    ping = codec.encode([encode(Ping(seq_no=1))], crc=False)
+    for family, kind, _, _, address in socket.getaddrinfo(*peer, type=socket.SOCK_DGRAM) * _PING_ATTEMPTS:
         try:
             with socket.socket(family, kind) as probe:
                 probe.settimeout(_PING_TIMEOUT_SECONDS)
                 probe.sendto(ping, address)
-                return bool(probe.recv(1))
+                return probe.recv(1 << 16)
         except OSError:
             continue
-    return False
+    return b""
 
 
 def _compare_keys(target: Target) -> Findings:
@@ -110,5 +176,8 @@ def _compare_keys(target: Target) -> Findings:
         elif len(pool["Keys"]) > 1:
             action = 'Finish the rotation, and remove the old key with "discovery keyring -remove".'
             yield Finding(Level.WARNING, f"{len(pool['Keys'])} gossip keys are installed, expected one.", action)
+        elif any(get_status(member) == "failed" for member in target.members):
+            text = "The live members have the same gossip key. The keys of failed members cannot be compared."
+            yield Finding(Level.SKIPPED, text, f"If such a member still runs, run doctor there with its options. {_REPAIR_KEYS}")
         else:
-            yield Finding(Level.OK, "All members have the same gossip key.")
+            yield Finding(Level.OK, "All members of the LAN pool have the same gossip key.")

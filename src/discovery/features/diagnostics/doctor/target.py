@@ -130,6 +130,11 @@ class Target:
         """Return the members that are alive and are servers."""
         return [member for member in self.members if get_type(member) == "server" and get_status(member) == "alive"]
 
+    def read_wan_members(self) -> list[dict[str, Any]]:
+        """Return the members of the WAN pool, or none if the agent is not in it. Raise `RequestError`."""
+        has_pool = self.description and "serf_wan" in self.description["Stats"]
+        return (self._agent_client.get("/v1/agent/members", {"wan": "1"}).json() or []) if has_pool else []
+
     def read_leader_error(self) -> str:
         """Return the error of a request that needs the leader, in which a server states what it waits for. Empty: no error."""
         try:
