@@ -1,33 +1,45 @@
 """Hostile members, which have the folder of one client: the gossip key, and a token for their own node.
 
 They invent and copy names, IDs, addresses and tags, and may pass the connections to their server port on to a real server.
+They also send Serf's events, queries and intents, with any Lamport time. Once they are gone, a new agent must be able to join.
 The checks leave out only what `docs/security.md` lists:
 
 - A member can report others as failed or left, and take the name of an agent that is down. So after a fault of a real agent,
   a node may be missing until the hostile members are gone. Its services still never get another address.
 - A member can lower the features of a server that is down, with its name, ID and address.
+- A query can change the keys of an agent. `recover` then does what `docs/troubleshooting.md` says.
 """
 
 import asyncio
 import base64
 import contextlib
+import json
 import logging
 import random
+import signal
 import uuid
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import msgpack
+
+from discovery.gossip import keys
+from discovery.gossip.lamport import find_max_time
+from discovery.gossip.serf_messages import JoinIntent, SerfMessage, UserEventMessage
 from discovery.membership.pool import GossipPool, JoinFailed, PoolOptions
-from tests.cluster.agents import SERF_PORT, SERVER_PORT, fresh_address
+from tests.cluster.agents import SERF_PORT, SERVER_PORT, fresh_address, time_of_day
+from tests.cluster.forged_packets import NO_BROADCAST, create_key_queries, create_query, send_packet
 
 from .fleet import ROOT_TOKEN, Fleet, Machine, Part
-from .operators import FULL_SYNC_SECONDS
-from .steps import operation
+from .operators import FULL_SYNC_SECONDS, HEALING_SECONDS, list_live_members
+from .steps import fault, operation
 
 _OWN_NAME: Final = "thief"
 _OWN_TOKEN: Final = "00000000-0000-4000-8000-000000000004"
 _EXTERNAL_NODE: Final = {"Node": "db", "Address": "192.0.2.1", "Service": {"Service": "pay"}}
 _MAX_MEMBERS: Final = 3
+_LEFT: Final = 3
 _TAG_VALUES: Final = {
     "features": ["", "digest"],
     "read_replica": ["1"],
@@ -78,6 +90,8 @@ class Hostile(Part):
         self._has_copied_server = False
         """Whether a member has had the name and the address of a server since the cluster was last healthy."""
         self._healthy_state: object = None
+        self._has_sent_messages = False
+        """Whether Serf's messages were forged since a new agent last joined."""
 
     def configure(self, machine: Machine) -> None:
         machine.config["services"] = [{"name": "pay", "token": ROOT_TOKEN}]
@@ -178,6 +192,54 @@ class Hostile(Part):
         self.fleet.note(f"{_OWN_NAME} registers {body}: {response}")
         self._watch(rng)
 
+    def _send(self, victim: Machine, messages: Sequence[SerfMessage]) -> None:
+        async def send() -> None:
+            send_packet(victim.address, base64.b64decode(victim.config["encrypt"]), messages)
+
+        self.fleet.note(f"{victim} gets {messages}")
+        self._has_sent_messages = True
+        self.fleet.run(send())
+
+    @operation(8)
+    def send_hostile_messages(self, rng: random.Random) -> None:
+        """Send events, queries and join intents, with times up to the limit of the agents and beyond it."""
+        victim, limit = rng.choice(self.fleet.machines), find_max_time(time_of_day())
+        times = sorted(rng.sample([7, 1 << 32, 1 << 33, 1 << 62, limit, limit + 1000, (1 << 63) - 1, (1 << 64) - 1], 3))
+        event = {"ID": rng.choice([self._own_id, "x", 1]), "n": rng.choice(["deploy", [1]]), "nf": rng.choice(["", "(", 1])}
+        event_name = rng.choice(["consul:event:deploy", "consul:event:deploy", "discovery:restored", "consul:new-leader"])
+        query_name, flags = rng.choice([*keys.OPERATIONS, "_serf_conflict", "_serf_ping", "other"]), rng.randrange(4)
+        messages: list[SerfMessage] = []
+        for time in times:
+            messages += [
+                UserEventMessage(time, event_name, msgpack.packb(event)),
+                create_query(query_name, time, victim.name.encode(), flags),
+                JoinIntent(time, self._draw_name(rng, victim)),
+            ]
+        self._send(victim, messages)
+        self._watch(rng)
+
+    @fault(1)
+    def change_keys_as_hostile(self, rng: random.Random) -> None:
+        """Give one agent or all of them another key. That may cut them off, so it counts as an outage."""
+        fleet, victim = self.fleet, rng.choice(self.fleet.machines)
+        operations = (keys.INSTALL, keys.USE, keys.REMOVE)[: rng.choice([1, 2, 3, 3])]
+        old, flags = base64.b64decode(victim.config["encrypt"]), rng.choice([0, NO_BROADCAST, NO_BROADCAST])
+        fleet.has_had_outage = True
+        fleet.damaged.update(fleet.servers)
+        self._send(victim, create_key_queries(operations, find_max_time(time_of_day() - 1), old, rng.randbytes(32), flags))
+        self._watch(rng)
+
+    def _repair_keys(self) -> None:
+        """Stop all agents whose keys differ from `encrypt`, delete their keyring files, and start them."""
+        fleet = self.fleet
+        # The queries are no longer passed on after this time.
+        fleet.sleep(10)
+        files = {machine: machine.data_dir / "serf" / "local.keyring" for machine in fleet.machines}
+        changed = [each for each, file in files.items() if json.loads(file.read_bytes()) != [each.config["encrypt"]]]
+        for stopped in [fleet.stop(machine, signal.SIGTERM) for machine in changed]:
+            files[stopped.machine].unlink()
+            fleet.end_fault(stopped)
+
     def recover(self) -> None:
         """End the attack. An agent whose name was taken while it was down may need a full sync."""
         fleet = self.fleet
@@ -186,6 +248,8 @@ class Hostile(Part):
         while self._members:
             fleet.run(_stop(self._members.pop(), leaves=True))
         fleet.has_hostile_members = False
+        if self._has_sent_messages:
+            self._repair_keys()
 
     # --- Checks ------------------------------------------------------------------------------------------------------
 
@@ -242,5 +306,39 @@ class Hostile(Part):
             expected = {each.name.lower() for each in machines} | ({"db"} if service == "pay" else set())
             assert expected <= found, f"{service} does not pass on {expected - found}"
 
+    def _check_new_agent(self) -> None:
+        """Check that a new agent joins, and that its event, its keyring query and its leave reach all agents."""
+        fleet = self.fleet
+        new = fleet.add_machine(is_server=False)
+        fleet.start(new)
+        names = sorted(each.name for each in fleet.machines)
+
+        def check_members() -> None:
+            for machine in fleet.machines:
+                assert list_live_members(fleet, machine) == names, f"{machine} does not have the members {names}"
+
+        def check_event() -> None:
+            for machine in fleet.machines:
+                assert fleet.call(machine, "GET", f"/v1/event/list?name={new.name}"), f"{machine} lacks the event of {new}"
+
+        def check_left() -> None:
+            for machine in fleet.machines:
+                statuses = {each["Name"]: each["Status"] for each in fleet.call(machine, "GET", "/v1/agent/members")}
+                assert statuses[new.name] == _LEFT, f"{machine} has not seen {new} leave: {statuses}"
+
+        fleet.retry(check_members, HEALING_SECONDS)
+        assert "Failed to join" not in new.log(), f"{new} could not join: {new.log()[-1000:]}"
+        fleet.retry(lambda: fleet.call(new, "PUT", f"/v1/event/fire/{new.name}"), 10)
+        fleet.retry(check_event, HEALING_SECONDS)
+        fleet.retry(lambda: fleet.call(new, "GET", "/v1/operator/keyring?local-only=true"), HEALING_SECONDS)
+        fleet.machines.remove(new)
+        fleet.retired.append(new)
+        fleet.call(new, "PUT", "/v1/agent/leave", timeout=60)
+        new.wait(120)
+        fleet.retry(check_left, HEALING_SECONDS)
+
     def check_history(self) -> None:
+        if self._has_sent_messages:
+            self._has_sent_messages = False
+            self._check_new_agent()
         self._healthy_state, self._has_copied_server = self._read_state(), False

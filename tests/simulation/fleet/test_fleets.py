@@ -50,6 +50,15 @@ def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
 @pytest.mark.timeout(600)
 def test_hostile_members_change_nothing_in_a_healthy_fleet() -> None:
     names = ["join_as_hostile", "change_hostile_tags", "join_as_hostile", "register_as_hostile", "end_hostile"] * 4
+    names += ["send_hostile_messages"] * 4
+    result = simulate(FIRST_HOSTILE_SEED, [Step(name, number) for number, name in enumerate(names)])
+    assert not result.failure, result.describe()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_new_agent_joins_after_forged_queries_and_the_repair_of_the_keys() -> None:
+    names = ["send_hostile_messages", "change_keys_as_hostile", "change_keys_as_hostile", "restart", "settle"] * 3
     result = simulate(FIRST_HOSTILE_SEED, [Step(name, number) for number, name in enumerate(names)])
     assert not result.failure, result.describe()
 
