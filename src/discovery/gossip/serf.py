@@ -669,7 +669,7 @@ class Serf:
             raise MalformedMessage(f"unknown Serf message type {kind}")
 
     def _unpack_timed(self, body: bytes, message_type: type[_Timed], now: float) -> _Timed:
-        """Decode a message that has a Lamport time. Raises `MalformedMessage`, also if that time is above the limit."""
+        """Decode a message that has a Lamport time. Raises `MalformedMessage` if it is invalid or the time is too high."""
         message = unpack(body, message_type)
         if not self._admit_time(message.l_time, now):
             raise MalformedMessage(f"Lamport time {message.l_time} is above the limit; run 'discovery doctor' if this continues")

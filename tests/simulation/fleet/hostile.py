@@ -327,7 +327,9 @@ class Hostile(Part):
                 assert statuses[new.name] == _LEFT, f"{machine} has not seen {new} leave: {statuses}"
 
         fleet.retry(check_members, HEALING_SECONDS)
-        assert "Failed to join" not in new.log(), f"{new} could not join: {new.log()[-1000:]}"
+        for server in fleet.servers:
+            # Joins are refused until gossip forgets a hostile member that has copied an ID.
+            fleet.retry(partial(fleet.call, new, "PUT", f"/v1/agent/join/{server.address}"), HEALING_SECONDS)
         fleet.retry(lambda: fleet.call(new, "PUT", f"/v1/event/fire/{new.name}"), 10)
         fleet.retry(check_event, HEALING_SECONDS)
         fleet.retry(lambda: fleet.call(new, "GET", "/v1/operator/keyring?local-only=true"), HEALING_SECONDS)
