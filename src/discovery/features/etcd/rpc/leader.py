@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.features.etcd.schema import ETCD, Etcd
-from discovery.features.etcd.state import errors
+from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.store import EtcdStore, needs_space
@@ -22,6 +22,8 @@ from discovery.tasks import Pauses, run_in_steps, runtime
 
 _EXPIRIES_PER_PROPOSAL: Final = 256
 _LEASES_PER_CHECKPOINT: Final = 1000
+_MAX_CHEAP_VISITS: Final = 4096
+"""Number of keys that a proposal may visit without waiting for other costly ones. They take a few milliseconds."""
 TICK_SECONDS: Final = 0.1
 _NEW_LEADER_SECONDS: Final = 1.0
 """Addition to the TTL of the leases of an earlier leader, in which their clients find the new one."""
@@ -97,6 +99,10 @@ def _tick_of(moment: float) -> int:
     return int(moment / TICK_SECONDS)
 
 
+def _is_expiry(operation: o.Operation) -> bool:
+    return type(operation) is o.LeaseRevoke and operation.granted_at != 0
+
+
 class EtcdLeader:
     def __init__(self, replica: Replica, get_store: Callable[[], EtcdStore]) -> None:
         self._replica = replica
@@ -105,6 +111,9 @@ class EtcdLeader:
         self._timers_term = -1
         self._lease_changes: dict[asyncio.Future[Any], set[int]] = {}
         """Ids of the leases that each unfinished proposal revokes, or for which it stores a checkpoint."""
+        self._costly_proposal = asyncio.Lock()
+        """Lock by which the log has one proposal at a time that visits many keys, so that other writes wait only for that one."""
+        self._pending_puts = 0
 
     # --- Writes ---
 
@@ -114,18 +123,45 @@ class EtcdLeader:
             raise NoLeader
         self._replica.hooks.require_capability(ETCD)
         try:
-            operations = [o.decode_request(each).operation for each in requests]
+            decoded = list(map(o.decode_request, requests))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return [errors.MALFORMED_OPERATION] * len(requests)
-        revoked = {each.id for each in operations if type(each) is o.LeaseRevoke}
-        if not self._replica.space.is_low:
-            return await self._propose(requests, revoked, tracker_id)
-        refusals = list(map(needs_space, operations))
-        if any(refusals) and self._replica.disks.find_successor():
-            raise NoLeader
-        allowed = [each for each, is_refused in zip(requests, refusals, strict=True) if not is_refused]
-        results = iter(await self._propose(allowed, revoked, tracker_id) if allowed else ())
-        return [errors.NO_SPACE if is_refused else next(results) for is_refused in refusals]
+        estimates = self._estimate(decoded)
+        # An expiry must not wait, because a keep-alive would succeed meanwhile.
+        if sum(cost.visits for cost in estimates) <= _MAX_CHEAP_VISITS or any(_is_expiry(each.operation) for each in decoded):
+            return await self._admit(requests, decoded, estimates, tracker_id)
+        async with self._costly_proposal:
+            if not self._replica.leader_ready:
+                raise NoLeader
+            return await self._admit(requests, decoded, self._estimate(decoded), tracker_id)
+
+    def _estimate(self, requests: Sequence[o.Request]) -> list[costs.Cost]:
+        store = self._get_store()
+        return [costs.estimate(store, each.operation, each.caller) for each in requests]
+
+    async def _admit(
+        self, requests: Sequence[bytes], decoded: Sequence[o.Request], estimates: Sequence[costs.Cost], tracker_id: int
+    ) -> list[o.Result]:
+        """Propose the requests that are neither too costly nor lack disk space. Return the results of all."""
+        store, is_space_low, puts = self._get_store(), self._replica.space.is_low, 0
+        refusals: list[o.Failure | None] = []
+        for each, cost in zip(decoded, estimates, strict=True):
+            if is_space_low and needs_space(each.operation):
+                if self._replica.disks.find_successor():
+                    raise NoLeader
+                refusals.append(errors.NO_SPACE)
+            else:
+                limit, pending = costs.MAX_REPEATED_IN_WRITE, self._pending_puts + puts
+                refusals.append(costs.find_refusal(store, each.operation, each.caller, cost, limit, pending))
+                puts += cost.puts
+        allowed = [each for each, refusal in zip(requests, refusals, strict=True) if refusal is None]
+        revoked = {each.operation.id for each in decoded if type(each.operation) is o.LeaseRevoke}
+        self._pending_puts += puts
+        try:
+            results = iter(await self._propose(allowed, revoked, tracker_id) if allowed else ())
+        finally:
+            self._pending_puts -= puts
+        return [next(results) if refusal is None else refusal for refusal in refusals]
 
     def _propose(self, requests: Sequence[bytes], lease_ids: set[int], tracker_id: int) -> asyncio.Future[list[Any]]:
         proposal = self._replica.propose_keys([Etcd(each, tracker_id) for each in requests])

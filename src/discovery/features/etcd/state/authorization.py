@@ -115,6 +115,17 @@ class Authorizer:
                 return self._check_written_leases(rights, set(lease_ids))
         return None
 
+    def count_unchecked_keys(self, caller: o.Caller | None, lease_ids: Iterable[int]) -> int:
+        """Return how many keys `check_write` may have to check for puts with these leases."""
+        try:
+            rights = self.find_rights(caller)
+        except EtcdError:
+            return 0
+        if rights is _ROOT_RIGHTS:
+            return 0
+        unchecked = {each for each in lease_ids if each in self._leases and self._lease_writers.get(each) is not rights}
+        return sum(len(self._leases[each].keys) for each in unchecked)
+
     def _check_written_leases(self, rights: Rights, lease_ids: set[int]) -> Steps[None]:
         if len(self._lease_writers) > _MAX_CACHED_LEASES:
             self._lease_writers.clear()

@@ -124,6 +124,14 @@ class KeyIndex:
             start = self._bounds[end - 1]
             yield
 
+    def measure(self, start: bytes, stop: bytes | None, *, reads_history: bool) -> int:
+        """Return how many keys a `scan` visits, including deleted ones. At the newest revision, it skips runs with only those."""
+        runs = self._runs[bisect_right(self._bounds, start) : self._find_last_run(stop) + 1]
+        total = sum([len(run.keys) if run.existing or reads_history else 1 for run in runs[1:-1]])
+        for run in runs[:1] + runs[1:][-1:]:
+            total += (len(run.keys) if stop is None else bisect_left(run.keys, stop)) - bisect_left(run.keys, start)
+        return total
+
     def _find_last_run(self, stop: bytes | None) -> int:
         return len(self._bounds) if stop is None else bisect_left(self._bounds, stop)
 

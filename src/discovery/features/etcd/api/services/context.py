@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from discovery.features.etcd.api.access.tokens import Tokens
 from discovery.features.etcd.api.messages import DecodeError, Message
 from discovery.features.etcd.api.options import EtcdOptions
-from discovery.features.etcd.state import errors
+from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Backend, Tracker
 from discovery.features.etcd.state.errors import EtcdError
@@ -28,6 +28,7 @@ _log = logging.getLogger(__name__)
 
 _MAX_PENDING_WRITES: Final = 20_000
 _MAX_PENDING_BYTES: Final = 256 << 20
+_BYTES_PER_VISIT: Final = 4
 _NO_QUOTA: Final = 2**63 - 1
 
 _Write = tuple[bytes, Callable[[o.Result], None]]
@@ -59,7 +60,9 @@ class Writer:
         self.pending += 1
         self._pending_bytes += size
         if tracker is None:
-            self._groups.add((encoded, done), size)
+            # A group becomes one log entry, so its limit must also cover the stored keys that it visits.
+            visits = costs.estimate(self._backend.store, operation, caller).visits
+            self._groups.add((encoded, done), size + visits * _BYTES_PER_VISIT)
         else:
             self._tasks.spawn(self._execute([(encoded, done)], tracker))
 

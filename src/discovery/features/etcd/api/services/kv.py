@@ -5,6 +5,7 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from discovery.features.etcd.api import messages as m
+from discovery.features.etcd.state import costs
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.validation import is_read_only, validate
@@ -111,8 +112,13 @@ class KvService:
         async with self._long_reads:
             if not self._scheduler.has_time():
                 await self._scheduler.wait()
-            self._backend.store.authorizer.check_read(call.caller, operation)
-            return await self._encode(await run_in_steps(self._backend.store.read(operation)))
+            store = self._backend.store
+            store.authorizer.check_read(call.caller, operation)
+            if type(operation) is o.Txn:
+                cost = costs.estimate(store, operation, call.caller)
+                if refusal := costs.find_refusal(store, operation, call.caller, cost, costs.MAX_REPEATED_IN_READ):
+                    raise EtcdError(refusal)
+            return await self._encode(await run_in_steps(store.read(operation)))
 
     async def _encode(self, result: o.KeyResult) -> bytes:
         if not self._scheduler.has_time():
