@@ -22,6 +22,7 @@ from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.agent import PROXYLESS_PATH
 from discovery.features.mesh.envoy.proxyless import _limit_duration, get_timeout_margin
 from discovery.features.mesh.envoy.values import format_duration
+from discovery.features.mesh.xds import proxyless, reads
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS, Request, decode_full_request
 from discovery.features.mesh.xds.proxyless import MAX_LISTENERS, _Session, parse_lookup
 from discovery.features.mesh.xds.reads import DnsRules
@@ -281,6 +282,24 @@ async def test_refused_names_use_no_queries_and_are_forgotten(identity: Identity
     encoded = session._resolutions["last"]
     await session._update("")
     assert session._resolutions["last"] is encoded
+
+
+async def test_names_of_a_stream_share_the_limit_for_targets(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read_chain(*_: object) -> tuple[int, reads.SizedChain]:
+        return 1, reads.SizedChain(Mock(), 2500)
+
+    monkeypatch.setattr(reads, "read_chain", read_chain)
+    monkeypatch.setattr(proxyless, "_resolve", AsyncMock(return_value=None))
+    session, _ = create_session(Identity(ALLOW_ALL))
+    names = tuple(f"web.service.dc{number}" for number in range(10))
+    session._apply(Request(LISTENERS, subscribe=names, has_resources=True))
+    await session._update("")
+    session._queries.changed.clear()
+    await session._queries.changed.wait()
+    await session._update("")
+    session._queries.close()
+    assert tuple(session._errors) == names[4:]
+    assert "more than 10000 further targets" in session._errors[names[4]].text
 
 
 async def test_deleted_token_ends_its_queries() -> None:

@@ -52,6 +52,7 @@ from discovery.state.config_entries import SERVICE_DEFAULTS, list_linked_service
 from discovery.tasks import Pauses
 
 from . import reads
+from .budget import TargetBudget, TooManyTargets
 from .queries import Query, QuerySet
 
 T = TypeVar("T")
@@ -86,6 +87,7 @@ class Collector:
         self._access = access
         self._name = get_service_name(service)
         self._pauses = Pauses()
+        self._budget = TargetBudget(queries, caller)
         self._access_logs: AccessLogs | None = None
         self._is_computing = False
         """Whether a result that needs no server is about to arrive."""
@@ -268,9 +270,12 @@ class Collector:
         return self._collect_chain(name, overrides)
 
     def _collect_chain(self, name: str, overrides: reads.Overrides) -> Destination | None:
-        chain = self._get_valid(self._watch(reads.read_chain, self._caller, name, overrides))
-        if chain is None:
+        """Return the destination, or None if it is unknown. Raises `TooManyTargets`."""
+        query = self._budget.watch_chain(name, overrides)
+        self.is_complete &= query is not None
+        if query is None or (sized := self._get_valid(query)) is None:
             return None
+        chain = sized.chain
         has_choice = len(chain.targets) > 1
         endpoints = {key: self._route_to(target, has_choice=has_choice) for key, target in chain.targets.items()}
         for key, target in chain.targets.items():
@@ -361,8 +366,11 @@ class Collector:
         destinations, overrides = {}, reads.Overrides(gateway_mode=self._service.proxy.mesh_gateway.mode)
         for name in sorted(names - {WILDCARD}):
             await self._pauses.pause_if_due()
-            if destination := self._collect_chain(name, overrides):
-                destinations[name] = destination
+            try:
+                if destination := self._collect_chain(name, overrides):
+                    destinations[name] = destination
+            except TooManyTargets as error:
+                self.problems.append(f"the service {name} is closed: {error}")
         inputs = IngressInputs(common=common, entry=entry, destinations=destinations)
         build = ingress.build_ingress if is_ingress else api_gateway.build_api_gateway
         return partial(build, inputs) if self.is_complete or common.refusals else None
@@ -411,7 +419,7 @@ class Collector:
                 host = get_destination_name(address, service_host(domain, common.datacenter, name))
                 endpoints[host] = [Endpoint(address, external["Port"], is_healthy=True, weight=1)]
         else:
-            for label, subset in _list_subsets(resolver):
+            for label, subset in self._list_subsets(name, resolver):
                 query = self._derive(reads.derive_linked_instances, self._caller, name, common.datacenter, subset)
                 if (found := self._get_value(query)) is not None:
                     endpoints[service_host(domain, common.datacenter, name, label)] = found
@@ -423,6 +431,16 @@ class Collector:
         inbound = self._to_inbound(proxy.config, intentions, allows_by_default=self._allows_by_default(intentions))
         return LinkedService(name, link, leaf, inbound, resolver, endpoints, is_destination=bool(external))
 
+    def _list_subsets(self, name: str, resolver: Json) -> list[tuple[str, ResolverSubset]]:
+        """Return the subset of all instances, and the named ones if they fit in the budget."""
+        named = resolver.get("Subsets") or {}
+        try:
+            self._budget.take(1 + len(named))
+        except TooManyTargets as error:
+            self.problems.append(f"the subsets of {name} are closed: {error}")
+            named = {}
+        return [("", _ALL_INSTANCES), *((label, msgspec.convert(subset, ResolverSubset)) for label, subset in named.items())]
+
     async def _collect_mesh_gateway(self) -> Build | None:
         names = self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
         datacenters = self._get_value(self._watch(reads.read_datacenters, self._caller)) or []
@@ -432,7 +450,11 @@ class Collector:
         names = names | {name for entry in terminating.values() for name in list_linked_services(entry)} - {WILDCARD}
         domain, endpoints = common.roots.trust_domain, dict[str, list[Endpoint] | None]()
         by_host: dict[str, Json] = {}
-        subsets = [(label, name, subset) for name in names for label, subset in _list_subsets(resolvers.get(fold(name), {}))]
+        subsets = [
+            (label, name, subset)
+            for name in sorted(names)
+            for label, subset in self._list_subsets(name, resolvers.get(fold(name), {}))
+        ]
         for label, name, subset in sorted(subsets, key=lambda item: item[:2]):
             await self._pauses.pause_if_due()
             query = self._watch(reads.read_endpoints, self._caller, name, common.datacenter, subset)
@@ -464,11 +486,6 @@ def _merge(service: NodeService, entries: Mapping[EntryName, Json]) -> tuple[Pro
 def _is_local_service(upstream: Upstream, datacenter: str) -> bool:
     is_service = upstream.destination_type != "prepared_query"
     return is_service and upstream.datacenter in ("", datacenter) and not upstream.destination_peer
-
-
-def _list_subsets(resolver: Json) -> list[tuple[str, ResolverSubset]]:
-    named = (resolver.get("Subsets") or {}).items()
-    return [("", _ALL_INSTANCES), *((label, msgspec.convert(subset, ResolverSubset)) for label, subset in named)]
 
 
 def _lead_to(gateways: list[Endpoint] | None, instances: list[Endpoint]) -> list[Endpoint] | None:

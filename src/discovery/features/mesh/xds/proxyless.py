@@ -38,6 +38,7 @@ from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
 
 from . import reads
+from .budget import TargetBudget, TooManyTargets
 from .messages import (
     CLUSTERS,
     ENDPOINTS,
@@ -134,9 +135,10 @@ async def _resolve(
 ) -> _Resolution | None:
     """Return the resources of a name, or None while they are unknown. Raises `DiscoveryError` if that is due to an error."""
     lookup = parse_lookup(name, *rules.domains)
-    chain = queries.watch(reads.read_chain, caller, lookup.service, reads.Overrides(lookup.datacenter)).get()
-    if chain is None:
+    sized = queries.watch(reads.read_chain, caller, lookup.service, reads.Overrides(lookup.datacenter)).get()
+    if sized is None:
         return None
+    chain = sized.chain
 
     def watch_instances(target: ChainTarget) -> Query[list[Endpoint]]:
         own = replace(lookup, service=target.service, datacenter=target.datacenter)
@@ -369,12 +371,21 @@ class _Session:
         names = self._subscriptions[LISTENERS].versions
         self._queries.acquire = partial(_acquire_query, server.query_counts, identity.accessor_id)
         self._queries.mark_unused()
+        budget = TargetBudget(self._queries, caller)
         for name in names:
             # The servers check this too. But all clients share the limit for queries, so a refused name must not start one.
             try:
-                identity.require(SERVICE, Access.READ, parse_lookup(name, *rules.domains).service)
+                lookup = parse_lookup(name, *rules.domains)
+                identity.require(SERVICE, Access.READ, lookup.service)
             except DiscoveryError as error:
                 errors[name] = error.with_traceback(None)
+                continue
+            try:
+                chain = budget.watch_chain(lookup.service, reads.Overrides(lookup.datacenter))
+            except TooManyTargets as error:
+                errors[name] = InvalidRequest(str(error))
+                continue
+            if chain is None or chain.is_loading:
                 continue
             reads_nodes = authorizer.allows_all(NODE, Access.READ)
             query = self._queries.derive(_resolve, caller, name, rules, reads_nodes, self._timeout_margin)

@@ -37,6 +37,10 @@ class Query(Generic[T]):
         self._task = start_task(keep_running(self._run, read))
 
     @property
+    def is_loading(self) -> bool:
+        return self.value is None and self.error is None
+
+    @property
     def is_refused(self) -> bool:
         """Whether the token was never allowed to read the value. A later refusal concerns the token, which its stream checks."""
         return self.value is None and self.error is not None and is_lasting_refusal(self.error)
@@ -134,6 +138,10 @@ class QuerySet:
         """Return the query with this function and these arguments. Start it if no proxy uses it yet."""
         return self._subscribe((read, args, *kwargs.items()), lambda: Query(lambda index: read(index, *args, **kwargs)))
 
+    def is_running(self, read: Callable[..., object], *args: Hashable) -> bool:
+        """Return whether `watch` with these arguments would find a query instead of starting one."""
+        return (read, args) in self._shared
+
     def derive(
         self, compute: Callable[Concatenate["QuerySet", T | None, P], Awaitable[T | None]], *args: P.args, **kwargs: P.kwargs
     ) -> Query[T]:
@@ -163,7 +171,7 @@ class QuerySet:
 
     def is_loading(self) -> bool:
         """Return whether a query has neither succeeded nor failed yet."""
-        return any(self._shared[key].value is None and self._shared[key].error is None for key in self._subscribed)
+        return any(self._shared[key].is_loading for key in self._subscribed)
 
     def mark_unused(self) -> None:
         self._used = set()

@@ -8,11 +8,13 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 
+import msgspec
+
 from discovery.dns.addresses import select_named_port
 from discovery.dns.answers import filter_healthy
 from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.ca.identity import service_host
-from discovery.features.mesh.envoy.clusters import to_endpoint
+from discovery.features.mesh.envoy.clusters import list_targets, to_endpoint
 from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, Destination, Endpoint, Intentions
 from discovery.features.mesh.envoy.values import Json
 from discovery.features.mesh.schema import (
@@ -52,6 +54,7 @@ _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
 T = TypeVar("T")
 
+_BYTES_PER_TARGET: Final = 1024
 _WAIT_SECONDS: Final = 600
 _POLL_SECONDS: Final = 5.0
 """Time between two reads of the datacenters, and of the names of their mesh gateways."""
@@ -95,6 +98,12 @@ class Overrides(NamedTuple):
     protocol: str = ""
     connect_timeout_ms: int = 0
     gateway_mode: str = ""
+
+
+class SizedChain(NamedTuple):
+    chain: Chain
+    size: int
+    """Number of its targets, or more if its routes or texts are large."""
 
 
 class DnsRules(NamedTuple):
@@ -175,7 +184,7 @@ async def read_mesh_services(index: int, caller: Caller) -> tuple[int, set[str]]
     return reply.index, names - {CONSUL_SERVICE}
 
 
-async def read_chain(index: int, caller: Caller, service: str, overrides: Overrides) -> tuple[int, Chain | None]:
+async def read_chain(index: int, caller: Caller, service: str, overrides: Overrides) -> tuple[int, SizedChain]:
     request = DiscoveryChainRequest(
         name=service,
         evaluate_in_datacenter=overrides.datacenter,
@@ -185,7 +194,12 @@ async def read_chain(index: int, caller: Caller, service: str, overrides: Overri
         **caller.build_options(index),
     )
     reply = await caller.delegate.call(DISCOVERY_CHAIN_GET, request)
-    return reply.index, reply.chain
+    if reply.chain is None:
+        raise RequestFailed(f"the servers have sent no discovery chain for {service}")
+    # A failover target gets a cluster for each resolver that names it.
+    targets = sum(len(list_targets(reply.chain, node)) for node in reply.chain.nodes.values() if node.resolver)
+    size = max(1, targets, len(msgspec.msgpack.encode(reply.chain, enc_hook=str)) // _BYTES_PER_TARGET)
+    return reply.index, SizedChain(reply.chain, size)
 
 
 async def read_endpoints(
