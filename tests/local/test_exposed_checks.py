@@ -75,6 +75,15 @@ def test_check_without_a_port_runs_directly_until_one_is_free(agent: Agent) -> N
     assert read_ports(agent) == {"b": 23001, "up": 23000}
 
 
+def test_one_service_can_take_all_ports(agent: Agent) -> None:
+    register(agent, WEB, create_proxy(), HTTP | {"Name": "a"}, HTTP | {"Name": "b"})
+    proxy = create_proxy("db", DestinationServiceID="db") | {"Name": "db-proxy"}
+    register(agent, {"Name": "db"}, proxy, HTTP | {"ServiceID": "db"})
+    assert read_ports(agent) == {"a": 23000, "b": 23001, "up": 0}
+    agent.http("PUT", "/v1/agent/service/deregister/web")
+    assert read_ports(agent)["up"]
+
+
 def test_ports_stay_after_a_reload_and_a_restart(agent: Agent, tmp_path: Path) -> None:
     register(agent, WEB, create_proxy(), HTTP)
     # At a start, this check is registered first.

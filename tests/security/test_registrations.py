@@ -283,3 +283,15 @@ def test_mesh_gateway_needs_more_than_its_own_name(target: Target, token: str, s
     assert target.send("agent/service/register", token, gateway | {"Name": "shop-wan"}) == status
     assert target.send("catalog/register", token, {"Node": "host", "SkipNodeUpdate": True, "Service": service}) == status
     assert target.send("txn", token, [{"Service": {"Verb": "set", "Node": "host", "Service": service}}]) == status
+
+
+def test_owner_blocks_a_registration_with_the_id_of_its_check(target: Target) -> None:
+    check = {"ID": "service:ledger", "Name": "taken", "ServiceID": "shop-check-id", "TTL": "1h"}
+    ledger = {"Name": "ledger", "Check": {"TTL": "1h"}}
+    owner = create_token(target.agent, "ledger", 'service "ledger" { policy = "write" }')
+    assert target.send("agent/service/register", "shop", {"Name": "shop-check-id"}) == 200
+    assert target.send("agent/check/register", "shop", check) == 200
+    assert send(target.agent, "agent/service/register", owner, ledger) == 403
+    assert target.send("agent/service/deregister/shop-check-id", "root") == 200
+    assert send(target.agent, "agent/service/register", owner, ledger) == 200
+    assert target.send("agent/service/deregister/ledger", "root") == 200
