@@ -37,6 +37,8 @@ class TargetBudget:
         self._refused = 0
         """Targets of the chains that were read and did not fit. Their queries continue, to notice when they shrink."""
         self._loading = 0
+        self.has_waiting = False
+        """Whether a chain waits for others, so that its query has not started."""
         self._first: dict[str, Query[reads.SizedChain]] = {}
 
     def take(self, targets: int) -> None:
@@ -59,6 +61,7 @@ class TargetBudget:
         # A query that runs already must continue, or a new upstream would interrupt those after it.
         must_wait = self._loading >= _MAX_LOADING or (first is not None and first.value is None)
         if must_wait and not self._queries.is_running(reads.read_chain, self._caller, service, overrides):
+            self.has_waiting = True
             return first if first and first.value is None else None
         query = self._queries.watch(reads.read_chain, self._caller, service, overrides)
         if query.is_invalid or query.is_refused:

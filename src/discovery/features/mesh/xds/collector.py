@@ -87,7 +87,7 @@ class Collector:
         self._access = access
         self._name = get_service_name(service)
         self._pauses = Pauses()
-        self._budget = TargetBudget(queries, caller)
+        self.budget = TargetBudget(queries, caller)
         self._access_logs: AccessLogs | None = None
         self._is_computing = False
         """Whether a result that needs no server is about to arrive."""
@@ -271,7 +271,7 @@ class Collector:
 
     def _collect_chain(self, name: str, overrides: reads.Overrides) -> Destination | None:
         """Return the destination, or None if it is unknown. Raises `TooManyTargets`."""
-        query = self._budget.watch_chain(name, overrides)
+        query = self.budget.watch_chain(name, overrides)
         self.is_complete &= query is not None
         if query is None or (sized := self._get_valid(query)) is None:
             return None
@@ -435,7 +435,7 @@ class Collector:
         """Return the subset of all instances, and the named ones if they fit in the budget."""
         named = resolver.get("Subsets") or {}
         try:
-            self._budget.take(1 + len(named))
+            self.budget.take(1 + len(named))
         except TooManyTargets as error:
             self.problems.append(f"the subsets of {name} are closed: {error}")
             named = {}

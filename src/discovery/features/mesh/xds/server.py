@@ -275,7 +275,8 @@ class _Session:
         return CheckPaths(local.list_exposed_checks(self._service.id), self._server.advertise_address)
 
     def _is_loading(self, collector: Collector) -> bool:
-        return self._queries.is_loading() or (self._has_one_listener and not collector.is_complete)
+        is_reading = self._queries.is_loading() or collector.budget.has_waiting
+        return is_reading or (self._has_one_listener and not collector.is_complete)
 
 
 def _encode(build: Build, previous: Snapshot) -> tuple[Snapshot, list[str]]:
