@@ -73,7 +73,7 @@ async def test_log_has_one_costly_proposal_at_a_time(tmp_path: Path, monkeypatch
             return propose(commands)
 
         monkeypatch.setattr(server.replica, "propose_keys", record)
-        operations = [o.Txn([EXISTS], [o.Put(b"a")])] * 3 + [o.LeaseRevoke(1), o.Put(b"b")]
+        operations: list[o.Operation] = [*[o.Txn([EXISTS], [o.Put(b"a")])] * 3, o.LeaseRevoke(1), o.Put(b"b")]
         results = await asyncio.gather(*(write(backend, each) for each in operations))
         assert not any(isinstance(result, o.Failure) for [result] in results)
         assert order == [o.Txn, o.Put, o.Txn, o.Txn, o.LeaseRevoke]
