@@ -226,7 +226,7 @@ def _read_to_footer(stream: _ChunkStream) -> Iterator[bytes]:
 def limit_frames(chunks: Iterable[bytes], max_row_bytes: int = _MAX_ROW_BYTES) -> Iterator[bytes]:
     """Yield the frames of a snapshot, with each long frame divided into short ones. Rows are not validated.
 
-    Raises `InvalidSnapshot`, also if a row has more than `max_row_bytes`.
+    Raises `InvalidSnapshot` if a frame is malformed, or if a row has more than `max_row_bytes`.
     """
     frames = _FrameSplitter(max_row_bytes)
     for chunk in chunks:

@@ -173,7 +173,7 @@ def create_role(count: int, size: int = 1 << 20) -> StateStore:
     """Return a store with a single row, a role of etcd, that grows by `size` bytes with each of `count` requests."""
     store = StateStore(SCHEMA)
     grants = (o.RoleGrantPermission("r", o.Permission(o.READ, bytes([number + 1]) * size)) for number in range(count))
-    store.apply([command(each) for each in (o.RoleAdd("r"), *grants)])
+    store.apply([command(o.RoleAdd("r")), *map(command, grants)])
     return store
 
 
