@@ -7,7 +7,7 @@ import pytest
 
 from discovery.state.discovery_chain import CHAIN_KINDS, PROTOCOL_KINDS
 from tests.cluster.agents import Cluster, running
-from tests.security.test_entry_costs import HTTP, PAIR, entry, request, write
+from tests.security.test_entry_costs import HTTP, entry, request, write
 from tests.state.test_chain_check import COLLIDING, generate_entry
 
 from .releases import CURRENT, Release
@@ -21,7 +21,7 @@ def test_replay_of_generated_entries_gives_the_state_of_the_previous_release(tmp
     rng = random.Random(0)
     with running(Cluster(tmp_path, 1)) as cluster:
         [server] = cluster.servers
-        write(previous.start(server), HTTP, *PAIR)
+        write(previous.start(server), HTTP)
         for _ in range(400):
             kind, name, fields = generate_entry(rng, COLLIDING)
             if kind != "proxy-defaults":
