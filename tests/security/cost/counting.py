@@ -25,6 +25,10 @@ class BudgetExceeded(BaseException):
     """Interruption of code that has made too many calls. It is not an `Exception`, so that the code cannot handle it."""
 
 
+class LoopStopped(BudgetExceeded, SystemExit):
+    """Interruption that also stops the event loop, for work that would continue in other tasks."""
+
+
 @dataclass(slots=True)
 class Work:
     calls: int = 0
@@ -38,8 +42,10 @@ class Work:
 
 
 @contextmanager
-def count_work(max_calls: int = sys.maxsize, *, trace_memory: bool = False) -> Iterator[Work]:
-    """Count the work of a block, and raise `BudgetExceeded` in the agent's code after `max_calls`.
+def count_work(
+    max_calls: int = sys.maxsize, *, trace_memory: bool = False, interruption: type[BudgetExceeded] = BudgetExceeded
+) -> Iterator[Work]:
+    """Count the work of a block, and raise `interruption` in the agent's code after `max_calls`.
 
     The exception ends the task that is running, which need not be the caller's. So check `interrupted_at`, and do not use a
     server again after an interruption. If the exception reaches this block, the block ends without an error.
@@ -54,7 +60,7 @@ def count_work(max_calls: int = sys.maxsize, *, trace_memory: bool = False) -> I
             # The event loop and the test must survive, so only the agent's own code is interrupted.
             if calls > max_calls and frame.f_code.co_filename.startswith(_SOURCE):
                 work.interrupted_at = _describe_stack(frame)
-                raise BudgetExceeded(work.interrupted_at)
+                raise interruption(work.interrupted_at)
 
     if trace_memory:
         tracemalloc.start()
