@@ -150,7 +150,9 @@ def test_repeated_requests_stay_within_the_budget(target: Target, name: str) -> 
 
     max_calls = MAX_CALLS + CALLS_PER_OBJECT * REQUESTS * OBJECTS
     problems = []
-    for label, action in [*target.list_reads(), *((request[0], partial(send, *request)) for request in CHANGES)]:
+    actions = target.list_reads()
+    actions.extend((request[0], partial(send, *request)) for request in CHANGES)
+    for label, action in actions:
         cost = target.measure(action, max_calls)
         assert not cost.work.interrupted_at, label
         if cost.reply_bytes > COPIED_BYTES + REPLY_FACTOR * sent_bytes:
