@@ -181,12 +181,18 @@ async def restore(node: Node, backup: bytes) -> None:
     await node.server.restore_snapshot(iterate(backup), datacenter="", token="")
 
 
-@pytest.mark.parametrize("case", split_cases(short=["checks 10"], long=["checks 625", "etcd 130"]))
-async def test_servers_save_restore_restart_and_send_a_large_table(tmp_path: Path, case: str) -> None:
-    section, count = case.split()
-    source = (create_checks if section == "checks" else create_role)(int(count))
+@pytest.mark.long
+def test_single_row_above_all_limits_of_frames_is_restored() -> None:
+    data = encode_snapshot(create_role(130))
+    verify_backup(SCHEMA, [data], len(pack(META, data)))
+    assert set(StateStore(SCHEMA).apply(restore_commands(data, REQUEST_BYTES))) == {None}
+
+
+@pytest.mark.parametrize("count", split_cases(short=[10], long=[625]))
+async def test_servers_save_restore_restart_and_send_a_large_table(tmp_path: Path, count: int) -> None:
+    section, source = "checks", create_checks(count)
     large = [row for row in list_rows(source, section) if measure(row) > MAX_TEXT]
-    assert measure(large) > (OLD_MAX_FRAME_BYTES if int(count) > 100 else FRAME_BYTES)
+    assert measure(large) > (OLD_MAX_FRAME_BYTES if count > 100 else FRAME_BYTES)
     async with start_cluster(tmp_path, 1, snapshots=NO_TRAILING) as cluster:
         first = await cluster.leader()
         await restore(first, pack(META, encode_snapshot(source)))
