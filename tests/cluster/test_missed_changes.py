@@ -1,5 +1,6 @@
 """Watchers notice every change, and wait while there is none: with a lost cluster, a lost server, and new permissions."""
 
+import itertools
 import json
 import shutil
 from collections.abc import Iterator
@@ -33,8 +34,9 @@ Query = tuple[Agent, str]
 
 def read(query: Query, index: int = 0) -> Result:
     agent, path = query
-    _, headers, body = agent.exchange("GET", f"{path}&index={index}&wait=10m", timeout=60)
-    return Result(int(headers["X-Consul-Index"]), json.loads(body))
+    status, headers, body = agent.status_of("GET", f"{path}&index={index}&wait=10m", timeout=60)
+    assert status == 200 or (status == 404 and path.startswith("/v1/kv/")), (status, body)
+    return Result(int(headers["X-Consul-Index"]), json.loads(body or "null"))
 
 
 def start_waiting(pool: Executor, indexes: dict[Query, int], seconds: float = 4) -> list[Future[Result]]:
@@ -47,6 +49,35 @@ def start_waiting(pool: Executor, indexes: dict[Query, int], seconds: float = 4)
 
 def register(agent: Agent, node: str, token: str = "") -> None:
     agent.http("PUT", f"/v1/catalog/register?token={token}", {"Node": node, "Address": "10.0.0.1", "Service": {"Service": "web"}})
+
+
+# --- Prefixes without keys ---
+
+
+def test_empty_prefix_follows_the_keys_near_it(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 2, clients=1)) as cluster, background() as pool:
+        values = itertools.count()
+
+        def write(key: str) -> None:
+            cluster.leader().http("PUT", f"/v1/kv/{key}", next(values))
+            current_back_end().sleep(1)
+
+        def read_indexes(prefix: str) -> dict[Query, int]:
+            paths = [f"/v1/kv/{prefix}?{form}" for form in ("recurse", "keys", "recurse&stale")]
+            return {(agent, path): read((agent, path)).version for agent in cluster.agents for path in paths}
+
+        write("config/application/color")
+        write("filled/a")
+        empty = read_indexes("config/shop/")
+        waiting, unrelated = start_waiting(pool, empty), start_waiting(pool, read_indexes("filled/"))
+        write("elsewhere")
+        assert not any(each.done() for each in waiting)
+        # No cache keeps the earlier index, so a query that arrives with it returns at once.
+        assert min(read_indexes("config/shop/").values()) > max(empty.values())
+        write("config/application/color")
+        assert all(each.done() and each.result().version > max(empty.values()) for each in waiting)
+        assert not any(each.done() for each in unrelated)
+        write("filled/a")
 
 
 # --- Indexes that a server has not reached ---

@@ -142,7 +142,7 @@ WRITES: list[tuple[str, c.Command, set[str]]] = [
     ("other key changes", c.KV("set", "e", b"2"), {"other key", "all keys"}),
     ("key is created", c.KV("set", "d/none", b"2"), {"missing key", "prefix", "prefix keys", "all keys"}),
     ("key with a different prefix is created", c.KV("set", "g", b"2"), {"all keys"}),
-    ("first key of a prefix is created", c.KV("set", "f/x", b"2"), {"empty prefix", "all keys"}),
+    ("first key of a prefix is created", c.KV("set", "f/x", b"2"), {"all keys"}),
     ("key is deleted", c.KV("delete", "d/k"), KEY),
     ("missing key is deleted", c.KV("delete", "d/none"), set()),
     ("tree is deleted", c.KV("delete-tree", "d/"), KEY),
@@ -307,6 +307,9 @@ WRITES: list[tuple[str, c.Command, set[str]]] = [
 @pytest.mark.parametrize(("command", "expected"), [write[1:] for write in WRITES], ids=[write[0] for write in WRITES])
 def test_write_affects_only_the_reads_it_changes(command: c.Command, expected: set[str]) -> None:
     harness = create_populated_store()
+    if "all keys" in expected:
+        # No key begins like the empty prefix, so it watches all keys.
+        expected = {*expected, "empty prefix"}
     before = {name: read(harness.store) for name, read in READS.items()}
     watches = {name: harness.watch(*found.topics) for name, found in before.items()}
     harness.apply(command)

@@ -115,7 +115,7 @@ def test_key_that_never_existed_has_the_minimum_index(harness: StoreHarness) -> 
     harness.set("a")
     harness.delete("a")
     harness.set("b")
-    assert harness.store.kv.get("never").index == harness.store.kv.list_under("never").index == MIN_INDEX
+    assert harness.store.kv.get("never").index == MIN_INDEX
 
 
 def test_deleted_key_has_the_index_of_its_deletion(harness: StoreHarness) -> None:
@@ -142,8 +142,26 @@ def test_prefix_has_the_index_of_its_last_write_or_deletion(harness: StoreHarnes
     harness.delete("d/a")
     harness.set("e", b"2")
     assert harness.store.kv.list_under("d/").index == harness.store.kv.keys("d/", "/").index == 4
-    assert harness.store.kv.list_under("x").index == MIN_INDEX
-    assert harness.store.kv.list_under("").index == 5
+    assert harness.store.kv.list_under("x").index == harness.store.kv.list_under("").index == 5
+
+
+@pytest.mark.parametrize(
+    ("prefix", "key", "fires"),
+    [
+        ("config/shop/", "config/application/color", True),
+        ("config/shop/", "config/shop/color", True),
+        ("config/shop/", "other", False),
+        ("config/application,default/", "config/application/color", True),
+        ("config/application,default/", "config/shop/color", False),
+        ("x", "other", True),
+    ],
+)
+def test_empty_prefix_watches_the_nearest_prefix_with_keys(harness: StoreHarness, prefix: str, key: str, fires: bool) -> None:
+    harness.set("config/application/color")
+    watch = harness.watch(*harness.store.kv.list_under(prefix).topics)
+    harness.set(key, b"2")
+    assert watch.fired == fires
+    assert harness.store.kv.list_under(prefix).index == harness.store.index
 
 
 def test_deleting_a_tree_raises_the_index_of_longer_prefixes(harness: StoreHarness) -> None:
@@ -191,11 +209,11 @@ def test_tombstones_are_reaped_up_to_an_index(harness: StoreHarness) -> None:
     assert harness.store.has_tombstones(4)
     assert harness.apply(c.ReapTombstones(4)) is None
     assert harness.store.has_tombstones(5)
-    assert harness.store.kv.list_under("d/").index == 5
+    assert harness.store.kv.get("d/b").index == 5
     assert harness.apply(c.ReapTombstones(6)) is None
     assert not harness.store.has_tombstones(harness.store.index)
-    assert harness.store.kv.list_under("d/").index == harness.store.kv.get("d/a").index == MIN_INDEX
-    assert harness.store.kv.list_under("").index == 6
+    assert harness.store.kv.get("d/a").index == MIN_INDEX
+    assert harness.store.kv.list_under("d/").index == harness.store.kv.list_under("").index == 6
 
 
 @pytest.mark.parametrize(
@@ -231,7 +249,7 @@ def test_index_of_a_prefix_is_that_of_its_last_change(
     harness.set("other")
     list(steps)
     for store in (harness.store, restore(harness).store):
-        assert [store.kv.keys("a/b/", "").index, store.kv.get("a/b/1").index, store.kv.get("b").index] == [
+        assert [store.kv.read_index("a/b/").index, store.kv.get("a/b/1").index, store.kv.get("b").index] == [
             index,
             index,
             MIN_INDEX,

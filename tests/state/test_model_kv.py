@@ -111,9 +111,9 @@ class KVModel(RuleBasedStateMachine):
         return entry.modified if entry is not None else self.deleted.get(key, MIN_INDEX)
 
     def index_under(self, prefix: str) -> int:
-        if not prefix:
-            return self.latest_index
         modified = [entry.modified for key, entry in self.entries.items() if key.startswith(prefix)]
+        if not prefix or not modified:
+            return self.latest_index
         return max([MIN_INDEX, *modified, *(index for key, index in self.deleted.items() if key.startswith(prefix))])
 
     # --- Commands -----------------------------------------------------------------------------------------------------
@@ -294,7 +294,8 @@ class KVModel(RuleBasedStateMachine):
             if watch.fired:
                 assert now.index > before.index
             else:
-                assert now == before
+                # The index of an empty list also rises with keys that it does not watch.
+                assert now == before or (now.value == before.value == [] and now.index > before.index)
                 not_fired.append((read, before, watch))
         self.watched = not_fired
 

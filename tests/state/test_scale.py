@@ -117,7 +117,7 @@ def test_deleting_a_very_large_tree_leaves_one_tombstone() -> None:
     store = StateStore(SCHEMA)
     store.apply([c.KV("set", f"big/{number}", b"v") for number in range(10_001)])
     store.apply([c.KV("set", "small/1", b"v"), c.KV("delete-tree", "small/")])
-    assert store.kv.list_under("big/none/").index == 1
+    assert store.kv.get("big/none").index == 1
     store.apply([c.KV("delete-tree", "big/")])
     assert (
         store.kv.list_under("big/").index == store.kv.get("big/7").index == store.kv.list_under("big/none/").index == store.index
@@ -127,4 +127,4 @@ def test_deleting_a_very_large_tree_leaves_one_tombstone() -> None:
     assert copy.kv.list_under("big/").index == copy.kv.get("big/7").index == store.index
     assert copy.has_tombstones(store.index)
     copy.apply([c.ReapTombstones(store.index)])
-    assert copy.kv.list_under("big/").index == 1
+    assert copy.kv.get("big/7").index == 1

@@ -5,10 +5,11 @@ they only block other lock requests, not plain writes and deletes. Source: Consu
 observed on Consul 1.8.7. One difference: a missing key has the index of its deletion, not the highest index of all keys.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from operator import attrgetter
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -24,6 +25,8 @@ from .lookup import PrefixLengths, error_context
 from .ordered_map import OrderedMap, View
 from .tables import MIN_INDEX, Changes, KeyChange, Steps, with_shared_index
 from .watches import KEY, PREFIX
+
+T = TypeVar("T")
 
 _modify_index: Final = attrgetter("modify_index")
 _UNKNOWN_INDEX: Final = 0
@@ -416,24 +419,40 @@ class KVStore:
 
     def list_in_chunks(self, prefix: str, *, is_part: bool = False) -> QueryResult[Chunks[DirEntry]]:
         self._check_tree(prefix, is_part)
-        return QueryResult(self._index_under(prefix, None), self.ordered.view(prefix).chunks(), ((PREFIX, prefix),))
+        return self._build_list(prefix, self.ordered.view(prefix).chunks())
 
     def keys_in_chunks(self, prefix: str, separator: str, *, is_part: bool = False) -> QueryResult[Chunks[str]]:
         self._check_tree(prefix, is_part)
         view = self.ordered.view(prefix)
         chunks = _divide(_cut_keys(view, prefix, separator)) if separator else view.key_chunks()
-        return QueryResult(self._index_under(prefix, None), chunks, ((PREFIX, prefix),))
+        return self._build_list(prefix, chunks)
 
     def list_under(self, prefix: str, *, is_part: bool = False) -> QueryResult[list[DirEntry]]:
         self._check_tree(prefix, is_part)
         entries = self.entries(prefix)
-        return QueryResult(self._index_under(prefix, entries), entries, ((PREFIX, prefix),))
+        return self._build_list(prefix, entries, entries)
 
     def keys(self, prefix: str, separator: str, *, is_part: bool = False) -> QueryResult[list[str]]:
         """Return the keys under `prefix`, each cut after the first `separator` that follows the prefix."""
         self._check_tree(prefix, is_part)
         keys = list(_cut_keys(self.ordered, prefix, separator) if separator else self.ordered.keys_under(prefix))
-        return QueryResult(self._index_under(prefix, None), keys, ((PREFIX, prefix),))
+        return self._build_list(prefix, keys)
+
+    def _build_list(self, prefix: str, value: T, entries: Iterable[DirEntry] | None = None) -> QueryResult[T]:
+        """Return `value`, which lists `prefix`, with its index and topic. `entries` are its entries, if the caller has them.
+
+        As in Consul, a prefix without keys has the index of all keys, and watches its longest beginning that has keys. Programs
+        such as Spring Cloud Consul watch several folders in turn, and would otherwise wait the whole time for each empty one.
+        So the index of an empty list can rise although its watch has not fired, and such a result must not be cached.
+        """
+        if self._has_keys(prefix):
+            return QueryResult(self._index_under(prefix, entries), value, ((PREFIX, prefix),))
+        length = bisect_left(range(len(prefix)), True, key=lambda last: not self._has_keys(prefix[: last + 1]))
+        return QueryResult(self.latest_index, value, ((PREFIX, prefix[:length]),))
+
+    def _has_keys(self, prefix: str) -> bool:
+        key = self.ordered.first_key_from(prefix)
+        return key is not None and key.startswith(prefix)
 
     def _index_under(self, prefix: str, entries: Iterable[DirEntry] | None) -> int:
         """Return the index of the last write or deletion under `prefix`. `entries` are its entries, if the caller has them."""

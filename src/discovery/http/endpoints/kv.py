@@ -27,7 +27,7 @@ from discovery.model import methods
 from discovery.model.errors import InvalidRequest
 from discovery.model.go_text import go_quote
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest
+from discovery.model.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest, QueryMeta
 
 from .access import server_decides
 
@@ -76,7 +76,7 @@ async def _list_entries(context: RequestContext, request: KeyRequest) -> Reply:
     reply: IndexedDirEntries
     reply, cache_policy = await context.read(methods.KVS_LIST, request)
     if not reply.entries:
-        return raw_query_reply(b"", NO_TYPE, reply, status=404, cache_policy=cache_policy)
+        return _empty_list_reply(reply)
     return await context.query_reply(reply.entries, reply, cache_policy=cache_policy)
 
 
@@ -86,8 +86,13 @@ async def _list_keys(context: RequestContext) -> Reply:
     reply: IndexedKeyList
     reply, cache_policy = await context.read(methods.KVS_LIST_KEYS, request)
     if not reply.keys and context.subpath:
-        return raw_query_reply(b"", NO_TYPE, reply, status=404, cache_policy=cache_policy)
+        return _empty_list_reply(reply)
     return await context.query_reply(reply.keys or [], reply, cache_policy=cache_policy)
+
+
+def _empty_list_reply(meta: QueryMeta) -> Reply:
+    """Return the reply for a prefix without keys. It is not cached, because its index also rises with keys it does not watch."""
+    return raw_query_reply(b"", NO_TYPE, meta, status=404)
 
 
 @documented(
