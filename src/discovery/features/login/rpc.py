@@ -85,11 +85,6 @@ def _list_methods(acl: AccessControl, _request: schema.AuthMethodListRequest) ->
 async def _set_method(service: AclService, request: schema.AuthMethodSetRequest) -> AuthMethod:
     _require_local_tokens(service)
     method: AuthMethod = await service.write(AclSet(auth_methods=[await _complete_method(service, request.auth_method)]))
-    if not method.max_token_ttl:
-        service.server.log.warning(
-            "tokens of this auth method accumulate, because they never expire: set its MaxTokenTTL",
-            extra=fields(auth_method=method.name),
-        )
     return method
 
 
