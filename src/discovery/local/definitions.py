@@ -23,6 +23,7 @@ from discovery.model.records import (
     NodeService,
     Proxy,
     ServiceAddress,
+    is_empty,
 )
 from discovery.model.service_rules import (
     find_default_port,
@@ -156,7 +157,7 @@ def find_mistakes(definition: NodeService | CheckSpec) -> Iterator[str]:
 
 def list_service_checks(spec: ServiceSpec) -> list[CheckSpec]:
     """Return the checks of a service with their IDs and names, `check` first. An empty `check` is ignored."""
-    given = [spec.check] if spec.check is not None and spec.check != CheckSpec() else []
+    given = [spec.check] if spec.check is not None and not is_empty(spec.check) else []
     given += spec.checks or []
     service_id = spec.id or spec.name
     return [

@@ -76,6 +76,17 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True, rename=go_name, gc
     """Fields with which Consul selects a namespace, partition or peer, in lower case. They are not stored."""
 
 
+def is_empty(record: Record | None) -> bool:
+    """Return whether a record is missing, or has only defaults, empty lists, empty maps and such records.
+
+    Programs in Go send these for the blocks that a user has left out, so rules test this instead of `is None`.
+    """
+    if record is None:
+        return True
+    pairs = zip(msgspec.structs.astuple(record), msgspec.structs.astuple(type(record)()), strict=True)
+    return all(is_empty(value) if isinstance(value, Record) else value in (default, [], {}) for value, default in pairs)
+
+
 def is_default_scope(kind: type, field: str, value: object) -> bool:
     """Return whether a field of a request only selects the default namespace, partition or peer, so that it can be ignored."""
     if not issubclass(kind, Record) or field not in kind.scope_fields:

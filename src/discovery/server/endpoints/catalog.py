@@ -29,6 +29,7 @@ from discovery.model.records import (
     NodeService,
     ServiceNode,
     Session,
+    is_empty,
     is_registered_by_agent,
     misuses_reserved_id,
 )
@@ -318,7 +319,9 @@ def _validate_register(store: StateStore, request: r.RegisterRequest, *, is_sync
     if not request.address and not request.skip_node_update:
         raise InvalidRequest("Must provide address if SkipNodeUpdate is not set")
     validate_node_id(request.id)
-    service = without_virtual_ips(validate_service(request.service)) if request.service is not None else None
+    given = request.service
+    # The test of the name only saves time.
+    service = without_virtual_ips(validate_service(given)) if given and (given.service or not is_empty(given)) else None
     # An agent has validated its services, and must be able to sync those that it has from an earlier release.
     if service is not None and not is_synced and (problem := find_new_mistake(store, request.node, service)):
         raise InvalidRequest(problem)

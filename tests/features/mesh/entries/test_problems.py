@@ -40,7 +40,11 @@ REFUSED: Final[list[tuple[list[Change], Change, str]]] = [
     ([], ("service-defaults", "web", PERMISSIVE), "AllowEnablingPermissiveMutualTLS"),
     ([], ("proxy-defaults", "global", PERMISSIVE), "AllowEnablingPermissiveMutualTLS"),
     ([], ("service-defaults", "*", {}), "name of one service"),
-    ([], ("service-defaults", "web", {"Destination": DESTINATION, "UpstreamConfig": {}}), "cannot be set together"),
+    (
+        [],
+        ("service-defaults", "web", {"Destination": DESTINATION, "UpstreamConfig": {"Overrides": [{"Name": "db"}]}}),
+        "cannot be set together",
+    ),
     ([], ("service-defaults", "web", {"Destination": {"Addresses": ["a..b"], "Port": 1}}), "not an IP address"),
     ([], ("mesh", "mesh", {"Meta": {"key": "v" * 513}}), "exceeds maximum length"),
     ([], ("proxy-defaults", "global", {"Config": {"protocol": ["http"]}}), "expected a text"),

@@ -4,7 +4,7 @@ import msgspec
 
 from discovery.model.config_entries import HeaderModifiers
 from discovery.model.naming import always, null
-from discovery.model.records import Record
+from discovery.model.records import Record, is_empty
 
 from .base import ConfigEntry, Part, require, require_choice
 from .defaults import PassiveHealthCheck, UpstreamLimits
@@ -22,7 +22,7 @@ class IngressService(UpstreamLimits, frozen=True, kw_only=True):
 
     def validate(self) -> None:
         require_choice(self, "partition", "default")
-        require(self.hosts or not (self.tls and self.tls.sds), "TLS.SDS requires Hosts")
+        require(self.hosts or is_empty(self.tls), "TLS.SDS requires Hosts")
 
 
 class IngressListener(Record, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.filters.syntax import Comparison, Expression, FilterError, Not, parse_filter
 from discovery.model.naming import match_names
 from discovery.model.patterns import InvalidPattern, PatternBudget
+from discovery.model.records import is_empty
 
 from . import api_gateway
 from .base import PROTOCOLS, NewerEntry, find_duplicate, require, validate_parts
@@ -64,11 +65,9 @@ def normalize_config_entry(
         entry = normalize(entry)
     validate_parts(entry)
     normalized: dict[str, Any] = msgspec.to_builtins(entry, enc_hook=str)
-    if kind == "service-defaults":
-        # Consul's agents add these fields, and so do our responses. Even an empty one changes the result of `find_protocol`,
-        # so it remains only in an entry that already has it.
-        for field in ("TransparentProxy", "EnvoyExtensions"):
-            if not normalized.get(field) and normalized.get(field) != (stored or {}).get(field):
+    if isinstance(entry, ServiceDefaults):
+        for field in _list_needless_fields(entry):
+            if normalized.get(field) != (stored or {}).get(field):
                 normalized.pop(field, None)
     try:
         check_entry(kind, normalized)
@@ -78,6 +77,18 @@ def normalize_config_entry(
     except ValueError as error:
         raise InvalidRequest(str(error)) from None
     return entry.name, normalized
+
+
+def _list_needless_fields(entry: ServiceDefaults) -> list[str]:
+    """Return the empty fields that only remain in an entry that already has them, because they can change `find_protocol`."""
+    # Consul's agents add the first two to each entry, and so do our responses.
+    empty = {
+        "TransparentProxy": is_empty(entry.transparent_proxy),
+        "EnvoyExtensions": not entry.envoy_extensions,
+        "UpstreamConfig": is_empty(entry.upstream_config) and not entry.protocol,
+        "RateLimits": is_empty(entry.rate_limits) and not entry.protocol,
+    }
+    return [field for field, is_needless in empty.items() if is_needless]
 
 
 def fill_defaults(entry: Any) -> Any:
@@ -250,7 +261,7 @@ def _normalize_ingress(entry: IngressGateway) -> IngressGateway:
     for listener in listeners:
         require(listener.port not in ports, f"port {listener.port} declared on two listeners")
         ports.add(listener.port)
-        _validate_listener(listener, tls=(listener.tls or entry.tls).enabled)
+        _validate_listener(listener, tls=entry.tls.enabled)
     return replace(entry, listeners=listeners if entry.listeners is not None else None)
 
 
@@ -266,7 +277,7 @@ def _validate_listener(listener: IngressListener, *, tls: bool) -> None:
         problem = f"Wildcard service name is only valid for protocol = 'http' {location}"
         require(service.name != WILDCARD or protocol != "tcp", problem)
         require(bool(service.name), f"Service name cannot be blank {location}")
-        if service.request_headers or service.response_headers:
+        if not (is_empty(service.request_headers) and is_empty(service.response_headers)):
             require(protocol != "tcp", f"Headers cannot be modified for the tcp protocol {location}")
         if service.hosts:
             problem = f"Associating hosts to a wildcard service is not supported {location}"

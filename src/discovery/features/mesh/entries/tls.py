@@ -4,6 +4,7 @@ from typing import Final
 
 from discovery.model.errors import InvalidRequest
 from discovery.model.naming import always
+from discovery.model.records import is_empty
 
 from .base import NewerEntry, Part, require, require_choice
 
@@ -38,7 +39,7 @@ class ServiceTLS(Part, frozen=True, kw_only=True):
     sds: SecretDiscovery | None = None
 
     def validate(self) -> None:
-        require(self.sds is None or self.sds.cert_resource, "SDS.CertResource is required")
+        require(is_empty(self) or (self.sds and self.sds.cert_resource), "SDS.CertResource is required")
 
 
 class FileSystemCertificate(NewerEntry, frozen=True, kw_only=True):

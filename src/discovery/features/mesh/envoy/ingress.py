@@ -32,7 +32,7 @@ def list_certificate_names(entry: Json, datacenter: str, dns_domains: Sequence[s
         return ()
     hosts = {host.partition(":")[0] for service in list_services(entry) for host in service.get("Hosts") or () if host.isascii()}
     wildcards = {name for domain in dns_domains for name in (f"*.ingress.{domain}", f"*.ingress.{datacenter}.{domain}")}
-    return tuple(sorted(wildcards | hosts))
+    return tuple(sorted(wildcards | (hosts - {"*"})))
 
 
 def build_ingress(inputs: IngressInputs) -> Resources:
