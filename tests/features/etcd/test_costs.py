@@ -1,6 +1,7 @@
 """Limits for the keys that transactions and revocations visit."""
 
 import asyncio
+import tracemalloc
 from collections.abc import Sequence
 from pathlib import Path
 from random import Random
@@ -40,7 +41,7 @@ def test_estimate_counts_the_keys_of_generated_ranges(seed: int) -> None:
         covers = [sum(start <= key < stop for start, stop in stops) for key in keys]
         nested = o.Txn(failure=[o.Range(*each) for each in bounds[4:8]], success=[o.DeleteRange(*each) for each in bounds[8:]])
         txn = o.Txn([o.Compare(start, range_end=end) for start, end in bounds[:4]], [nested, o.Put(b"a")])
-        expected = costs.Cost(sum(covers), sum(max(0, each - 4) for each in covers), max(covers), 1)
+        expected = costs.Cost(sum(covers), sum(max(0, each - 4) for each in covers), max(covers), 1, 1)
         assert costs.estimate(etcd_of(store), txn, None) == expected
 
 
@@ -98,3 +99,74 @@ def test_read_only_transaction_has_a_limit_too(client: Client) -> None:
     assert client.call("Txn", success=[nested] * 6).succeeded
     with pytest.raises(grpc.RpcError, match="2500 ranges of the txn request cover the same keys"):
         client.call("Txn", success=[nested] * 50)
+
+
+LARGE = b"x" * 2**20
+GET = o.Range(b"k")
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        GET,
+        o.Range(b"k", b"l"),
+        o.Range(b"k", b"l", limit=1),
+        o.Range(b"j", b"l", limit=1, sort_target=o.BY_VALUE),
+        o.Range(b"l", b"m", keys_only=True),
+        o.Range(b"old", revision=2),
+    ],
+)
+def test_transaction_may_not_repeat_many_bytes(read: o.Range) -> None:
+    store = Store()
+    store.write(o.Txn(success=[o.Put(b"j"), o.Put(b"k", LARGE), o.Put(b"l" + LARGE), o.Put(b"old", LARGE)]))
+    store.write(o.DeleteRange(b"old"))
+    etcd = etcd_of(store)
+    few, many = (o.Txn(success=[read] * count) for count in (60, 70))
+    assert costs.find_refusal(etcd, few, None, costs.estimate(etcd, few, None), costs.MAX_REPEATED_IN_READ) is None
+    refusal = costs.find_refusal(etcd, many, None, costs.estimate(etcd, many, None), costs.MAX_REPEATED_IN_READ)
+    assert refusal is not None
+    assert "70 reads of the txn request cover the same keys" in refusal.text
+
+
+async def test_leader_counts_the_bytes_of_puts_that_are_not_stored_yet(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        backend = await cluster.nodes[0].server.context.load_feature("etcd")
+        put, gets = o.Put(b"k", LARGE), o.Txn(success=[GET] * 100)
+        [same_txn] = await write(backend, o.Txn(success=[put, gets]))
+        (_, same_entry), [next_entry] = await asyncio.gather(write(backend, put, gets), write(backend, gets))
+        for result in (same_txn, same_entry, next_entry):
+            assert isinstance(result, o.Failure)
+            assert "100 reads of the txn request cover the same keys" in result.text
+
+
+def test_large_values_may_be_read_once_counted_and_paged() -> None:
+    store, keys = Store(), [b"k%03d" % number for number in range(80)]
+    for key in keys:
+        store.write(o.Put(key, LARGE))
+    etcd = etcd_of(store)
+    for txn in (
+        o.Txn(success=[o.Range(key) for key in keys], failure=[o.Range(b"k", b"l")] * 3),
+        o.Txn([EXISTS] * 100, [o.Range(b"k", b"l", count_only=True)] * 100),
+        o.Txn(success=[o.Range(key, b"l", limit=1) for key in keys[::8]]),
+    ):
+        assert costs.find_refusal(etcd, txn, None, costs.estimate(etcd, txn, None), costs.MAX_REPEATED_IN_WRITE) is None
+
+
+def test_condition_does_not_copy_a_large_value() -> None:
+    store = Store()
+    store.write(o.Put(b"k", LARGE))
+    tracemalloc.start()
+    try:
+        result = store.write(o.Txn([o.Compare(b"k", o.TARGET_VALUE, o.GREATER, value=b"xx")], [o.Put(b"a")]))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert isinstance(result, o.TxnResult)
+    assert result.succeeded
+    assert peak < len(LARGE) / 2
+
+
+def test_read_only_transaction_may_not_repeat_a_large_value(client: Client) -> None:
+    client.call("Put", key=b"costs-large", value=LARGE)
+    with pytest.raises(grpc.RpcError, match="100 reads of the txn request cover the same keys"):
+        client.call("Txn", success=[{"request_range": {"key": b"costs-large"}}] * 100)

@@ -113,7 +113,7 @@ class EtcdLeader:
         """Ids of the leases that each unfinished proposal revokes, or for which it stores a checkpoint."""
         self._costly_proposal = asyncio.Lock()
         """Lock by which the log has one proposal at a time that visits many keys, so that other writes wait only for that one."""
-        self._pending_puts = 0
+        self._pending_puts = self._pending_bytes = 0
 
     # --- Writes ---
 
@@ -143,7 +143,7 @@ class EtcdLeader:
         self, requests: Sequence[bytes], decoded: Sequence[o.Request], estimates: Sequence[costs.Cost], tracker_id: int
     ) -> list[o.Result]:
         """Propose the requests that are neither too costly nor lack disk space. Return the results of all."""
-        store, is_space_low, puts = self._get_store(), self._replica.space.is_low, 0
+        store, is_space_low, puts, put_bytes = self._get_store(), self._replica.space.is_low, 0, 0
         refusals: list[o.Failure | None] = []
         for each, cost in zip(decoded, estimates, strict=True):
             if is_space_low and needs_space(each.operation):
@@ -151,16 +151,19 @@ class EtcdLeader:
                     raise NoLeader
                 refusals.append(errors.NO_SPACE)
             else:
-                limit, pending = costs.MAX_REPEATED_IN_WRITE, self._pending_puts + puts
-                refusals.append(costs.find_refusal(store, each.operation, each.caller, cost, limit, pending))
-                puts += cost.puts
+                limit, pending = costs.MAX_REPEATED_IN_WRITE, (self._pending_puts + puts, self._pending_bytes + put_bytes)
+                refusals.append(costs.find_refusal(store, each.operation, each.caller, cost, limit, *pending))
+                if refusals[-1] is None:
+                    puts, put_bytes = puts + cost.puts, put_bytes + cost.put_bytes
         allowed = [each for each, refusal in zip(requests, refusals, strict=True) if refusal is None]
         revoked = {each.operation.id for each in decoded if type(each.operation) is o.LeaseRevoke}
         self._pending_puts += puts
+        self._pending_bytes += put_bytes
         try:
             results = iter(await self._propose(allowed, revoked, tracker_id) if allowed else ())
         finally:
             self._pending_puts -= puts
+            self._pending_bytes -= put_bytes
         return [next(results) if refusal is None else refusal for refusal in refusals]
 
     def _propose(self, requests: Sequence[bytes], lease_ids: set[int], tracker_id: int) -> asyncio.Future[list[Any]]:

@@ -20,6 +20,7 @@ _RUN_SIZE: Final = 128
 _RUNS_PER_STEP: Final = 16
 _VERSIONS_PER_STEP: Final = 4096
 _obsolete_at: Final = attrgetter("obsolete_at")
+_encoded: Final = attrgetter("encoded")
 
 
 class _Run:
@@ -131,6 +132,20 @@ class KeyIndex:
         for run in runs[:1] + runs[1:][-1:]:
             total += (len(run.keys) if stop is None else bisect_left(run.keys, stop)) - bisect_left(run.keys, start)
         return total
+
+    def measure_bytes(self, start: bytes, stop: bytes | None, *, reads_history: bool) -> tuple[int, int]:
+        """Return the encoded size of a range, and of its largest pair. With history, each key counts with its largest version."""
+        total = largest = 0
+        for run in self._runs[bisect_right(self._bounds, start) : self._find_last_run(stop) + 1]:
+            if not (run.existing or reads_history):
+                continue
+            places = slice(bisect_left(run.keys, start), None if stop is None else bisect_left(run.keys, stop))
+            sizes = [len(pair.encoded) if pair.version else 0 for pair in run.newest[places]]
+            for place, older in enumerate(run.older[places] if reads_history else ()):
+                if older:
+                    sizes[place] = max(sizes[place], max(map(len, map(_encoded, older))))
+            total, largest = total + sum(sizes), max(largest, max(sizes, default=0))
+        return total, largest
 
     def _find_last_run(self, stop: bytes | None) -> int:
         return len(self._bounds) if stop is None else bisect_left(self._bounds, stop)

@@ -79,6 +79,11 @@ def _needs_sort(request: o.Range) -> bool:
     return request.sort_target != o.BY_KEY or request.sort_order == o.SORT_DESCEND
 
 
+def sorts_by_bytes(request: o.Range) -> bool:
+    """Return whether a range is sorted by its keys or values, which can be large."""
+    return _needs_sort(request) and request.sort_target in (o.BY_KEY, o.BY_VALUE)
+
+
 def _has_filters(request: o.Range) -> bool:
     return request.min_mod_revision | request.max_mod_revision | request.min_create_revision | request.max_create_revision != 0
 

@@ -137,6 +137,8 @@ def _holds(compare: o.Compare, pair: Pair) -> bool:
     """Evaluate a condition for one key. As in etcd, an unknown relation holds, and an unknown target counts as equal."""
     relation = _RELATIONS.get(compare.result, lambda _actual, _expected: True)
     if compare.target == o.TARGET_VALUE:
-        return pair is not _MISSING and relation(pair.value, compare.value)
+        # One further byte decides each relation, so thousands of conditions need not copy a large value.
+        end = pair.value_start + min(pair.value_size, len(compare.value) + 1)
+        return pair is not _MISSING and relation(pair.encoded[pair.value_start : end], compare.value)
     read_number = _NUMBERS.get(compare.target)
     return relation(read_number(pair) if read_number else compare.number, compare.number)
