@@ -31,6 +31,11 @@ def load(upstreams: Sequence[tuple[str, int]], monkeypatch: pytest.MonkeyPatch) 
         started.append(overrides)
         return 1, reads.SizedChain(CHAIN, upstreams[int(overrides.datacenter)][1])
 
+    async def read_entries(index: int, _caller: object, kind: str) -> tuple[int, dict[str, object]]:
+        if index:
+            await asyncio.Event().wait()
+        return 1, {service: {} for service, size in upstreams if size > 1 and kind == "service-splitter"}
+
     async def scenario() -> list[int]:
         queries, caller = QuerySet({}), Mock()
         for _ in range(20):
@@ -46,6 +51,7 @@ def load(upstreams: Sequence[tuple[str, int]], monkeypatch: pytest.MonkeyPatch) 
         return opened
 
     monkeypatch.setattr(reads, "read_chain", read_chain)
+    monkeypatch.setattr(reads, "read_entries", read_entries)
     return simulate(scenario()), len(started)
 
 
@@ -55,6 +61,11 @@ def test_repeated_chain_is_read_only_while_it_fits(monkeypatch: pytest.MonkeyPat
 
 def test_reads_of_different_large_chains_stop(monkeypatch: pytest.MonkeyPatch) -> None:
     assert load([(f"s{number}", 2500) for number in range(300)], monkeypatch) == (list(range(4)), 64)
+
+
+def test_large_chains_do_not_close_services_without_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    upstreams = [(f"s{number}", 2500 if number < 100 else 1) for number in range(300)]
+    assert load(upstreams, monkeypatch) == ([*range(4), *range(100, 300)], 264)
 
 
 def test_small_chains_all_load(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,8 @@ from .queries import Query, QuerySet
 MAX_TARGETS: Final = 10_000
 """Limit for the targets beyond the first of each upstream. So large chains do not displace those with a single target."""
 _MAX_LOADING: Final = 64
+_CHAIN_KINDS: Final = ("service-router", "service-splitter", "service-resolver")
+"""Kinds of entries without which the chain of a service has a single target."""
 
 
 class TooManyTargets(ValueError):
@@ -52,14 +54,13 @@ class TargetBudget:
 
         While the chain must wait for others, return None or the query for which it waits, which has no value.
         """
-        if self._refused > MAX_TARGETS:
-            raise TooManyTargets
+        may_read = self._refused <= MAX_TARGETS or self._require_no_entries(service)
         first = self._first.get(fold(service))
         expected = first.value.size if first and first.value else 1
         if self._used + expected - 1 > MAX_TARGETS:
             raise TooManyTargets
         # A query that runs already must continue, or a new upstream would interrupt those after it.
-        must_wait = self._loading >= _MAX_LOADING or (first is not None and first.value is None)
+        must_wait = not may_read or self._loading >= _MAX_LOADING or (first is not None and first.value is None)
         if must_wait and not self._queries.is_running(reads.read_chain, self._caller, service, overrides):
             self.has_waiting = True
             return first if first and first.value is None else None
@@ -75,3 +76,13 @@ class TargetBudget:
             self._refused += size
             raise
         return query
+
+    def _require_no_entries(self, service: str) -> bool:
+        """Raise `TooManyTargets` if the chain of a service may be large. Return False while that is unknown.
+
+        So the large chains of one owner stop further costly reads, but do not close the plain services of others.
+        """
+        lists = [self._queries.watch(reads.read_entries, self._caller, kind) for kind in _CHAIN_KINDS]
+        if any(each.error if each.value is None else fold(service) in each.value for each in lists):
+            raise TooManyTargets
+        return all(each.value is not None for each in lists)
