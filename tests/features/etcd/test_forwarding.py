@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery.features.etcd.state import errors
+from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
@@ -41,7 +41,8 @@ async def test_follower_forwards_large_writes(tmp_path: Path, monkeypatch: pytes
         assert {type(result) for [result] in results} == {o.PutResult}
 
 
-async def test_forwarded_writes_return_pairs_without_copying_them(tmp_path: Path) -> None:
+async def test_forwarded_writes_return_pairs_without_copying_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(costs, "MAX_REPEATED_BYTES", 1 << 30)
     async with start_cluster(tmp_path, 2) as cluster:
         backend = await (await cluster.followers())[0].server.context.load_feature("etcd")
         await write(backend, o.Put(b"a", bytes(1 << 20)))
