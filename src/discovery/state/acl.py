@@ -7,7 +7,9 @@ Source of the order of the checks and of their errors: Consul 1.8.7.
 """
 
 import hashlib
+import weakref
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -94,7 +96,8 @@ class AccessControl:
         self.roles.list_objects = lambda key, row: [(NamedObject(ROLE, key, row.name), row)]
         self.auth_methods.list_objects = lambda key, row: [(NamedObject(AUTH_METHOD, key, row.name), row)]
         self.binding_rules.list_objects = lambda key, row: [(NamedObject(BINDING_RULE, key, row.id), row)]
-        self.tokens.observers.append(self._index_token)
+        # A reference cycle would keep the tables of a replaced or verified state in memory.
+        self.tokens.observers.append(partial(AccessControl._index_token, weakref.proxy(self)))
         self.policies.observers.append(self._make_name_observer(self._policy_ids))
         self.roles.observers.append(self._make_name_observer(self._role_ids))
 
@@ -115,12 +118,14 @@ class AccessControl:
             self.long_lived.pop(accessor, None)
 
     def _make_name_observer(self, ids: dict[str, str]) -> Callable[[str, Any, Any], None]:
+        owner = weakref.proxy(self)
+
         def update(row_id: str, old: AclPolicy | AclRole | None, new: AclPolicy | AclRole | None) -> None:
             if old is not None and ids.get(fold(old.name)) == row_id:
                 del ids[fold(old.name)]
             if new is not None:
                 ids[fold(new.name)] = row_id
-            self.version = object()
+            owner.version = object()
 
         return update
 

@@ -220,12 +220,12 @@ class SnapshotLoader:
         """Chunks of a restore that was unfinished when release 0.2.0 took the snapshot."""
         self.scopes: list[ScopeRow] = []
         """Description of the data that a partial snapshot replaces. The list is empty for a full snapshot."""
-        self._reader = SnapshotReader(schema, self._load_rows)
-        self._section_loaders: Final = self._make_section_loaders()
+        # A reference cycle would keep the database in memory. So the functions of the sections are not stored either.
+        self._reader = SnapshotReader(schema, partial(SnapshotLoader._load_rows, weakref.proxy(self)))
 
     def feed(self, chunk: bytes) -> Iterator[None]:
         """Load the next bytes of the snapshot, which may end anywhere, in steps. Raises `InvalidSnapshot`."""
-        return self._reader.feed(chunk)
+        yield from self._reader.feed(chunk)
 
     def finish(self) -> int:
         """Return the state index of the snapshot. Raises `InvalidSnapshot` if the snapshot is incomplete."""
@@ -236,8 +236,8 @@ class SnapshotLoader:
 
     def _load_rows(self, section: str, rows: list[Any]) -> None:
         try:
-            if section in self._section_loaders:
-                self._section_loaders[section](rows)
+            if load := self._make_section_loaders().get(section):
+                load(rows)
             else:
                 self._load_feature_rows(section, rows)
         except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
@@ -279,6 +279,12 @@ class SnapshotVerifier(SnapshotLoader):
         super().__init__(schema, Changes())
         self._last_names: dict[str, list[str]] = {}
         """Last key that was seen in each section whose rows must be sorted. The next batch of rows must continue after it."""
+
+    def release(self) -> Steps[None]:
+        """Free the rows that the reference cycles of the catalog and the KV store would keep until a full garbage collection."""
+        self.database.kv.owner = None
+        yield from self.database.release()
+        yield from self.database.sessions.table.release()
 
     def _make_section_loaders(self) -> Mapping[str, Callable[[list[Any]], None]]:
         return {

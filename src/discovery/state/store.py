@@ -605,6 +605,7 @@ def _verify_chunks(verifier: SnapshotVerifier, chunks: Iterable[bytes]) -> Itera
         yield chunk
     verifier.finish()
     _run_all(_resume_restore(verifier.database.schema, verifier.restore))
+    _run_all(verifier.release())
 
 
 def verify_backup(schema: Schema, state: Iterable[bytes], archive_bytes: int) -> list[set[str]]:

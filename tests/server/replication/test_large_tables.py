@@ -4,6 +4,7 @@ The rows are generated. The fixed logs have a row of each section (`test_fixed_l
 that row is enlarged to the limit of `model/sizes.py`, unless the store then refuses the row. Copies of it fill the table.
 """
 
+import gc
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -227,3 +228,18 @@ async def test_write_that_no_follower_could_receive_is_refused(tmp_path: Path) -
         with pytest.raises(TooLarge, match="can't be stored"):
             await leader.put("large", bytes(MAX_FRAME_BYTES))
         assert await leader.put("small")
+
+
+def test_verified_copy_is_freed_without_the_garbage_collector() -> None:
+    # A server verifies each of its snapshots, and full collections are rare. So the copies would add up.
+    for tables in list_samples():
+        data = encode_snapshot(load(tables))
+        row_types = {type(rows[0]) for rows in tables.values() if isinstance(rows[0], msgspec.Struct)}
+        gc.disable()
+        try:
+            gc.collect(0)  # Afterwards, the youngest generation has only new objects.
+            list(pass_verified(SCHEMA, [data]))
+            maps = [each for each in gc.get_referents(*gc.get_objects(0)) if type(each) is dict]
+            assert [row for each in maps for row in list(each.values()) if type(row) in row_types] == []
+        finally:
+            gc.enable()
