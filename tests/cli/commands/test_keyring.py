@@ -31,6 +31,15 @@ def test_rotation_replaces_the_key_unless_a_member_is_down(tmp_path: Path) -> No
         assert [list(pool["Keys"]) for pool in server.http("GET", PATH)] == [[key]] * 2
 
 
+def test_rotation_removes_more_keys_than_a_member_can_list(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1, flags=[f"-encrypt={OLD_KEY}"])) as cluster:
+        address = f"{cluster.agents[0].address}:{HTTP_PORT}"
+        for number in range(40):
+            assert run("keyring", f"-install={base64.b64encode(bytes([number]) * 32).decode()}", address=address).code == 0
+        key = json.loads(run("keyring", "rotate", "-format=json", address=address).out)["Key"]
+        assert [json.loads(file.read_text()) for file in tmp_path.rglob("*.keyring")] == [[key]] * 2
+
+
 @pytest.fixture
 def two_datacenters(fake_agent: FakeAgent) -> FakeAgent:
     fake_agent.set_response("GET /v1/agent/members", [{"Name": "a", "Status": 1, "Tags": {"dc": "dc1"}}])

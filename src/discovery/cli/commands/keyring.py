@@ -1,6 +1,7 @@
 """`keygen` and `keyring`: gossip encryption keys."""
 
 import base64
+from collections.abc import Iterator
 from typing import Any, Final
 
 from discovery.cli.action import Action
@@ -71,20 +72,32 @@ def _run(args: Arguments) -> int:
 def _rotate(args: Arguments) -> None:
     client, params, new_key = create_client(args), _build_relay_params(args), _create_key()
     with Progress("Rotating the key") as progress:
-        old_keys = _read_old_keys(client, params)
-        for action, key in (("install", new_key), ("use", new_key), *(("remove", key) for key in old_keys)):
+        for action, key in _plan_rotation(client, params, new_key):
             if not is_json(args):
                 progress.print(_PROGRESS_TEXTS[action])
             _run_rotation_step(client, action, key, params)
     print_result(args, f'All members use the new key. Set "encrypt" in their configuration to:\n{new_key}', {"Key": new_key})
 
 
-def _read_old_keys(client: Client, params: dict[str, str]) -> list[str]:
+def _plan_rotation(client: Client, params: dict[str, str], new_key: str) -> Iterator[tuple[str, str]]:
+    """Yield the action and the key of each step. The caller must run each step before it takes the next."""
+    keys, is_truncated = _read_keys(client, params, "Rotation not started")
+    yield from (("install", new_key), ("use", new_key), *(("remove", key) for key in keys))
+    # A member lists only the keys that fit into one packet. An attacker could hide a key behind many others.
+    while is_truncated:
+        keys, is_truncated = _read_keys(client, params, "Rotation stopped, and old keys may still be valid")
+        yield from (("remove", key) for key in keys if key != new_key)
+
+
+def _read_keys(client: Client, params: dict[str, str], failure: str) -> tuple[list[str], bool]:
+    """Return the installed keys, and whether a member has further ones. `failure` is the start of an error's text."""
     try:
-        return sorted({key for pool in client.get(_PATH, params).json() for key in pool["Keys"]})
+        pools = client.get(_PATH, params).json()
     except RequestError as error:
         advice = next((f"\n{text}" for cause, text in _START_ADVICE.items() if cause in error.problem), "")
-        raise CommandError(f"Rotation not started: {error}{advice}") from None
+        raise CommandError(f"{failure}: {error}{advice}") from None
+    is_truncated = any("truncated key list" in text for pool in pools for text in (pool.get("Messages") or {}).values())
+    return sorted({key for pool in pools for key in pool["Keys"]}), is_truncated
 
 
 def _run_rotation_step(client: Client, action: str, key: str, params: dict[str, str]) -> None:
