@@ -7,6 +7,7 @@ still the current one. Otherwise the request is repeated. All requests of the li
 import logging
 import math
 import os
+import posixpath
 import ssl
 import time
 from collections.abc import Mapping, Sequence
@@ -35,6 +36,11 @@ _REPLACEMENT_SECONDS: Final = 15.0
 _NO_RESPONSE: Final = (httpcore.NetworkError, httpcore.TimeoutException, httpcore.RemoteProtocolError, OSError)
 
 Params = Mapping[str, str | int] | Sequence[tuple[str, str | int]]
+
+
+def clean_path(path: str) -> str:
+    """Return `path` without doubled slashes and dot segments, which is where the agent redirects a read."""
+    return posixpath.normpath(path) + "/" * path.endswith("/")
 
 
 @dataclass(frozen=True)
@@ -139,6 +145,9 @@ class Connection:
                 # A blocking query has already waited.
                 query = [(name, value) for name, value in query if name not in ("index", "wait")]
         content, fields = response.content, {name.decode().lower(): value.decode("latin-1") for name, value in response.headers}
+        if (method, response.status) == ("GET", 301) and (cleaned := clean_path(path)) != path:
+            # Nothing exists under the literal name, such as the key `a//b`.
+            return await self.request(method, cleaned, params=query, timeout=timeout)
         if response.status >= 300 and (method, response.status) != ("GET", 404):
             raise self._create_error(response.status, content.decode(errors="replace").strip(), token)
         self._has_succeeded = True

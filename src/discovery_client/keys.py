@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar, overload
 
-from .connection import Connection, Response
+from .connection import Connection, Response, clean_path
 from .errors import ApiError, PermissionDenied, is_temporary
 from .runtime import Blocking, blocking, blocking_iterator, run
 from .watches import ErrorHandler, get_items, read, watch
@@ -185,7 +185,10 @@ def _to_folder(prefix: str) -> str:
 
 
 def _parse_settings(prefix: str, items: Sequence[Any]) -> dict[str, str]:
-    return {key.removeprefix(prefix): entry.text for key, entry in _parse_entries(items).items() if not key.endswith("/")}
+    entries = _parse_entries(items)
+    if not all(key.startswith(prefix) for key in entries):
+        prefix = clean_path(prefix)
+    return {key.removeprefix(prefix): entry.text for key, entry in entries.items() if not key.endswith("/")}
 
 
 def parse_entry(items: Sequence[Any]) -> Entry | None:

@@ -82,6 +82,16 @@ def test_command_sends_what_was_asked(line: str, first_request: str, fake_agent:
     assert fake_agent.request_lines == [first_request]
 
 
+@pytest.mark.parametrize(("program", "requests"), [("consul", ["DELETE /v1/kv/?recurse="]), ("discovery", [])])
+def test_only_the_name_consul_deletes_all_keys_without_an_argument(
+    program: str, requests: list[str], fake_agent: FakeAgent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.argv", [program])
+    fake_agent.set_response("DELETE /v1/kv/?recurse=", b"true", 200)
+    code, _, error = run_in_process("kv", "delete", "-recurse", address=fake_agent.address, variables={})
+    assert (fake_agent.request_lines, code == 0, 'use the prefix "/"' in error) == (requests, bool(requests), not requests)
+
+
 def test_rules_name_existing_flags() -> None:
     for action in (command for _, command in iterate_commands(load_schema) if isinstance(command, Action)):
         names = {ARGUMENTS, *(flag.name for flag in action.flags)}

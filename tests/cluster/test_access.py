@@ -132,7 +132,7 @@ def test_mistakes_get_400_through_every_agent(cluster: Cluster) -> None:
     mistakes: list[tuple[str, str, object]] = [
         ("GET", "catalog/nodes?filter=foo", None),
         ("GET", "acl/policy/x", None),
-        ("GET", "kv/a?stale=maybe", None),
+        ("GET", "health/service/a?passing=maybe", None),
         ("PUT", "session/create", {"Behavior": "Permission denied"}),
         ("PUT", "catalog/register", {"Node": "n"}),
         ("PUT", "session/create", {"Behavior": "No cluster leader"}),

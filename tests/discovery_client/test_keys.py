@@ -30,6 +30,7 @@ async def test_keys_are_written_read_listed_and_deleted(server: Server, name: st
     for other in (f"{name}/folder/", f"{name}/folder/b", f"{name}-other/c"):
         await finish(kv.put(other, b"1"))
     assert await finish(kv.get_settings(name)) == {"a b?#é": "", "folder/b": "1"}
+    assert await finish(kv.get_settings(f"{name}//folder")) == {"b": "1"}
     await finish(kv.delete(key))
     await finish(kv.delete(f"{name}/f", recurse=True))
     assert list(await finish(kv.list(name))) == [f"{name}-other/c"]

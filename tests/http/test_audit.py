@@ -9,6 +9,7 @@ import pytest
 from discovery.http.options import HttpOptions
 from discovery.model import methods
 from discovery.model.errors import DiscoveryError
+from discovery.model.redaction import hide_credentials
 
 from .conftest import ApiHarness
 from .identities import FakeIdentities
@@ -63,7 +64,30 @@ async def test_secret_is_hidden_in_a_path_that_is_redirected(audited: AuditedApi
 async def test_hiding_a_short_secret_does_not_multiply_the_length_of_a_path(audited: AuditedApi) -> None:
     rest = "z" * 1000
     await audited.api.get(f"/v1/acl//info/z/{rest}")
-    assert audited.payload()["request"]["endpoint"] == f"/v1/acl//info/<hidden>/{rest}"
+    assert audited.payload()["request"]["endpoint"] == "/v1/acl//info/<hidden>"
+
+
+@pytest.mark.parametrize(
+    ("rest", "logged"),
+    [
+        ("0123abcd-1111-2222-3333-444444444444", "0123abcd-<hidden>"),
+        ("0123abcd-1111-2222-3333-444444444444/clone", "0123abcd-<hidden>/clone"),
+        ("./x/y", "./<hidden>"),
+        ("self", "self"),
+    ],
+)
+async def test_id_of_a_token_is_shortened_in_all_logs(
+    audited: AuditedApi, caplog: pytest.LogCaptureFixture, rest: str, logged: str
+) -> None:
+    audited.api.delegate.replies[methods.ACL_TOKEN_READ] = DiscoveryError("x")
+    with caplog.at_level("DEBUG", "discovery.http.request_log"):
+        await audited.api.get(f"/v1/acl/token/{rest}")
+    assert audited.payload()["request"]["endpoint"] == f"/v1/acl/token/{logged}"
+    plain = "/v1/acl/token/" + logged.replace("<hidden>", "hidden")
+    assert repr(plain) in str(vars(caplog.records[-1]))
+    assert (
+        hide_credentials(f"GET /v1/acl/token/{rest} failed") == hide_credentials(f"GET {plain} failed") == f"GET {plain} failed"
+    )
 
 
 async def test_repeated_reads_are_recorded(audited: AuditedApi) -> None:

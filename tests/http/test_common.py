@@ -141,7 +141,7 @@ async def test_query_headers_are_converted(api: ApiHarness) -> None:
 
 async def test_pretty_indents_json(api: ApiHarness) -> None:
     assert (await api.get("/v1/status/peers?pretty=true")).text == '[\n    "127.0.0.1:8300"\n]\n'
-    assert (await api.get("/v1/status/peers?pretty=false")).text == '["127.0.0.1:8300"]'
+    assert (await api.get("/v1/status/peers")).text == '["127.0.0.1:8300"]'
     assert (await api.put("/v1/kv/a?pretty", b"x")).text == "true\n"
 
 

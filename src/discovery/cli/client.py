@@ -43,6 +43,7 @@ _NEXT_SERVER_SECONDS: Final = 3.0
 """Timeout for connecting to a server while there is still another server to try."""
 _CHANGES_AGENT: Final = re.compile(r"/v1/agent/(?!force-leave/)")
 """Paths whose writes change the agent that receives them. Such a request must not go to another server instead."""
+_API_TARGET: Final = re.compile(r"/v1/[!-~]*")
 _FORWARDED: Final = re.compile(r"\A(rpc error making call: )+")
 _CHUNK_BYTES: Final = 64 * 1024
 _PATH_SAFE: Final = "/$&+,:;=@"
@@ -203,7 +204,20 @@ class Client(NamedTuple):
 
     @contextlib.contextmanager
     def _send(self, method: str, target: str, body: object) -> Iterator["ResponseReader"]:
-        """Send a request over a new connection, and yield the response. Raise `OSError`."""
+        """Send a request, and yield the response. Raise `OSError`.
+
+        A read follows one redirect within the API. So for a missing key `a//b`, the response may have the key `a/b`.
+        """
+        with self._send_once(method, target, body) as response:
+            location = response.headers.get("location", "")
+            if method != "GET" or response.status != 301 or not _API_TARGET.fullmatch(location):
+                yield response
+                return
+        with self._send_once(method, location, body) as response:
+            yield response
+
+    @contextlib.contextmanager
+    def _send_once(self, method: str, target: str, body: object) -> Iterator["ResponseReader"]:
         encoded = _encode_body(body)
         length = len(encoded) if isinstance(encoded, bytes) else os.fstat(encoded.fileno()).st_size
         endpoint, connection = self._open(method, target)

@@ -12,15 +12,14 @@ import msgspec
 from discovery.acl.identity import Identity, TokenUnknown
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.go_text import clean_text
+from discovery.model.redaction import hide_secret_in_path
 from discovery.tasks import runtime
 
 from .request.context import ApiServices
 from .request.http_request import HttpRequest
 from .request.query_string import Params
-from .routes import clean_path, split_target
+from .routes import split_target
 
-_PATHS_WITH_SECRET: Final = ("/v1/acl/info/", "/v1/acl/destroy/", "/v1/acl/clone/")
-"""Paths that end with the secret of a token."""
 _SECRET_PARAMS: Final = ("token", "code")
 """Query parameters whose values are hidden in the audit log. `code` is the login code from an OpenID Connect provider."""
 _HIDDEN: Final = "<hidden>"
@@ -120,13 +119,7 @@ def _describe(identity: Identity) -> dict[str, str]:
 def _hide_secrets(target: str) -> str:
     """Return the path and the query string without tokens and codes."""
     path, query = split_target(target)
-    path = quote(unquote(path))
-    for prefix in _PATHS_WITH_SECRET:
-        if prefix in path:
-            path = path.partition(prefix)[0] + prefix + _HIDDEN
-        elif secret := clean_path(path).partition(prefix)[2].partition("/")[0]:
-            # The agent redirects a path such as `/v1/acl//info/SECRET` to its clean form, so a client may really use it.
-            path = path.replace(secret, _HIDDEN, 1)
+    path = hide_secret_in_path(quote(unquote(path)), _HIDDEN)
     # Requests with another separator or spelling are refused, but their secrets are real.
     pairs = parse_qsl(re.sub("(?i);(?=token=)", "&", query), keep_blank_values=True)
     hidden = urlencode([(name, _HIDDEN if name.lower() in _SECRET_PARAMS else value) for name, value in pairs], safe="<>")

@@ -25,7 +25,8 @@ class BrowserRequests:
     """Policy that decides which web pages may send write requests.
 
     Pages of the configured origins may write. So may this agent's own pages, if the browser reaches the agent by an IP address,
-    `localhost`, its node name, or a name in one of its DNS domains.
+    `localhost`, its node name, or a name in one of its DNS domains. Under any other name they need a valid token, which a foreign
+    page does not have.
     """
 
     def __init__(
@@ -36,8 +37,11 @@ class BrowserRequests:
         self._node_name = node_name.lower()
         self._domains = tuple("." + domain.lower().strip(".") for domain in (*dns_domains, "localhost") if domain.strip("."))
 
-    def find_refusal(self, headers: CIMultiDictProxy[str]) -> str | None:
-        """Return the error text if a browser sent a write with these headers for a foreign web page, else None."""
+    def find_refusal(self, headers: CIMultiDictProxy[str], *, has_token: bool = False) -> str | None:
+        """Return the error text if a browser sent a write with these headers for a foreign web page, else None.
+
+        `has_token` tells that a header has a valid token, which is neither the anonymous token nor the agent's default one.
+        """
         origin = headers.get("Origin", "").lower()
         if _ANY in self._allowed_origins or (origin and origin in self._allowed_origins):
             return None
@@ -47,10 +51,11 @@ class BrowserRequests:
                 f"Web pages of the origin {origin or 'in this request'} must not change data. "
                 "To allow it, add the origin to http_config.allowed_origins on this agent."
             )
-        if not self._is_own_name(_split_port(host)[0]):
+        if not (has_token and origin) and not self._is_own_name(_split_port(host)[0]):
             return (
                 f"Web pages must not change data through the host name {host}, which is not a name of this agent. "
-                "Use its IP address, or add the origin of the page to http_config.allowed_origins on this agent."
+                "Send a valid ACL token, use the IP address of the agent, or add the origin of the page to "
+                "http_config.allowed_origins on this agent."
             )
         return None
 

@@ -4,12 +4,11 @@ Lines contain neither query strings nor bodies, which may contain secrets.
 """
 
 import logging
-import posixpath
 from functools import partial
 from typing import Final
 from urllib.parse import unquote
 
-from discovery.model.redaction import hide_credentials
+from discovery.model.redaction import hide_secret_in_path
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.delays import ReportSlowRequest, RequestKind, SlowRequest
@@ -72,8 +71,5 @@ def read_status(response: bytes) -> int:
 
 
 def _describe(method: str, target: str, client: str) -> dict[str, object]:
-    path = unquote(split_target(target)[0][:_MAX_TEXT_LENGTH])
-    if "//" in path or "/." in path:
-        # The log finds a secret only in the clean form of a path, and a password only in the original form of a URL.
-        path = posixpath.normpath(hide_credentials(path))
+    path = hide_secret_in_path(unquote(split_target(target)[0][:_MAX_TEXT_LENGTH]))
     return {"method": method, "path": path, "client": client}

@@ -1,7 +1,8 @@
 """Route: a path with its handlers and its access rule. Each module with handlers lists its routes in `ROUTES`.
 
 The path of a route that ends in `/` matches all paths below it. Paths are decoded before they are matched, so `kv/a%2Fb` is the
-key `a/b`. What follows the path of the route is a name, and is never cleaned: `kv/a//b` is the key `a//b`.
+key `a/b`. What follows the path of the route is a name, and is first taken literally: `kv/a//b` is the key `a//b`. If no object has
+that name, a read is redirected to the clean path, as in Consul. A write is never redirected.
 """
 
 import posixpath
@@ -51,6 +52,11 @@ class Route(msgspec.Struct, frozen=True):
     """Whether a request that names a namespace fails, as in Consul's open-source edition. Other routes ignore the parameter."""
     streams: bool = False
     """Whether a handler of this route receives the body or sends the response in parts. Routes of features must not set this."""
+    needs_clean_path: bool = False
+    """Whether a name is never taken literally if it has doubled slashes or dot segments.
+
+    Set this if the handlers succeed for any name, so that their replies do not tell whether an object exists.
+    """
     lists: tuple[str, ...] = ()
     """Query parameters that may be repeated with different values at this route, although other routes refuse such a repetition.
     """

@@ -7,23 +7,32 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 from msgspec.structs import replace
 
+from discovery.acl.identity import TokenUnknown
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse, Response
 from discovery.http.fastpath.cached_queries import FastPath, RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
-from discovery.http.openapi.operation import find_operation
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import BAD_ESCAPE
 from discovery.http.response.errors import error_reply, internal_error_reply, text_reply
-from discovery.http.response.reply import Reply, compress_in_thread, date_header, encode_response, header, is_compressed_in_thread
+from discovery.http.response.reply import (
+    JSON,
+    Reply,
+    compress_in_thread,
+    date_header,
+    encode_response,
+    header,
+    is_compressed_in_thread,
+)
 from discovery.http.routes import Handler
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, DirectKeys, RequestLimit
@@ -40,6 +49,7 @@ from .browser_requests import BrowserRequests
 from .fastpath.key_requests import KeyRequests
 from .guard import SAFE_METHODS, RequestGuard
 from .options import HttpOptions
+from .parameter_rules import check_parameters
 from .request.parser import create_get_request
 from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
@@ -55,7 +65,7 @@ _STOP_TIMEOUT_SECONDS: Final = 3.0
 """Time that requests in progress have to finish when the server stops."""
 _INDEX_HEADER: Final = re.compile(rb"X-Consul-Index: (\d+)")
 _AGENT_SERVICE: Final = "/v1/agent/service/"
-_CONDITIONS: Final = frozenset({"cas", "acquire", "release"})
+_EMPTY_RESULT: Final = re.compile(rb'(\[\]|\{\}|null|\{\s*"Node":\s*null,[^{]*\})\s*')
 _UNQUOTED: Final = "/$&+,:;=@!*'()~"
 
 FoundRoute = tuple[Route, str, str, str]
@@ -197,12 +207,17 @@ class HttpServer:
 
         The request needs no listener, but its token needs the usual permissions. Its route must not stream.
         """
-        request = create_get_request(f"{quote(path)}?{query}")
-        reply = await self._process(request, None)
-        assert isinstance(reply, Reply)
+        reply = await self._get(path, query)
+        if reply.status == 301:
+            reply = await self._get(self._clean(path), query)
         index = _INDEX_HEADER.search(reply.headers)
         body = await asyncio.to_thread(b"".join, reply.parts) if reply.parts else reply.body
         return reply.status, int(index[1]) if index else 0, body
+
+    async def _get(self, path: str, query: str) -> Reply:
+        reply = await self._process(create_get_request(f"{quote(path)}?{query}"), None)
+        assert isinstance(reply, Reply)
+        return reply
 
     def _respond(self, request: HttpRequest) -> Awaitable[Response] | None:
         """Return an awaitable for the response to `request`.
@@ -267,6 +282,8 @@ class HttpServer:
 
         `found` is the result of `_find_route`, or None if the route still has to be found.
         """
+        if request.head.is_from_browser and request.method not in SAFE_METHODS:
+            found = await self._refuse_foreign_page(request) or found
         while found is None:
             try:
                 found = self._find_route(request)
@@ -284,14 +301,17 @@ class HttpServer:
         if handler is None:
             return self._record(_reply_without_handler(route, request.method), request, route, None, started)
         try:
-            context = RequestContext(self.api, request, path, subpath, query, route.lists)
+            context = RequestContext(self.api, request, path, subpath, query, route.lists, is_added=bool(route.originals))
             if route.refuses_namespace and (query or request.head.namespace):
                 context.refuse_namespace()
-            if query and request.method not in SAFE_METHODS:
-                _refuse_unknown_conditions(context, handler)
-            if self.api.identities.enabled:
-                await route.rule(context)
-            reply = await (self._wait(route, handler, context) if query and _is_blocking(route, context) else handler(context))
+            if query and request.method != "OPTIONS" and route.path != self._home:
+                check_parameters(context, handler)
+            if subpath and _is_unclean(path):
+                reply = await self._call_with_unclean_path(route, handler, context, query)
+            else:
+                reply = await self._call(route, handler, context)
+            if context.ignored:
+                context.warn(f"The parameter ?{name} has no effect on this request. Remove it." for name in context.ignored)
             if context.warnings and isinstance(reply, Reply):
                 # Requests share some replies, such as `DONE`.
                 reply = replace(reply, headers=reply.headers + warning_headers(context.warnings))
@@ -312,6 +332,88 @@ class HttpServer:
             # The status was sent already. Only a closed connection tells the client that the response is incomplete.
             raise ConnectionAbortedError(f"{path} failed after the start of its response")
         return self._record(reply, request, route, context, started)
+
+    async def _refuse_foreign_page(self, request: HttpRequest) -> Reply | None:
+        """Return the refusal of a write that a browser has sent for a foreign web page, else None."""
+        text = self._browser_requests.find_refusal(request.headers)
+        if text is None:
+            return None
+        secret = request.head.token
+        is_own_token = secret not in ("", self.api.access.tokens.default)
+        if is_own_token and self._browser_requests.find_refusal(request.headers, has_token=True) is None:
+            try:
+                identity = await self.api.identities.resolve(secret)
+            except TokenUnknown:
+                return text_reply(403, text)
+            except DiscoveryError as error:
+                return error_reply(error, with_meta=False)
+            if identity.known_accessor and not identity.is_anonymous:
+                return None
+        return text_reply(403, text)
+
+    async def _call(self, route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:
+        if self.api.identities.enabled:
+            await route.rule(context)
+        is_blocking = context.params and _is_blocking(route, context)
+        return await (self._wait(route, handler, context) if is_blocking else handler(context))
+
+    async def _call_with_unclean_path(
+        self, route: Route, handler: Handler, context: RequestContext, query: str
+    ) -> Reply | StreamResponse:
+        """Call the handler for a name with doubled slashes or dot segments, unless the client probably means the clean path.
+
+        Consul redirects all such requests. Here, a read is redirected if it finds nothing under the literal name.
+        """
+        redirect = _redirect(self._clean(context.path), query, context.method)
+        if route.needs_clean_path:
+            return redirect
+        if context.method != "GET":
+            is_misdirected = context.method not in SAFE_METHODS and await self._means_clean_path(route, context)
+            return redirect if is_misdirected else await self._call(route, handler, context)
+        # The first call must not wait. It gets its own context, because a handler may change that.
+        probe = RequestContext(self.api, context.request, context.path, context.subpath, query, route.lists)
+        probe.params = copy(context.params)
+        for name in ("index", "hash", "filter"):
+            probe.params.pop(name, None)
+        try:
+            reply = await self._call(route, handler, probe)
+        except DiscoveryError as error:
+            reply = error_reply(error, with_meta=False)
+        if isinstance(reply, Reply) and not _has_result(reply) and not _is_temporary(reply.status):
+            return redirect
+        reply = await self._call(route, handler, context)
+        # After a deletion, the cache would answer instead of the redirect.
+        return replace(reply, cache_policy=None) if isinstance(reply, Reply) else reply
+
+    async def _means_clean_path(self, route: Route, context: RequestContext) -> bool:
+        """Return whether a write names a missing object, while one exists at the clean path. Raises `DiscoveryError`.
+
+        Routes that cannot be read report an unknown name themselves.
+        """
+        if "GET" not in route.methods:
+            return False
+        cleaned, params = self._clean(context.path), {"dc": context.datacenter, "token": context.token}
+        query = urlencode(params | ({"keys": "", "separator": "/"} if "recurse" in context.params else {}))
+
+        async def exists(path: str) -> bool:
+            reply = await self._get(path, query)
+            if _is_temporary(reply.status):
+                raise DiscoveryError(reply.body.decode(errors="replace"), status=reply.status)
+            return _has_result(reply)
+
+        if await exists(context.path):
+            return False
+        context.warn([f"The name is taken literally, and is not the same as in {cleaned}. If you mean that path, use it."])
+        return not cleaned.startswith(route.path) or await exists(cleaned)
+
+    def _clean(self, path: str) -> str:
+        """Return the path to which a read of `path` is redirected."""
+        cleaned = clean_path(path)
+        # The routes of a feature that is not loaded yet add the slash by another redirect.
+        with suppress(NotLoaded):
+            if self._router.lacks_slash(cleaned):
+                return cleaned + "/"
+        return cleaned
 
     async def _wait(self, route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:
         """Run the handler of a blocking query.
@@ -370,10 +472,6 @@ class HttpServer:
 
     def _find_route(self, request: HttpRequest) -> FoundRoute | Reply:
         """Return the route of `request`, or the reply of a refusal or redirect. Raises `NotLoaded`."""
-        if request.head.is_from_browser and request.method not in SAFE_METHODS:
-            text = self._browser_requests.find_refusal(request.headers)
-            if text is not None:
-                return text_reply(403, text)
         raw_path, query = split_target(request.target)
         path = raw_path
         if "%" in raw_path:
@@ -385,7 +483,7 @@ class HttpServer:
             path = decoded if decoded.startswith("/") else "/" + decoded
         found = self._find_api_route(path, request.method)
         if found is None:
-            # Names in the API are taken literally. Other paths are those of files, which must stay in their folder.
+            # Names in the API are first taken literally. Other paths are those of files, which must stay in their folder.
             if "\0" in path:
                 return Reply(400)
             if path.startswith("/") and (cleaned := clean_path(path)) != path:
@@ -437,11 +535,17 @@ def _classify(context: RequestContext) -> RequestKind:
     return "other" if "stale" in context.params else "read"
 
 
-def _refuse_unknown_conditions(context: RequestContext, handler: Handler) -> None:
-    """Raise `InvalidRequest` if a write has `?cas`, `?acquire` or `?release`, but `handler` would ignore that parameter."""
-    for name in context.params.keys() & _CONDITIONS:
-        if name not in find_operation(handler).params:
-            raise InvalidRequest(f"This request does not support the condition ?{name}, and was not executed")
+def _is_unclean(path: str) -> bool:
+    return ("//" in path or "/." in path) and clean_path(path) != path
+
+
+def _has_result(reply: Reply) -> bool:
+    """Return whether a read has found something. The value of a key counts even if it looks like an empty result."""
+    return reply.status == 200 and not (reply.content_type == JSON and _EMPTY_RESULT.fullmatch(reply.body))
+
+
+def _is_temporary(status: int) -> bool:
+    return status == 429 or status >= 500
 
 
 def _is_blocking(route: Route, context: RequestContext) -> bool:

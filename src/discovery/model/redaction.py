@@ -11,8 +11,11 @@ HIDDEN: Final = "hidden"
 _MIN_SECRET_LENGTH: Final = 8
 """Minimum length of secrets that are searched for in texts. Shorter ones may be part of ordinary words."""
 _PASSWORD_IN_URL: Final = re.compile(r"(://[^/\s:@?#]*:)[^/\s?#]+(?=@)")
-_SECRET_IN_PATH: Final = re.compile(r"(/v1/acl/(?:info|clone|destroy)/)[^/\s?\"']+")
-"""Paths of the old endpoints for tokens, which contain their secrets."""
+_API_PATH: Final = re.compile(r"/v1/[^\s?\"']+")
+_TOKEN_ROUTES: Final = frozenset(("v1", "acl", name) for name in ("info", "clone", "destroy", "token"))
+"""Segments that precede the ID of a token in a path. The old endpoints take the secret, and `token` takes the accessor."""
+_NOT_SECRET: Final = re.compile(r"(?:self|ACCESSOR)\W*")
+_UUID_START: Final = re.compile(r"[0-9a-fA-F]{8}-")
 _ASSIGNED: Final = re.compile(
     r"((?:token|secret\w{0,40}|password|passwd|credentials?|access_key\w{0,40}|api_?key|private_key)=b?[\"']?)[^\s\"'&,;)\]}]+",
     re.IGNORECASE,
@@ -38,10 +41,34 @@ def has_private_key(value: object) -> bool:
     return "PRIVATE KEY-----" in str(value)
 
 
+def hide_secret_in_path(path: str, hidden: str = HIDDEN) -> str:
+    """Return a decoded path of the API with `hidden` instead of the ID of a token, also with doubled slashes or dot segments.
+
+    Users confuse the two IDs of a token, so an accessor is hidden too. Its first eight digits remain, to identify the token.
+    """
+    if "acl" not in path:
+        return path
+    segments, parents = path.split("/"), list[str]()
+    for position, segment in enumerate(segments):
+        if segment == "..":
+            del parents[-1:]
+        elif segment not in ("", "."):
+            if tuple(parents[-3:]) in _TOKEN_ROUTES:
+                rest = "/".join(segments[position:])
+                if parents[-1] == "token":
+                    if _NOT_SECRET.fullmatch(rest):
+                        return path
+                    start = _UUID_START.match(rest)
+                    hidden = (start[0] if start else "") + hidden + ("/clone" if rest.endswith("/clone") else "")
+                return "/".join([*segments[:position], hidden])
+            parents.append(segment)
+    return path
+
+
 def hide_credentials(text: str) -> str:
     """Return `text` without passwords in URLs, private keys, values of `token=` and similar names, and authorization headers."""
     text = _PASSWORD_IN_URL.sub(r"\1***", text)
-    text = _SECRET_IN_PATH.sub(rf"\1{HIDDEN}", text)
+    text = _API_PATH.sub(lambda path: hide_secret_in_path(path[0]), text)
     text = _ASSIGNED.sub(rf"\1{HIDDEN}", text)
     if has_private_key(text):
         text = _PRIVATE_KEY.sub(rf"\1{HIDDEN}", text)

@@ -24,7 +24,7 @@ async def test_agent_self_has_consul_fields_in_order(api: ApiHarness) -> None:
     assert reply["Config"]["Datacenter"] == "dc1"
 
 
-@pytest.mark.parametrize(("query", "count"), [("", 1), ("?wan=false", 1), ("?wan", None), ("?wan=1", None)])
+@pytest.mark.parametrize(("query", "count"), [("", 1), ("?wan=false", None), ("?wan", 1), ("?wan=1", None)])
 async def test_members_returns_lan_or_wan_pool(api: ApiHarness, query: str, count: int | None) -> None:
     reply = (await api.get(f"/v1/agent/members{query}")).json()
     assert reply is None if count is None else len(reply) == count
@@ -140,7 +140,7 @@ async def test_register_service_accepts_snake_case_fields(api: ApiHarness) -> No
     assert api.services.calls == [("add_service", spec, False)]
 
 
-@pytest.mark.parametrize(("query", "replace"), [("", True), ("=true", True), ("=1", True), ("=false", False)])
+@pytest.mark.parametrize(("query", "replace"), [("", True), ("=true", True), ("=1", False), ("=false", False)])
 async def test_register_service_parses_replace_existing_checks(api: ApiHarness, query: str, replace: bool) -> None:
     await api.put(f"/v1/agent/service/register?replace-existing-checks{query}", {"Name": "w"})
     assert api.services.calls[-1][2] is replace

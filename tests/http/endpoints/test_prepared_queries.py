@@ -52,11 +52,11 @@ async def test_execute_query_parses_its_parameters(api: ApiHarness) -> None:
     request = api.delegate.last_request
     assert (request.query_id_or_name, request.limit, request.connect, request.source.ip) == ("a/b", 2, True, "10.1.1.1")
     assert request.agent.node == "node1"
-    for value, expected in (("", True), ("=", True), ("=0", False), ("=T", True)):
+    for value, expected in (("", False), ("=", False), ("=0", False), ("=T", True)):
         await api.get(f"/v1/query/q/execute?connect{value}")
         assert api.delegate.last_request.connect is expected
     bad = await api.get("/v1/query/q/execute?connect=x")
-    assert (bad.status, bad.text) == (400, 'Invalid value for ?connect: "x", expected true, false or no value')
+    assert (bad.status, bad.text) == (400, 'Invalid value for ?connect: "x", expected true or false')
     bad = await api.get("/v1/query/q/execute?limit=x")
     assert (bad.status, bad.text) == (400, 'Bad limit: strconv.Atoi: parsing "x": invalid syntax')
 

@@ -14,12 +14,25 @@ def test_flags_are_the_documented_ones() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(FLAGS))
-def test_flag_is_on_off_or_refused(name: str) -> None:
-    assert all(name in Params(name + value) for value in ("", "=", "=1", "=true", "=True", f"=1&{name}"))
+def test_flag_of_a_write_is_on_or_off(name: str) -> None:
+    assert name in Params(f"{name}=true&{name}=true")
     assert not any(name in Params(name + value) for value in ("=0", "=false", "=False", "=%66alse"))
-    for value in ("=no", "=2", f"=false&{name}", f"&{name}=0"):
-        with pytest.raises(InvalidRequest, match=name):
-            Params(name + value)
+    with pytest.raises(InvalidRequest, match=name):
+        Params(f"{name}=false&{name}=true")
+
+
+@pytest.mark.parametrize(
+    ("names", "on", "off"),
+    [
+        ("expanded global keys logjson merge-central-config pretty raw recurse", ["", "1", "false", "0", "None"], []),
+        ("stale consistent cached leader", ["", "1", "None"], ["false", "0"]),
+        ("connect local-only pem", ["1", "true"], ["", "false"]),
+        ("replace-existing-checks", ["", "true"], ["1", "True", "None"]),
+    ],
+)
+def test_flag_of_a_read_has_the_meaning_that_programs_expect(names: str, on: list[str], off: list[str]) -> None:
+    for name in names.split():
+        assert [value for value in on + off if name in Params(f"{name}={value}", is_read=True)] == on
 
 
 @pytest.mark.parametrize(
@@ -27,10 +40,7 @@ def test_flag_is_on_off_or_refused(name: str) -> None:
     [
         ("single?recurse=false", "delete", "single"),
         ("single?recurse=0&cas=4", "delete-cas", "single"),
-        ("/?recurse", "delete-tree", "/"),
-        ("%2F?recurse", "delete-tree", "/"),
-        ("a/..?recurse", "delete-tree", "a/.."),
-        ("a//b%09", "delete", "a//b\t"),
+        ("a/b%09", "delete", "a/b\t"),
     ],
 )
 async def test_delete_affects_the_named_key(api: ApiHarness, target: str, operation: str, key: str) -> None:
@@ -53,12 +63,13 @@ async def test_delete_affects_the_named_key(api: ApiHarness, target: str, operat
         "DELETE /v1/kv/a?release=",
         "DELETE /v1/query/a?cas=1",
         "PUT /v1/kv/a?release=",
-        "PUT /v1/kv//a",
-        "PUT /v1/kv/a/../b",
         "PUT /v1/agent/check/deregister",
         "GET /v1/kv/a?index=1&wait=-1s",
         "GET /v1/kv/a?index=\u00b2",
-        "GET /v1/kv/a?stale=maybe",
+        "GET /v1/health/service/a?passing=maybe",
+        "DELETE /v1/kv/a?recurse=None",
+        "PUT /v1/event/fire//a",
+        "PUT /v1/session/destroy/./a",
     ],
 )
 async def test_unclear_request_gets_400_and_is_not_executed(api: ApiHarness, line: str) -> None:

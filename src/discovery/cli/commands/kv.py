@@ -13,7 +13,7 @@ from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.escaping import escape_controls
-from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, JSON_FORMAT, is_json, print_json, print_result, write_bytes
 from discovery.cli.terminal import Progress
 from discovery.cli.values import parse_json, read_value, require_arguments
@@ -160,11 +160,17 @@ def _build_cas_params(args: Arguments) -> dict[str, str | bool | int]:
 
 
 def _delete(args: Arguments) -> None:
-    require_arguments(1, args.positional, _MISSING_KEY)
-    key = args.positional[0].removeprefix("/")
+    positional = args.positional
+    if not positional and args.flag("recurse"):
+        # Scripts for Consul empty the store in this way. But an unset variable gives no argument either.
+        if program_name() != "consul":
+            raise CommandError(f'{_MISSING_KEY}. To delete all keys, use the prefix "/".')
+        positional = ("/",)
+    require_arguments(1, positional, _MISSING_KEY)
+    key = positional[0].removeprefix("/")
     if not key and not args.flag("recurse"):
         raise CommandError(_MISSING_KEY)
-    if not args.positional[0]:
+    if not positional[0]:
         raise CommandError('Error! The prefix is empty. To delete all keys, use the prefix "/".')
     params = _build_cas_params(args)
     if args.flag("recurse") and args.flag("cas"):

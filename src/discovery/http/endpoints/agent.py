@@ -215,9 +215,16 @@ async def stream_logs(context: RequestContext) -> StreamResponse:
     return response
 
 
+def _selects_wan(context: RequestContext) -> bool:
+    """Return whether `?wan` has a value. As in Consul, only `force-leave` accepts the flag without one."""
+    if "wan" in context.params and not context.params.get("wan"):
+        context.warn(["The flag ?wan is off without a value. To turn it on, send ?wan=true."])
+    return bool(context.params.get("wan"))
+
+
 @documented("Lists the members of the gossip pool.", params=("pretty", "wan", "segment", "filter"), reply=list[MemberInfo] | None)
 async def list_members(context: RequestContext) -> Reply:
-    segment, wan = context.params.get("segment"), "wan" in context.params
+    segment, wan = context.params.get("segment"), _selects_wan(context)
     if segment not in ("", _ALL_SEGMENTS):
         if wan:
             raise InvalidRequest("Cannot provide a segment with wan=true")
@@ -233,7 +240,7 @@ async def list_members(context: RequestContext) -> Reply:
 
 @documented("Joins the gossip pool of another agent.", subpath="{address}", params=("wan",))
 async def join(context: RequestContext) -> Reply:
-    await context.api.agent.join(context.subpath, wan="wan" in context.params)
+    await context.api.agent.join(context.subpath, wan=_selects_wan(context))
     return DONE
 
 

@@ -54,6 +54,8 @@ async def read(context: RequestContext) -> Reply:
     params = context.params
     if "keys" in params:
         return await _list_keys(context)
+    if params.get("separator"):
+        context.ignored.append("separator")
     request = KeyRequest(key=context.subpath, **context.query_options())
     if "recurse" in params:
         return await _list_entries(context, request)

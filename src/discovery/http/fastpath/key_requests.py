@@ -393,6 +393,8 @@ class KeyRequests:
             context = self._create_context(request)
         except (MalformedRequest, DiscoveryError):
             return None
+        if context.params.unclear_flags:
+            return None
         stale, consistent, raw = (name in context.params for name in ("stale", "consistent", "raw"))
         if not self._is_suitable(request) or context.datacenter != self._datacenter or (stale and consistent):
             return None

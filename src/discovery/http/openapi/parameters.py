@@ -16,8 +16,9 @@ def _parameter(schema: dict[str, Any], description: str) -> dict[str, Any]:
     return {"schema": schema, "description": description}
 
 
-def _flag(description: str) -> dict[str, Any]:
-    return {"schema": _FLAG, "description": f"{description} On without a value.", "allowEmptyValue": True}
+def _flag(description: str, *, needs_value: bool = False) -> dict[str, Any]:
+    usage = "Turn it on with `true`." if needs_value else "On without a value."
+    return {"schema": _FLAG, "description": f"{description} {usage}", "allowEmptyValue": True}
 
 
 PARAMETERS: Final[dict[str, dict[str, Any]]] = {
@@ -31,7 +32,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "cached": _flag("Accept a reply from the agent's cache."),
     "cas": _parameter(_UINT64, "Apply the change only if the modify index has this value. 0: only if the entry does not exist."),
     "compile-dc": _parameter(_TEXT, "Datacenter from which the discovery chain is evaluated."),
-    "connect": _flag("Return only instances that support the service mesh."),
+    "connect": _flag("Return only instances that support the service mesh.", needs_value=True),
     "consistent": _flag("Let the leader confirm its leadership before it replies."),
     "cursor": _parameter(_TEXT, "Cursor of the previous page."),
     "dc": _parameter(_TEXT, "Datacenter to query. Default: the datacenter of the agent."),
@@ -56,7 +57,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "leader": _flag("Let the leader reply. This is the default, unless `discovery_max_stale` is configured."),
     "lease": _parameter(_TEXT, "ID of a lease of etcd, in hexadecimal."),
     "limit": _parameter(_INTEGER, "Maximum number of results."),
-    "local-only": _flag("Use only the LAN pool of this datacenter."),
+    "local-only": _flag("Use only the LAN pool of this datacenter.", needs_value=True),
     "logjson": _flag("Return the lines as JSON."),
     "loglevel": _parameter(
         {"type": "string", "enum": ["trace", "debug", "info", "warn", "err", "error"]}, "Lowest level of the lines to return."
@@ -76,7 +77,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "note": _parameter(_TEXT, "Output of the check."),
     "optional": _flag("Reply with an empty page instead of an error if no history is available."),
     "passing": _flag("Return only instances whose checks are all passing."),
-    "pem": _flag("Return the certificates as text in PEM."),
+    "pem": _flag("Return the certificates as text in PEM.", needs_value=True),
     "policy": _parameter(_TEXT, "ID of a policy."),
     "prefix": _parameter(_TEXT, "Prefix of the keys."),
     "pretty": _flag("Indent the JSON."),
@@ -109,6 +110,6 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "token": _parameter(_TEXT, "ACL token. The header `X-Consul-Token` is safer."),
     "until": _parameter(_TIME, "End of the period: a time, or an age."),
     "wait": _parameter(_DURATION, "Maximum time to wait for a change. Default: 5m, maximum: 10m."),
-    "wan": _flag("Use the WAN pool."),
+    "wan": _flag("Use the WAN pool.", needs_value=True),
     "with-start": _flag("Add the rows with the state at the start of the period."),
 }

@@ -8,6 +8,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from discovery.acl.identity import Identity, PermissionDenied
@@ -28,12 +29,14 @@ from discovery.model.authors import name_receiver
 from discovery.model.delegate import Delegate, SharedResult, WatchedReply
 from discovery.model.errors import DiscoveryError, InvalidRequest, TooLarge
 from discovery.model.feature import Schema
+from discovery.model.filters.syntax import FilterError
 from discovery.model.go_text import clean_text, go_quote
 from discovery.model.methods import Method, Request
 from discovery.model.methods import Reply as ReplyT
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.tasks import Pauses, find_long_lists, runtime
 from discovery.tasks.response_memory import LimitReached, response_share
+from discovery.transport.filtering import apply_filter
 
 from .http_request import HttpRequest
 from .json_body import DecodeError, Decoder, UnknownField, find_dropped_fields, parse_json, run_decoder
@@ -121,13 +124,22 @@ class RequestContext:
     """
 
     __slots__ = (
-        "api", "long_replies", "method", "params", "path", "request", "server_seconds", "shared", "streaming", "subpath",
-        "warnings",
+        "api", "ignored", "long_replies", "method", "params", "path", "request", "server_seconds", "shared", "streaming",
+        "subpath", "warnings",
     )  # fmt: skip
 
     def __init__(
-        self, api: ApiServices, request: HttpRequest, path: str, subpath: str, query: str, lists: tuple[str, ...] = ()
+        self,
+        api: ApiServices,
+        request: HttpRequest,
+        path: str,
+        subpath: str,
+        query: str,
+        lists: tuple[str, ...] = (),
+        *,
+        is_added: bool = False,
     ) -> None:
+        """Raises `InvalidRequest` for an invalid query string. `is_added` tells that Consul lacks the route."""
         self.api = api
         self.request = request
         self.method = request.method
@@ -144,7 +156,9 @@ class RequestContext:
         They then share the work of encoding it.
         """
         self.warnings: dict[str, None] = {}
-        self.params = Params(query, lists) if query else NO_PARAMS
+        self.ignored: list[str] = []
+        """Parameters that would narrow the result, but have had no effect so far. Each one causes a warning."""
+        self.params = Params(query, lists, is_read=self.method == "GET" and not is_added) if query else NO_PARAMS
 
     # --- Parameters and body -----------------------------------------------------------------------------------------
 
@@ -430,6 +444,8 @@ class RequestContext:
         cache_policy: CachePolicy | None = None,
     ) -> Reply:
         """Return `value` as JSON, with translated addresses and the headers of a query. See `raw_query_reply`."""
+        if "filter" in self.ignored and type(value) is list:
+            value = await self._filter_records(value)
         value = await self.translate(value)
         reply = raw_query_reply(b"", JSON, meta, consistency=consistency, headers=headers, cache_policy=cache_policy)
         if self.shared is not None and cache_policy is not None:
@@ -438,6 +454,23 @@ class RequestContext:
         if key is None or not await self.api.watched_lists.set_body(reply, key, value, compress=self.request.head.accepts_gzip):
             reply.set_body(await encode_json(value, pretty=self.pretty))
         return reply
+
+    async def _filter_records(self, items: list[Any]) -> list[Any]:
+        """Apply `?filter` to a list for which Consul ignores it, because a script may delete everything that it gets.
+
+        Clients may send one expression with all their requests. So if it does not fit the records, the list stays complete. Only
+        lists of ACL objects raise `FilterError` then.
+        """
+        if items and not isinstance(items[0], Struct):
+            return items
+        try:
+            items = await apply_filter(self.params.get("filter"), type(items[0]), items) if items else items
+        except FilterError as error:
+            if self.path.startswith("/v1/acl/"):
+                raise
+            self.warn([f"The parameter ?filter has no effect, because it does not fit these records: {error}"])
+        self.ignored.remove("filter")
+        return items
 
     async def _add_shared_body(self, reply: Reply, value: Any) -> Reply:
         """Return `reply` with the JSON of `value`, which is encoded and compressed once for identical blocking queries."""

@@ -22,6 +22,12 @@ FLAGS: Final = frozenset({
     "samples", "stale", "status-times", "wan", "with-start",
 })  # fmt: skip
 """Names of the boolean query parameters (flags), such as `?stale`."""
+_ON_IN_READS: Final = frozenset(
+    {"expanded", "global", "keys", "logjson", "merge-central-config", "pretty", "raw", "recurse", "wan"}
+)
+"""Flags that are on with any value in a read of one of Consul's routes, even with `false`."""
+_NEED_VALUE: Final = frozenset({"connect", "local-only", "pem"})
+"""Flags that are off without a value, as in Consul."""
 _LISTS: Final = frozenset({"kind", "name", "node-meta", "tag"})
 """Parameters that may have several values."""
 
@@ -29,17 +35,20 @@ _LISTS: Final = frozenset({"kind", "name", "node-meta", "tag"})
 class Params(dict[str, list[str]]):
     """Values of the parameters of a request by name, in their original order.
 
-    A flag that is off is left out, so `name in params` tells whether it is on.
+    A flag that is off is left out, so `name in params` tells whether it is on. `unclear_flags` has the value of each flag
+    that is not a Boolean value, or that says the opposite of its effect.
     """
 
-    __slots__ = ()
+    __slots__ = ("unclear_flags",)
 
-    def __init__(self, query: str = "", lists: tuple[str, ...] | None = ()) -> None:
-        """Parse a query string. Raise `InvalidRequest` for an invalid escape or flag, and for contradictory values.
+    def __init__(self, query: str = "", lists: tuple[str, ...] | None = (), *, is_read: bool = False) -> None:
+        """Parse a query string. Raise `InvalidRequest` for an invalid escape, and for contradictory values.
 
         `lists` names further parameters that may have several values. If it is None, every parameter except `token` may.
+        `is_read` tells that the request is a read of one of Consul's routes.
         """
         super().__init__()
+        self.unclear_flags: dict[str, str] = {}
         if not query:
             return
         if ";" in query and _SEMICOLON_SEPARATOR.search(query):
@@ -50,7 +59,11 @@ class Params(dict[str, list[str]]):
                 self.setdefault(_unescape(name), []).append(_unescape(value))
         for name, values in list(self.items()):
             if name in FLAGS:
-                meanings: set[bool] | set[str] = {_parse_flag(name, value) for value in values}
+                parsed = [_parse_flag(name, value, is_read) for value in values]
+                meanings: set[bool] | set[str] = {is_on for is_on, _ in parsed}
+                for value, (is_on, said) in zip(values, parsed, strict=True):
+                    if is_on != said:
+                        self.unclear_flags[name] = value
                 if False in meanings:
                     del self[name]
             else:
@@ -75,14 +88,20 @@ class Params(dict[str, list[str]]):
 NO_PARAMS: Final = Params()
 
 
-def _parse_flag(name: str, text: str) -> bool:
-    """Return whether a flag is on. A flag without a value, as in `?stale`, is on."""
+def _parse_flag(name: str, text: str, is_read: bool) -> tuple[bool, bool | None]:
+    """Return whether a flag is on, and what its value says: True if it is empty, and None if it is not a Boolean value.
+
+    The two differ where programs rely on Consul's reading. For example, some send `?recurse=false` and expect all keys.
+    """
     try:
-        return not text or parse_bool(text)
+        said = not text or parse_bool(text)
     except ValueError:
-        # Consul has this error for `passing` only, and clients may compare its text.
-        advice = "" if name == "passing" else f": {go_quote(text)}, expected true, false or no value"
-        raise InvalidRequest(f"Invalid value for ?{name}{advice}") from None
+        said = None
+    if name == "replace-existing-checks":
+        return text in ("", "true"), said
+    if not text:
+        return name not in _NEED_VALUE, said
+    return said is not False or (is_read and name in _ON_IN_READS), said
 
 
 def _unescape(text: str) -> str:

@@ -80,7 +80,7 @@ def _read_entry(client: Client, key: str) -> tuple[Row | None, int]:
     """Return the entry, and the index of its last change or of its deletion."""
     with error_context("Error reading the key"):
         response = client.get(key_path(key), accept=(200, 404))
-        return next(iter(decode_pairs(response)), None), response.index
+        return next((pair for pair in decode_pairs(response) if pair["Key"] == key), None), response.index
 
 
 def _to_target(row: Row) -> Target:

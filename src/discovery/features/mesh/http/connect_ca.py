@@ -53,7 +53,7 @@ class Configuration(Record, frozen=True, kw_only=True):
 _configuration_body: Final = Decoder(Configuration)
 
 
-@documented("Lists the root certificates of the authority. `?pem` returns them as text.", params=(*READ, "pem"), reply=Roots)
+@documented("Lists the root certificates of the authority. `?pem=true` returns text.", params=(*READ, "pem"), reply=Roots)
 async def list_roots(context: RequestContext) -> Reply:
     reply = await context.call(CONNECT_CA_ROOTS, DCSpecificRequest(**context.query_options()))
     if "pem" in context.params:
@@ -127,5 +127,5 @@ ROUTES: Final = (
     Route("/v1/connect/ca/roots", {"GET": list_roots}, server_decides, meta_on_error=True),
     Route("/v1/connect/ca/configuration", {"GET": read_configuration, "PUT": update_configuration}, server_decides),
     Route("/v1/agent/connect/ca/roots", {"GET": list_cached_roots}, anyone),
-    Route("/v1/agent/connect/ca/leaf/", {"GET": read_leaf}, handler_decides),
+    Route("/v1/agent/connect/ca/leaf/", {"GET": read_leaf}, handler_decides, needs_clean_path=True),
 )

@@ -88,7 +88,8 @@ def _read_batch(client: Client, keys: Sequence[str]) -> list[dict[str, Any]]:
         is_put_refused = error.status == HTTPStatus.FORBIDDEN and error.kind not in UNKNOWN_TOKEN_KINDS
         if not is_put_refused and error.kind is not ErrorKind.ACROSS_KEY_GROUPS:
             raise
-    return [pair for key in keys for pair in decode_pairs(client.get(key_path(key), accept=(200, 403, 404)))]
+    responses = ((key, client.get(key_path(key), accept=(200, 403, 404))) for key in keys)
+    return [pair for key, response in responses for pair in decode_pairs(response) if pair["Key"] == key]
 
 
 def _decode(pair: dict[str, Any]) -> Entry:

@@ -1,0 +1,66 @@
+"""Errors and warnings about query parameters that would not have the effect that the client may expect.
+
+The documentation of a handler (`openapi/operation.py`) tells which parameters it reads. Other parameters are never refused in
+general, because clients send many that are harmless.
+"""
+
+from functools import cache
+from typing import Final
+
+from discovery.model.errors import InvalidRequest
+from discovery.model.go_text import go_quote, parse_bool
+
+from .openapi.operation import find_operation
+from .openapi.parameters import PARAMETERS
+from .request.context import RequestContext
+from .routes import Handler
+
+_CONDITIONS: Final = frozenset({"cas", "acquire", "release"})
+_NARROWING: Final = frozenset({
+    "authmethod", "filter", "key", "kind", "limit", "name", "node", "node-meta", "passing", "policy", "prefix", "role", "segment",
+    "separator", "service", "service-id", "servicename", "tag", "templatedpolicy",
+})  # fmt: skip
+"""Parameters that select a part of a result, or of the objects that a write changes."""
+_BOOLEAN_ONLY: Final = frozenset({"connect", "local-only", "passing", "pem"})
+"""Flags for which Consul refuses other values than Boolean ones."""
+
+
+def check_parameters(context: RequestContext, handler: Handler) -> None:
+    """Add warnings about unclear flags to `context`, and record the narrowing parameters that `handler` does not read.
+
+    Raises `InvalidRequest` for a condition that a write would ignore, and for a flag that needs a Boolean value.
+    """
+    params, known = context.params, _list_parameters(handler)
+    is_write = context.method not in ("GET", "HEAD")
+    for name in params:
+        if name in known:
+            continue
+        if is_write and name in _CONDITIONS:
+            raise InvalidRequest(f"This request does not support the condition ?{name}, and was not executed")
+        if name in _NARROWING and (name == "passing" or params.get(name)):
+            context.ignored.append(name)
+    for name, value in params.unclear_flags.items():
+        if name not in known:
+            continue
+        if name in _BOOLEAN_ONLY or (is_write and name == "recurse"):
+            _require_boolean(name, value)
+        state, advice = ("on", "off, leave it out") if name in params else ("off", f"on, send ?{name}=true")
+        context.warn([f"The flag ?{name} is {state} with the value {go_quote(value)}. To turn it {advice}."])
+
+
+def _require_boolean(name: str, value: str) -> None:
+    try:
+        parse_bool(value or "true")
+    except ValueError:
+        # Clients may compare the text of Consul's error for `passing`.
+        advice = "" if name == "passing" else f": {go_quote(value)}, expected true or false"
+        raise InvalidRequest(f"Invalid value for ?{name}{advice}") from None
+
+
+@cache
+def _list_parameters(handler: Handler) -> frozenset[str]:
+    """Return the names of the query parameters that `handler` reads."""
+    operation = find_operation(handler)
+    return frozenset(
+        PARAMETERS[name].get("name", name) for each in (operation, *operation.variants.values()) for name in each.params
+    )
