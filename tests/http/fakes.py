@@ -153,7 +153,7 @@ class FakeServices:
     def remove_check(self, check_id: str) -> None:
         self._record_call("remove_check", check_id)
 
-    def update_ttl(self, check_id: str, status: str, output: str) -> None:
+    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: object = None) -> None:
         self._record_call("update_ttl", check_id, status, output)
 
     def set_service_maintenance(self, service_id: str, enable: bool, reason: str, switched_by: str = "") -> None:

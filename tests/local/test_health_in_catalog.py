@@ -646,8 +646,11 @@ def test_agent_starts_with_colliding_ids_on_disk(tmp_path: Path) -> None:
                     == 5
                 )
                 assert not any(servers.history)
+                renamed, other = ("alive", "Alive") if "Alive" in list(local.checks()) else ("Alive", "alive")
+                local.update_ttl(renamed, "critical", "own")
+                assert local.checks()[f"duplicate:{renamed}"].output == "own" != local.checks()[other].output
                 with pytest.raises(InvalidRequest, match="duplicate:"):
-                    local.update_ttl("alive" if "Alive" in list(local.checks()) else "Alive", "passing", "")
+                    local.remove_check(renamed)
 
     simulate(scenario())
 

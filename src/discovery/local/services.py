@@ -611,18 +611,33 @@ class LocalState:
             raise InvalidRequest(f'Check "{check_id}" now has the ID "{duplicate.check.check_id}": another check has its own')
         return entry
 
-    def update_ttl(self, check_id: str, status: str, output: str) -> None:
-        """Store the result that a service reports for its TTL check. Raises `RequestFailed` if it is not a TTL check."""
-        entry = self._find_check(check_id)
-        if entry is None:
+    def update_ttl(
+        self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool] = lambda check: True
+    ) -> None:
+        """Store the result that a service reports for its TTL check. Raises `NotFound` or `InvalidRequest` if there is none.
+
+        Some programs give the checks of all their instances one ID. So the result also applies to the checks that were renamed
+        from this ID, even if no check has the ID anymore. `may_write` selects the checks that the caller may change.
+        """
+        checks = self._registry.checks
+        # A check that was renamed from exactly this spelling comes before a check with another spelling.
+        original = check_id if self._registry.list_duplicates(check_id) else checks.spelling(check_id)
+        ids = self._registry.list_duplicates(original)
+        if original in checks and checks.spelling(original) == original:
+            ids.append(original)
+        entries = [checks[each] for each in ids if may_write(checks[each].check)]
+        targets = [(entry.check, entry.runner) for entry in entries if isinstance(entry.runner, TtlCheck)]
+        if not targets and check_id not in checks:
             # Clients register their service again after a 404.
             raise unknown_id_error("check", check_id)
-        if not isinstance(entry.runner, TtlCheck):
+        if not targets:
             raise InvalidRequest(f'CheckID "{check_id}" does not have associated TTL')
         if status not in STATUSES:
             raise InvalidRequest(f"Invalid check status: '{status}'")
-        stored_output = entry.runner.update(status, output)
-        self._states.save_ttl(entry.check, status, stored_output, entry.runner.ttl)
+        # All checks get the result even if the disk fails.
+        outputs = [runner.update(status, output) for _, runner in targets]
+        for (check, runner), stored_output in zip(targets, outputs, strict=True):
+            self._states.save_ttl(check, status, stored_output, runner.ttl)
 
     async def run_check(self, check_id: str) -> CheckRun:
         """Run a check now, in addition to its schedule. Raises `NotFound`, or `RequestFailed` if the check has no interval."""

@@ -4,7 +4,7 @@ It is written from these rules, and shares no code with the agent:
 
 - An instance is healthy if all its checks and all checks of its node pass.
 - IDs that differ only in letter case are one ID. A registration replaces the service or check with its ID. If that check
-  belongs to another service, it continues under an ID with the prefix `duplicate:`.
+  belongs to another service, it continues under an ID with the prefix `duplicate:`. Updates of the old ID still reach it.
 - A new check is critical, unless its definition has a status. A check that is registered again for the same service may keep
   its status. A check whose address is broken fails.
 - A reload or a start applies the files, and removes what earlier files defined. A file cannot be refused at a start. So if
@@ -117,6 +117,11 @@ class NodeModel:
                 new_id = f"duplicate:{new_id}"
             self.checks[fold(new_id)] = replace(old, id=new_id, statuses=old.statuses | {CRITICAL}, is_reported=False)
         self.checks[fold(check_id)] = check
+
+    def report(self, check_id: str, status: str) -> None:
+        for check in self.checks.values():
+            if check.definition.kind == TTL and check_id in (check.id, _locate(check.id, check.service)[0]):
+                check.statuses, check.is_reported = {status}, True
 
     def remove_service(self, key: str) -> None:
         self.services.pop(key, None)

@@ -270,7 +270,7 @@ class Services(Part):
         node, check = picked
         status = CRITICAL if PASSING in check.statuses else PASSING
         if self.put(node, f"check/update/{quote(check.id, safe='')}", {"Status": status}):
-            check.statuses, check.is_reported = {status}, True
+            self.models[node].report(check.id, status)
         return True
 
     @operation(1.5)

@@ -166,16 +166,22 @@ async def create_permit(context: RequestContext) -> Permit:
     return permit
 
 
+async def create_check_test(context: RequestContext, access: Access) -> Callable[[HealthCheck], bool]:
+    """Return a function that says whether the request's token has `access` to a check of this agent."""
+    if not context.api.identities.enabled:
+        return lambda check: True
+    authorizer, node = (await context.identify()).authorizer, context.api.agent.node_name
+    return lambda check: authorizer.allows(
+        *((SERVICE, access, check.service_name) if check.service_name else (NODE, access, node))
+    )
+
+
 async def readable_checks(context: RequestContext, checks: Mapping[str, HealthCheck]) -> Mapping[str, HealthCheck]:
     """Return the checks that the request's token may read."""
     if not context.api.identities.enabled:
         return checks
-    authorizer, node = (await context.identify()).authorizer, context.api.agent.node_name
-    return {
-        check_id: check
-        for check_id, check in checks.items()
-        if authorizer.allows(*((SERVICE, Access.READ, check.service_name) if check.service_name else (NODE, Access.READ, node)))
-    }
+    may_read = await create_check_test(context, Access.READ)
+    return {check_id: check for check_id, check in checks.items() if may_read(check)}
 
 
 async def readable(context: RequestContext, resource: str, items: Iterable[T], name: Callable[[T], str]) -> list[T]:

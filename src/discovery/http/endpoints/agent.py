@@ -41,6 +41,7 @@ from .access import (
     OPERATOR_WRITE,
     READ_SERVICE,
     WRITE_SERVICE,
+    create_check_test,
     create_permit,
     filtered_header,
     handler_decides,
@@ -446,7 +447,7 @@ async def update_check(context: RequestContext) -> Reply:
 
 
 async def _update_ttl_check(context: RequestContext, status: str, output: str) -> Reply:
-    context.api.services.update_ttl(context.subpath, status, output)
+    context.api.services.update_ttl(context.subpath, status, output, may_write=await create_check_test(context, Access.WRITE))
     return await _reply_when_synced(context)
 
 
