@@ -47,7 +47,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from .central_config import CentralConfig
 from .checks.alias import LocalAliases, RemoteAliases
 from .checks.factory import CheckEnvironment, create_probe, create_runner
-from .checks.periodic import Periodic
+from .checks.periodic import FirstRuns, Periodic
 from .checks.result import Probe
 from .checks.ttl import TtlCheck
 from .content_hash import compute_content_hash
@@ -128,6 +128,7 @@ class LocalState:
         self._refused: FoldedDict[None] = FoldedDict()
         self._wall = wall_clock
         self._tasks = BackgroundTasks()
+        self.first_runs = FirstRuns()
         self._local_aliases = LocalAliases(self._registry)
         self._remote_aliases = RemoteAliases(
             settings.datacenter, lambda: self._settings.tokens.default, delegate, self._tasks.spawn
@@ -534,6 +535,7 @@ class LocalState:
             local_aliases=self._local_aliases,
             remote_aliases=self._remote_aliases,
             rng=self._rng,
+            first_runs=self.first_runs,
             tls=lambda: self._settings.check_tls,
             spawn=self._tasks.spawn,
             reroute=self._exposed.reroute,

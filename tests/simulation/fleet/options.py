@@ -243,7 +243,7 @@ class Options(Part):
         fleet, machine, name = self.fleet, self.fleet.pick(rng), f"thresholds{self.fleet.tick()}"
         passing, warning, status = rng.randint(1, 3), rng.randint(1, 2), rng.choice([PASSING, CRITICAL])
         critical = warning + rng.randrange(3)
-        check = {"CheckID": name, "TCP": self._target.address, "Interval": "2400h", "Status": status}
+        check = {"CheckID": name, "TCP": self._target.address, "Interval": "1h", "InitialDelay": "2400h", "Status": status}
         thresholds = {"SuccessBeforePassing": passing, "FailuresBeforeWarning": warning, "FailuresBeforeCritical": critical}
         if fleet.request(machine, "PUT", "/v1/agent/service/register", {"Name": name, "Check": check | thresholds}).status != 200:
             return False

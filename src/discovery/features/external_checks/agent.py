@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from discovery.config.interfaces import list_interfaces
 from discovery.daemon.features import AgentContext
 from discovery.local.checks.open_connection import address_rule
-from discovery.local.checks.periodic import Periodic, Schedule
+from discovery.local.checks.periodic import FirstRuns, Periodic, Schedule
 from discovery.local.checks.result import Probe, Result, Spawn
 from discovery.model import methods
 from discovery.model import requests as r
@@ -115,14 +115,14 @@ def _to_spec(definition: CheckDefinition) -> CheckSpec | None:
 class RunningCheck:
     """Check that runs from its creation until `stop`."""
 
-    def __init__(self, target: Target, probe: Probe, rng: random.Random, spawn: Spawn) -> None:
+    def __init__(self, target: Target, probe: Probe, rng: random.Random, spawn: Spawn, first_runs: FirstRuns) -> None:
         self.target = target
         self.result: Result | None = None
         self.written_at = -math.inf
         self._critical_since = math.inf
         self._critical_seconds = 0.0
         """Time from the first to the latest of the consecutive critical results."""
-        schedule = Schedule(target.spec.interval.seconds)
+        schedule = Schedule(target.spec.interval.seconds, first_runs=first_runs if target.check.status == CRITICAL else None)
         self._runner = Periodic(probe, schedule, lambda result: result, self._record, rng, spawn)
         self._runner.start()
 
@@ -322,7 +322,7 @@ class ExternalMonitor:
         except (DiscoveryError, OSError, ValueError) as error:
             self._warn("external check cannot start, will retry", node=key[0], check=key[1], error=error)
         else:
-            self._running[key] = RunningCheck(target, probe, self._agent.rng, self._tasks.spawn)
+            self._running[key] = RunningCheck(target, probe, self._agent.rng, self._tasks.spawn, self._agent.local.first_runs)
 
     # --- Catalog writes ----------------------------------------------------------------------------------------------
 

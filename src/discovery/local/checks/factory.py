@@ -12,6 +12,7 @@ import msgspec
 from discovery.model.definitions import CheckSpec, get_check_type
 from discovery.model.duration import Duration
 from discovery.model.identifiers import fold
+from discovery.model.records import CRITICAL
 from discovery.tasks import is_loaded, load_module
 
 from ..definitions import is_script
@@ -19,7 +20,7 @@ from ..entries import Runner
 from ..sidecar import LISTENING_CHECK_NAME
 from .alias import Alias, LocalAliases, RemoteAliases
 from .damping import Damping
-from .periodic import Periodic, Schedule
+from .periodic import FirstRuns, Periodic, Schedule
 from .ports import TcpProbe, UdpProbe
 from .result import Probe, Publish, Result, Spawn, critical
 from .script import OsServiceProbe, ScriptProbe
@@ -50,6 +51,7 @@ class CheckEnvironment(msgspec.Struct):
     local_aliases: LocalAliases
     remote_aliases: RemoteAliases
     rng: random.Random
+    first_runs: FirstRuns
     tls: Callable[[], TlsContexts]
     """Returns the current TLS contexts, which a reload replaces."""
     spawn: Spawn
@@ -128,7 +130,10 @@ def create_runner(spec: CheckSpec, status: str, output: str, publish: Publish, e
     if (module := _LIBRARY_MODULES.get(check_type)) and not is_loaded(module):
         environment.spawn(_load_early(module))
     is_sidecar_check = spec.name == LISTENING_CHECK_NAME and not spec.initial_delay
-    schedule = Schedule(spec.interval.seconds, spec.initial_delay.seconds, _SIDECAR_PAUSES if is_sidecar_check else ())
+    first_runs = environment.first_runs if status in ("", CRITICAL) else None
+    schedule = Schedule(
+        spec.interval.seconds, spec.initial_delay.seconds, _SIDECAR_PAUSES if is_sidecar_check else (), first_runs
+    )
     damping = Damping(spec, asyncio.get_running_loop().time, status)
     return Periodic(probe, schedule, damping.filter, publish, environment.rng, environment.spawn)
 

@@ -4,6 +4,9 @@ The first run is at a random point of the interval, so that checks that are regi
 overlap. After a short run, the next one starts one interval after its start, so that thousands of checks stay spread out. After a
 run that took half of the interval or more, the next one starts one interval after its end.
 
+A check that starts as critical keeps its services out of lookups. If its first run is far away, it gets one extra run within
+seconds. That run does not move the schedule, so the later runs stay spread out.
+
 Runs start at ticks (`tasks/ticks.py`), so that the checks of an agent share its wake-ups. That delays a run by less than
 `TICK_SECONDS`. The delays do not add up, because the schedule continues from the time at which the run was due.
 """
@@ -24,6 +27,25 @@ from discovery.tasks.ticks import round_up_to_tick
 from .result import Probe, Publish, Result, Spawn, critical_on_failure, internal_error
 
 TICK_SECONDS: Final = 0.1
+_MAX_CRITICAL_WAIT_SECONDS: Final = 10.0
+"""Longest wait for its first scheduled run that a critical check accepts without an extra run."""
+_FIRST_RUN_SPREAD_SECONDS: Final = 5.0
+_FIRST_RUNS_PER_SECOND: Final = 20
+
+
+class FirstRuns:
+    """Rate limit for the extra first runs of all checks of one agent."""
+
+    def __init__(self) -> None:
+        self._free_at = 0.0
+
+    def reserve(self, now: float, due: float) -> float | None:
+        """Return the time for an extra run, or None if no time is free before the scheduled run at `due`."""
+        start = max(now, self._free_at)
+        if start >= due:
+            return None
+        self._free_at = start + 1 / _FIRST_RUNS_PER_SECOND
+        return start
 
 
 class Schedule(msgspec.Struct, frozen=True):
@@ -36,6 +58,8 @@ class Schedule(msgspec.Struct, frozen=True):
 
     The extra runs stop at the first success. Their failures are ignored.
     """
+    first_runs: FirstRuns | None = None
+    """The agent's limit for extra first runs, if the check starts as critical. With None, the check gets no such run."""
 
 
 class Periodic:
@@ -54,6 +78,7 @@ class Periodic:
         self._interval = max(schedule.interval, MIN_INTERVAL_SECONDS)
         self._delay = schedule.delay
         self._early_pauses = schedule.early_pauses
+        self._first_runs = schedule.first_runs
         self._filter = filter
         self._publish = publish
         self._rng = rng
@@ -80,8 +105,10 @@ class Periodic:
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
-        due = round_up_to_tick(loop.time() + self._delay + self._rng.random() * (self._interval - TICK_SECONDS), TICK_SECONDS)
-        await self._run_early()
+        earliest = loop.time() + self._delay
+        due = round_up_to_tick(earliest + self._rng.random() * (self._interval - TICK_SECONDS), TICK_SECONDS)
+        if not await self._run_early() and self._first_runs and due - earliest > _MAX_CRITICAL_WAIT_SECONDS:
+            await self._run_first(self._first_runs, earliest + self._rng.random() * _FIRST_RUN_SPREAD_SECONDS, due)
         while True:
             tick = round_up_to_tick(due, TICK_SECONDS)
             on_demand = await self._wait_for_request(tick)
@@ -97,14 +124,24 @@ class Periodic:
             return await self._probe.run()
         return internal_error(guard.reason)
 
-    async def _run_early(self) -> None:
+    async def _run_early(self) -> bool:
+        """Make the runs of `early_pauses`. Return whether one has passed, or `run_now` has ended them."""
         for pause in self._early_pauses:
             if await self._wait_for_request(asyncio.get_running_loop().time() + pause):
-                return
+                return True
             result = await self._run_probe()
             if result.status == PASSING:
                 self._handle_result(result, 0)
-                return
+                return True
+        return False
+
+    async def _run_first(self, limit: FirstRuns, earliest: float, due: float) -> None:
+        """Make one extra run between `earliest` and `due`, unless `run_now` requests a run before."""
+        if await self._wait_for_request(earliest):
+            return
+        start = limit.reserve(asyncio.get_running_loop().time(), due)
+        if start is not None and not await self._wait_for_request(round_up_to_tick(start, TICK_SECONDS)):
+            self._handle_result(await self._run_probe(), 0)
 
     async def _wait_for_request(self, due: float) -> bool:
         """Wait until `due`. Return early, with True, if `run_now` requests a run."""
