@@ -14,7 +14,7 @@ import msgspec
 
 from discovery.model.check_fields import find_check_warnings, find_service_check_warnings
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.dns_name import find_service_name_warnings
+from discovery.model.dns_name import find_service_dns_warnings
 from discovery.model.duration import decode_duration
 from discovery.model.feature import Feature
 from discovery.model.support import find_definition_gaps
@@ -73,7 +73,7 @@ def find_warnings(features: Sequence[Feature], options: Options, settings: Setti
 
 def _check_service_name(definition: object) -> Iterator[str]:
     if service := _convert_if_valid(definition, ServiceSpec):
-        yield from find_service_name_warnings(service.kind, service.name, service.tags)
+        yield from find_service_dns_warnings(service)
 
 
 def _check_checks_of_service(definition: object, output_limit: int) -> Iterator[str]:

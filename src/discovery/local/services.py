@@ -22,7 +22,7 @@ from discovery.model.agent import AgentService, CheckRun, Permit, permit_all, un
 from discovery.model.check_fields import find_check_warnings, find_service_check_warnings, find_target_warnings
 from discovery.model.definitions import MIN_DEREGISTER_SECONDS, CheckSpec, ServiceSpec, get_check_type
 from discovery.model.delegate import Delegate
-from discovery.model.dns_name import find_service_name_warnings
+from discovery.model.dns_name import find_service_dns_warnings
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.records import (
@@ -263,7 +263,7 @@ class LocalState:
                 for check_id in set(self._registry.check_ids_of(service.service_id)) - new_ids:
                     if not check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
                         self.remove_check(check_id)
-        warnings = [text for each in services for text in find_service_name_warnings(each.kind, each.service, each.tags)]
+        warnings = [text for each in services for text in find_service_dns_warnings(each)]
         _log_unusable(warnings, checks, service=prepared[0].service_id)
         warnings += [str(gap) for each in services for gap in find_service_gaps(each)]
         limit = self._settings.check_output_max_size

@@ -8,7 +8,7 @@ from typing import Final
 
 from .check_targets import explain_address, explain_request
 from .definitions import MIN_DEREGISTER_SECONDS, MIN_INTERVAL_SECONDS, CheckSpec, ServiceSpec, get_check_type
-from .dns_name import find_name_warnings, find_service_name_warnings
+from .dns_name import find_address_warnings, find_name_warnings, find_service_dns_warnings
 from .identifiers import fold
 from .naming import go_name
 from .records import EXTERNAL_NODE_META, NO_DEFINITION, CheckDefinition, HealthCheck, NodeService, Weights
@@ -83,6 +83,7 @@ def find_catalog_warnings(request: RegisterRequest) -> Iterator[str]:
     """Yield the warnings for a registration in the catalog."""
     if not request.skip_node_update:
         yield from find_name_warnings("node", request.node)
+        yield from find_address_warnings(request.address, (request.tagged_addresses or {}).values())
     yield from find_catalog_service_warnings(request.service)
     is_external = request.skip_node_update or EXTERNAL_NODE_META.items() <= (request.node_meta or {}).items()
     for check in (request.check, *(request.checks or ())):
@@ -97,7 +98,7 @@ def find_catalog_service_warnings(service: NodeService | None) -> Iterator[str]:
     """Yield the warnings for a service in a catalog registration: names that DNS cannot look up, and invalid weights."""
     if service is None:
         return
-    yield from find_service_name_warnings(service.kind, service.service, service.tags)
+    yield from find_service_dns_warnings(service)
     if service.weights and service.weights != Weights() and (problem := validate_weights(service.weights)):
         yield f"Weights has no effect: {problem}"
 

@@ -1,8 +1,12 @@
 """Domain names and their limits (RFC 1035, section 2.3.4), and the names of the catalog that DNS cannot express."""
 
+import ipaddress
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final
+
+from .definitions import ServiceSpec
+from .records import NodeService
 
 MAX_LABEL_BYTES: Final = 63
 MAX_NAME_BYTES: Final = 255
@@ -44,14 +48,38 @@ def explain_dotted_name(name: str) -> str:
     return ""
 
 
-def find_service_name_warnings(kind: str, name: str, tags: Iterable[str] | None) -> Iterator[str]:
-    """Yield a warning if a service's name is unusable in DNS, and one for each tag that is unusable."""
+def find_address_warnings(address: str, tagged: Iterable[str] = ()) -> Iterator[str]:
+    """Yield a warning for each address of a node or service that is neither an IP address nor a possible host name."""
+    for each in dict.fromkeys((address, *tagged)):
+        if each and not _is_address(each):
+            yield (
+                f"The address {each[:_MAX_SHOWN_LENGTH]!r} is neither an IP address nor a host name, so clients of DNS cannot"
+                " connect to it. Correct it, and give a port in its own field"
+            )
+
+
+def _is_address(text: str) -> bool:
+    name = text.removesuffix(".")
+    # The last label of a host name is never a number (RFC 1123, section 2.1).
+    if not name.rpartition(".")[2].isdigit() and not explain_dotted_name(name):
+        return True
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
+def find_service_dns_warnings(service: NodeService | ServiceSpec) -> Iterator[str]:
+    """Yield a warning for the name, each tag and each address of a service that is unusable in DNS."""
+    name = service.service if isinstance(service, NodeService) else service.name
+    yield from find_address_warnings(service.address, (each.address for each in (service.tagged_addresses or {}).values()))
     # A sidecar is found under the name of its service, and has the tags of that service.
-    if kind == "connect-proxy" or not name:
+    if service.kind == "connect-proxy" or not name:
         return
     if reason := explain_service_name(name):
         yield _describe("service", name, reason)
-    for tag in tags or ():
+    for tag in service.tags or ():
         # Tags such as `traefik.enable=true` are settings for other programs, and are not meant to be looked up.
         if not _SPECIAL_CHARACTER.search(tag):
             yield from find_name_warnings("tag", tag)

@@ -70,6 +70,22 @@ def test_service_names_and_tags_that_dns_cannot_express_get_a_warning(agent: Age
         assert not any(write_service(agent, *names)), names
 
 
+def test_address_that_is_neither_an_ip_address_nor_a_host_name_gets_a_warning(agent: Agent) -> None:
+    unusable = ("10.0.0.256", "192.168.1.1.1.300", "10.1", "10.0.0.5:80", "[::1]", "http://a/b", "a b", "a..b")
+    for address in (*unusable, "10.0.0.5", "fe80::1%eth0", "localhost", "1.db_a.example.org."):
+        service = {"ID": "id", "Service": "web", "Address": address}
+        warnings = [
+            write(agent, SERVICE, {"Name": "web", "Address": address}),
+            write(agent, SERVICE, {"Name": "web", "TaggedAddresses": {"wan": {"Address": address}}}),
+            write(agent, CATALOG, {**NODE, "Service": service}),
+            write(agent, "/v1/txn", [{"Service": {"Verb": "set", "Node": "ext", "Service": service}}]),
+            write(agent, CATALOG, {"Node": "other", "Address": address}),
+            write(agent, "/v1/txn", [{"Node": {"Verb": "set", "Node": {"Node": "other", "Address": address}}}]),
+        ]
+        assert {"neither an IP address" in each for each in warnings} == {address in unusable}, address
+    assert "10.0.0.256' is neither" in agent.log()
+
+
 def test_names_of_nodes_and_queries_that_dns_cannot_express_get_a_warning(agent: Agent) -> None:
     for name, is_usable in (("db.example.org", True), ("db 1", False), ("db..1", False), ("a" * 64, False)):
         node = {"Node": name, "Address": "10.0.0.2"}

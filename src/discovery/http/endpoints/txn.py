@@ -10,7 +10,7 @@ from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import methods
 from discovery.model.check_fields import find_catalog_check_warnings, find_catalog_service_warnings
-from discovery.model.dns_name import find_name_warnings
+from discovery.model.dns_name import find_address_warnings, find_name_warnings
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.naming import always, null
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
@@ -116,6 +116,7 @@ async def apply(context: RequestContext) -> Reply:
                 warn_of_owning_agent(context, written)
             elif operation.node is not None and operation.node.verb in _CREATING:
                 context.warn(find_name_warnings("node", operation.node.node.node))
+                context.warn(find_address_warnings(operation.node.node.address))
             elif operation.check is not None and operation.check.verb in _CREATING:
                 check = operation.check.check
                 context.warn(find_catalog_check_warnings(check))
