@@ -6,7 +6,9 @@ from contextlib import ExitStack
 from http.client import HTTPResponse
 from pathlib import Path
 
-from .agents import HTTP_PORT, SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, Cluster, running
+import pytest
+
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, Cluster, current_back_end, running
 
 
 def send(stack: ExitStack, agent: Agent, request: str) -> socket.socket:
@@ -31,6 +33,28 @@ def receive(connection: socket.socket) -> tuple[int, bytes]:
     with HTTPResponse(connection) as response:
         response.begin()
         return response.status, response.read()
+
+
+@pytest.mark.parametrize(
+    ("first", "pause", "second", "status"),
+    [
+        (signal.SIGTERM, 0.01, signal.SIGTERM, 0),
+        (signal.SIGINT, 0.01, signal.SIGINT, 0),
+        (signal.SIGINT, 2, signal.SIGTERM, 0),
+        (signal.SIGINT, 2, signal.SIGINT, 1),
+    ],
+)
+def test_only_a_later_interrupt_aborts_a_leave(
+    tmp_path: Path, first: signal.Signals, pause: float, second: signal.Signals, status: int
+) -> None:
+    flags = ['-hcl=leave_on_terminate = true skip_leave_on_interrupt = false performance { leave_drain_time = "5s" }']
+    with running(Cluster(tmp_path, 1, clients=1, flags=flags)) as cluster:
+        (server,) = cluster.servers
+        server.signal(first)
+        current_back_end().sleep(pause)
+        server.signal(second)
+        assert server.wait(60) == status
+        assert "Graceful shutdown disabled" not in server.log()
 
 
 def test_requests_are_answered_at_each_kind_of_stop(tmp_path: Path) -> None:

@@ -41,6 +41,8 @@ _log = logging.getLogger(__name__)
 
 _START_AFTER_SIGNAL_SECONDS: Final = 10.0
 """Maximum time for which a start may continue after SIGINT or SIGTERM, so that the agent can then stop in the usual way."""
+_REPEATED_SIGNAL_SECONDS: Final = 1.0
+"""Time after the first stop signal in which a SIGINT counts as its copy, which a wrapper script has forwarded."""
 
 
 def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_standby: bool = False) -> int:
@@ -89,8 +91,8 @@ class _Process:
         self._sources = sources
         self._loaded = loaded
         self._logs = logs
-        self._is_signalled = False
-        """Whether a signal has requested the end of the process."""
+        self._signalled_at: float | None = None
+        """Time of the event loop at which a signal first requested the end of the process."""
         self._started = asyncio.Event()
         """Set when the agent can leave, reload and show metrics. Signals that arrive earlier wait for it."""
         self._tasks = BackgroundTasks()
@@ -105,7 +107,7 @@ class _Process:
         # `cli/main.py` has blocked these until their handlers are installed.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGHUP, signal.SIGUSR1))
         status = await self._run_agent()
-        while self._agent.wants_restart and not self._is_signalled:
+        while self._agent.wants_restart and self._signalled_at is None:
             self._agent = self._agent.create_successor()
             status = await self._run_agent(is_restart=True)
         return status
@@ -171,13 +173,22 @@ class _Process:
 
     def _shut_down(self, name: str, graceful: bool) -> None:
         _log.info("Caught", extra=fields(signal=name))
-        is_first, self._is_signalled = not self._is_signalled, True
-        if is_first and self._start_timeout is not None:
-            self._start_timeout.reschedule(asyncio.get_running_loop().time() + _START_AFTER_SIGNAL_SECONDS)
-        if is_first and graceful:
+        now = asyncio.get_running_loop().time()
+        if self._signalled_at is not None:
+            # Only a person's second Ctrl-C aborts the stop. Supervisors and scripts repeat SIGTERM, and they have SIGKILL.
+            if name == "interrupt" and now - self._signalled_at >= _REPEATED_SIGNAL_SECONDS:
+                _log.info("Caught second signal, Exiting", extra=fields(signal=name))
+                self._agent.finish(self._get_signal_status())
+            else:
+                _log.info("the agent is already stopping; to end it at once, press Ctrl-C again or send SIGKILL")
+            return
+        self._signalled_at = now
+        if self._start_timeout is not None:
+            self._start_timeout.reschedule(now + _START_AFTER_SIGNAL_SECONDS)
+        if graceful or (name == "terminated" and self._agent.is_leaving):
             _log.info("Gracefully shutting down agent...")
             self._tasks.spawn(stop_agent_on_failure(self._leave))
-        elif is_first and name == "terminated" and self._agent.before_terminate:
+        elif name == "terminated" and self._agent.before_terminate:
             self._agent.tasks.spawn(stop_agent_on_failure(self._terminate))
         else:
             self._exit()
