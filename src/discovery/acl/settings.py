@@ -1,8 +1,13 @@
 """Settings of the access control lists of one agent, which the daemon passes to its server, HTTP, DNS and local parts."""
 
+from typing import Final
+
 import msgspec
 
 from .authorizer import Authorizer
+
+REGISTRATION_TOKEN: Final = "the token of the registration"
+"""Text with which messages name a token that came with a service or check, and not from a setting."""
 
 
 class TokenSlots(msgspec.Struct):
@@ -36,6 +41,16 @@ class TokenSlots(msgspec.Struct):
     def history_token(self) -> str:
         """Token with which a client agent reads the changes that it records in its history."""
         return self.history or self.node_token
+
+    def name_setting(self, token: str, slot: str) -> str:
+        """Return the configuration key from which a request has its `token`, for a message. Never return the token.
+
+        `slot` is the field that such a request tries before `default`. If the request had no token, that is the key to set.
+        """
+        for each in (slot, "default"):
+            if getattr(self, each) == token:
+                return f"acl.tokens.{each}" + ("" if token else " (not set)")
+        return REGISTRATION_TOKEN
 
 
 class AccessOptions(msgspec.Struct, frozen=True, kw_only=True):

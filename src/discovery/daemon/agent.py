@@ -416,6 +416,7 @@ class Agent:
             cluster_size=self.gossip.cluster_size,
             check_update_interval=options.check_update_interval,
             on_synced_while_failed=self._report_sync,
+            when_listening=self._when_listening,
             find_removal_refusal=lambda service: settings.find_remote_refusal(
                 self.options, "/v1/agent/service/deregister/", service
             ),
@@ -431,6 +432,16 @@ class Agent:
         tags = self.gossip.lan.local_member().tags
         if tags.get(SYNCED_TAG) != str(failed_at):
             self.gossip.lan.update_tags(tags | {SYNCED_TAG: str(failed_at)})
+
+    def _when_listening(self, callback: Callable[[], None]) -> None:
+        async def call_later() -> None:
+            await self._is_listening.wait()
+            callback()
+
+        if self._is_listening.is_set():
+            callback()
+        else:
+            self.tasks.spawn(call_later())
 
     async def _start_parts(self) -> None:
         await self.mode.start()

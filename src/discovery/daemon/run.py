@@ -134,6 +134,8 @@ class _Process:
         self._print_banner(options)
         for warning in self._loaded.warnings:
             _log.warning(warning)
+        # Some programs wait for this line with the prefix `agent:`. The banner has it too, because it is shown at every level.
+        _log.info("Consul agent running!")
         self._started.set()
         agent.systemd.report_ready()
         try:

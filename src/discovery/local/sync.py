@@ -39,7 +39,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from discovery.acl.identity import is_lasting_refusal
-from discovery.acl.settings import TokenSlots
+from discovery.acl.settings import REGISTRATION_TOKEN, TokenSlots
 from discovery.model import methods
 from discovery.model.authors import name_receiver
 from discovery.model.delegate import Delegate
@@ -50,6 +50,7 @@ from discovery.model.identifiers import FoldedDict
 from discovery.model.rate_limit import TokenBucket
 from discovery.model.records import (
     CRITICAL,
+    NODE_MAINTENANCE,
     SERF_CHECK_ID,
     DirEntry,
 )
@@ -64,7 +65,7 @@ from discovery.tasks import keep_running, report_failure, runtime, start_task
 from discovery.telemetry import Counter, Metrics, fields
 
 from .diff import CatalogView, NodeIdentity, normalize_check, normalize_service
-from .entries import Change
+from .entries import FILE, Change
 from .order import Batch, Outcome, PushAbandoned, Steps, SyncOrder, Update, Withdrawn, list_checks
 from .services import LocalState
 
@@ -124,6 +125,7 @@ class Syncer:
     whose status has not changed; 0 disables the delay. `wall_clock` returns the time in seconds since the epoch.
     `on_synced_while_failed` is called after a full sync that found `serfHealth` critical, with the index of that check.
     `find_removal_refusal` returns the setting that forbids other agents to deregister a service of this one, or None.
+    `when_listening` calls a function once the agent accepts requests. Programs take some log lines for that sign.
     """
 
     def __init__(
@@ -140,7 +142,9 @@ class Syncer:
         wall_clock: Callable[[], float] = runtime.time,
         on_synced_while_failed: Callable[[int], None] = lambda index: None,
         find_removal_refusal: Callable[[str], str | None] = lambda service_id: None,
+        when_listening: Callable[[Callable[[], None]], None] = lambda log: log(),
     ) -> None:
+        self._when_listening = when_listening
         self._local = local
         self._find_removal_refusal = find_removal_refusal
         self._delegate = delegate
@@ -166,6 +170,7 @@ class Syncer:
         self._pauses = 0
         self._failures = 0
         self._synced_once = asyncio.Event()
+        self._has_logged_node = False
         self._first_sync_deadline = 0.0
         self._next_sync_ended = asyncio.Event()
         """Event that is set when the next sync to start has ended.
@@ -288,7 +293,10 @@ class Syncer:
             except DiscoveryError as error:
                 # One failure is normal while the cluster starts or elects a leader.
                 level = logging.WARNING if self._failures else logging.INFO
-                _log.log(level, "failed to sync changes", extra=fields(error=error))
+                # Only reads raise a refusal, and they use the token of the node.
+                setting = self._tokens.name_setting(self._tokens.node_token, "agent")
+                values = {"setting": setting} if is_lasting_refusal(error) else {}
+                _log.log(level, "failed to sync changes", extra=fields(error=error, **values))
                 self._schedule_retry()
                 if self._has_waited_for_first_leader(error, started):
                     self.request_full_sync(stagger=False)
@@ -298,6 +306,7 @@ class Syncer:
             else:
                 self._failures, self._is_stalled = 0, False
                 if is_full_sync:
+                    self._log_node_in_sync()
                     if not self._synced_once.is_set():
                         _log.info("first sync with the catalog finished")
                     self._synced_once.set()
@@ -606,11 +615,43 @@ class Syncer:
             if is_lasting_refusal(error):
                 denied.inc()
                 self._refused[action, subject, key, request.token] = request
-                _log.warning(f"{subject} {action} blocked by ACLs", extra=fields(**values, error=error.text))
+                setting = self._name_token_setting(request, subject, key)
+                _log.warning(f"{subject} {action} blocked by ACLs", extra=fields(**values, setting=setting, error=error.text))
                 return Outcome.REFUSED
             if is_registration or error.kind is not ErrorKind.NOT_REGISTERED:
                 self._errors.append(error)
                 self._late_updates_until = asyncio.get_running_loop().time() + _LATE_UPDATE_SECONDS
                 return Outcome.UNKNOWN
-        _log.info(f"{'Synced' if is_registration else 'Deregistered'} {subject.lower()}", extra=fields(**values))
+        if isinstance(request, RegisterRequest) and not (request.skip_node_update and self._has_logged_node):
+            self._log_synced_node()
+        if subject != "Node":
+            _log.info(f"{'Synced' if is_registration else 'Deregistered'} {subject.lower()}", extra=fields(**values))
         return Outcome.ACCEPTED
+
+    def _name_token_setting(self, request: Update, subject: str, key: str) -> str:
+        """Return where the token of an update comes from. `subject` and `key` are those of `_describe`."""
+        entry = (self._local.service_entries if subject == "Service" else self._local.check_entries).get(key)
+        if subject == "Node" or isinstance(request, DeregisterRequest):
+            return self._tokens.name_setting(request.token, "agent")
+        if entry is not None and request.token != self._order.choose_token(entry):
+            # The agent's token is the last resort for checks of the node.
+            return self._tokens.name_setting(request.token, "agent")
+        if entry is None or entry.token:
+            return REGISTRATION_TOKEN
+        slot = "agent" if key == NODE_MAINTENANCE else "config_file_service_registration" if entry.source == FILE else "default"
+        return self._tokens.name_setting(request.token, slot)
+
+    def _log_synced_node(self) -> None:
+        # Programs that start an agent wait for Consul's words.
+        self._when_listening(lambda: _log.info("Synced node info", extra=fields(node=self._order.identity.name)))
+        self._has_logged_node = True
+
+    def _log_node_in_sync(self) -> None:
+        """Write the lines that programs wait for, if a full sync has left the catalog with the current node."""
+        if (self._has_logged_node and not _log.isEnabledFor(logging.DEBUG)) or self._order.plan().register_node:
+            return
+        if not self._has_logged_node:
+            self._log_synced_node()
+        # Consul writes this line twice for each full sync, and some programs wait for the second one.
+        for _ in range(2):
+            self._when_listening(lambda: _log.debug("Node info in sync"))

@@ -204,7 +204,7 @@ class Recorders(Part):
                 # A new server also replays the move into the range.
                 is_old = _parse_time(gap["EndTime"]) < self._healthy_at or gap["Reason"] == "keys_moved"
                 assert gap["Reason"] not in _BEYOND_BOUNDS, f"{recorder} has a gap within the documented bounds: {gap}"
-                has_restarted = recorder.log().count("agent running!") > 1
+                has_restarted = recorder.log().count("==> Consul agent running!") > 1
                 assert has_restarted or gap["Reason"] != "agent_down", f"{recorder} was never stopped, but has the gap {gap}"
                 assert is_old or self.fleet.has_had_outage, f"{recorder} has a gap without a fault: {gap}"
                 assert is_old or self._may_have_gaps, f"{recorder} has a gap although the servers had all changes: {gap}"

@@ -1122,8 +1122,11 @@ class Replica:
         if role is Role.LEADER and (role, term) != (previous_role, previous_term):
             self._metrics.raft_leader_elections.inc()
             self._log.info("cluster leadership acquired", extra=fields(term=term))
-        elif leader != previous_leader:
-            self._log.info("leader changed", extra=fields(leader=leader or "unknown", term=term))
+        if leader != previous_leader:
+            # Programs that start a server wait for Consul's words.
+            self._log.info(
+                "New leader elected" if leader else "leader changed", extra=fields(leader=leader or "unknown", term=term)
+            )
         while self._leader_calls:
             self._leader_calls.popitem()[0].reschedule(0)
         self._wake_leadership_waiters()
