@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from .agents import SHORT_TIMEOUTS, Cluster, current_back_end, running, until
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, current_back_end, running, until
 
 _NEW_ID = "11111111-1111-4111-8111-111111111111"
 
@@ -41,6 +41,52 @@ def test_absent_server_fails_in_time_under_a_leader_that_is_elected_again(tmp_pa
             current_back_end().sleep(18)
             server.http("POST", "/v1/operator/raft/transfer-leader")
         until(lambda: leader.http("GET", "/v1/health/node/s3")[0]["Status"] == "critical", "the failure of s3", 40)
+
+
+def _read_health(agent: Agent, node: str) -> list[str]:
+    return [check["Status"] for check in agent.http("GET", f"/v1/health/node/{node}")]
+
+
+@pytest.mark.parametrize("is_noticed", [True, False], ids=["upgrade", "power cut"])
+def test_failed_node_stays_until_its_timeout_although_the_servers_restart(tmp_path: Path, is_noticed: bool) -> None:
+    with running(Cluster(tmp_path, 1, clients=1, flags=['-hcl=reconnect_timeout = "100s"'])) as cluster:
+        server, client = cluster.agents
+        client.http("PUT", "/v1/agent/service/register", {"Name": "web"})
+        client.kill()
+        if is_noticed:
+            until(lambda: _read_health(server, "c1") == ["critical"], "the failure", 60)
+        for _ in range(2):
+            server.kill()
+            server.start().ready()
+            current_back_end().sleep(45)
+            assert _read_health(server, "c1") == ["critical"]
+            assert server.http("GET", "/v1/catalog/service/web")
+        until(lambda: not server.http("GET", "/v1/catalog/node/c1"), "the timeout, which the restarts have not extended", 45)
+
+
+@pytest.mark.parametrize("asked", [0, 1], ids=["agent that has forgotten it", "agent that lists it"])
+def test_force_leave_removes_a_node_that_the_servers_do_not_list(tmp_path: Path, asked: int) -> None:
+    with running(Cluster(tmp_path, 1, clients=2)) as cluster:
+        server, _, failed = cluster.agents
+        failed.kill()
+        until(lambda: _read_health(server, "c2") == ["critical"], "the failure", 60)
+        server.kill()
+        server.start().ready()
+        until(lambda: "not a member" in server.log() and _read_health(server, "c1") == ["passing"], "the reconciliation", 60)
+        assert _read_health(server, "c2") == ["critical"]
+        cluster.agents[asked].http("PUT", "/v1/agent/force-leave/C2")
+        until(lambda: not server.http("GET", "/v1/catalog/node/c2"), "the removal", 10)
+
+
+def test_restore_does_not_bring_back_a_node_that_has_left(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1, clients=1)) as cluster:
+        server, client = cluster.agents
+        backup = server.exchange("GET", "/v1/snapshot")[2]
+        client.kill()
+        server.kill()
+        server.start().ready()
+        server.http("PUT", "/v1/snapshot", backup)
+        until(lambda: not server.http("GET", "/v1/catalog/node/c1"), "the removal", 10)
 
 
 def test_restored_node_of_a_rebuilt_and_failed_agent_is_not_healthy(tmp_path: Path) -> None:

@@ -99,7 +99,7 @@ def test_new_machine_with_the_name_of_a_removed_server_replaces_its_node(removal
 
 def test_leader_that_has_never_seen_the_removed_server_keeps_its_sessions(removal: Removal, tmp_path: Path) -> None:
     removal.remove_by_autopilot()
-    new = Agent(tmp_path, "new", "-server", f"-retry-join={removal.leader.address}").start()
+    new = Agent(tmp_path, "new", "-server", f"-retry-join={removal.leader.address}", '-hcl=reconnect_timeout = "1s"').start()
     try:
         node_id = new.ready().http("GET", "/v1/agent/self")["Config"]["NodeID"]
         transfer = f"/v1/operator/raft/transfer-leader?id={node_id}"

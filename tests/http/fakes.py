@@ -229,7 +229,7 @@ class FakeAgent:
     async def leave(self) -> None:
         self.calls.append(("leave",))
 
-    async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None:
+    async def force_leave(self, node: str, *, prune: bool, wan: bool, token: str) -> None:
         self.calls.append(("force_leave", node, prune, wan))
 
     def set_token(self, slot: str, secret: str) -> None:

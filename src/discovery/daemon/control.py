@@ -6,11 +6,11 @@ from discovery import __version__
 from discovery.membership.pool import MemberStatus, UnknownMember
 from discovery.model import methods
 from discovery.model.agent import MemberInfo, UserEvent
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.identifiers import fold
-from discovery.model.records import Coordinate
+from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID, Coordinate
 from discovery.model.release import COMPATIBLE_VERSION
-from discovery.model.requests import EventFireRequest
+from discovery.model.requests import EventFireRequest, NodeSpecificRequest
 
 from . import info
 from .debug_config import build_debug_config
@@ -108,18 +108,35 @@ class Control:
     async def leave(self) -> None:
         await self._agent.leave()
 
-    async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None:
-        """Mark a member as left. Raises `InvalidRequest` for an unknown member, or if this agent has no WAN pool."""
+    async def force_leave(self, node: str, *, prune: bool, wan: bool, token: str) -> None:
+        """Mark a member as left. Raises `InvalidRequest` for an unknown member, or if this agent has no WAN pool.
+
+        A failed node of the catalog that `token` may read counts as a member, because agents forget such members in a restart.
+        """
         pool = self._agent.gossip.wan if wan else self._agent.gossip.lan
         if pool is None:
             raise InvalidRequest("This agent is not in the WAN pool. Send the request to a server.")
         # Gossip lists an agent that has changed the letter case of its name twice. Then the given spelling selects one.
         names = [member.name for member in pool.members() if fold(member.name) == fold(node)]
+        forgotten = [] if names or wan else await self._find_failed_node(node, token)
         try:
-            for name in names if names and node not in names else [node]:
-                pool.force_leave(name, prune)
+            for name in forgotten or (names if names and node not in names else [node]):
+                pool.force_leave(name, prune, allow_unknown=bool(forgotten))
         except UnknownMember as error:
             raise InvalidRequest(f"agent: {error}") from None
+
+    async def _find_failed_node(self, node: str, token: str) -> list[str]:
+        """Return a list with the catalog's spelling of a failed node. It is empty for other nodes, and if no server answers."""
+        request = NodeSpecificRequest(datacenter=self.datacenter, token=token, node=node, allow_stale=True)
+        try:
+            reply = await self._agent.mode.delegate.call(methods.HEALTH_NODE_CHECKS, request)
+            services = await self._agent.mode.delegate.call(methods.CATALOG_NODE_SERVICE_LIST, request)
+        except DiscoveryError:
+            return []
+        # The leader ignores the request for a server that is still in the Raft configuration.
+        if any(service.id == CONSUL_SERVICE for service in services.node_services.services or ()):
+            return []
+        return [check.node for check in reply.health_checks if (check.check_id, check.status) == (SERF_CHECK_ID, CRITICAL)]
 
     # --- User events -------------------------------------------------------------------------------------------------
 

@@ -68,6 +68,7 @@ class ServerMode:
                 rejected_peers=gossip.rejected_peers,
                 wait_for_first_join=gossip.wait_for_first_join,
                 wan=WanPool(members=gossip.wan_members, coordinate_of=gossip.wan_coordinate_of),
+                has_leave_intent=lambda name: gossip.lan.has_leave_intent(name),
                 set_tag=lambda name, value: gossip.lan.set_tag(name, value),
                 set_cluster_id=gossip.set_cluster_id,
             ),

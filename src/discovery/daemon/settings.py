@@ -180,6 +180,7 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
         default_query_time=options.default_query_time,
         max_query_time=options.max_query_time,
         session_ttl_min=options.session_ttl_min,
+        reconnect_timeout=options.reconnect_timeout,
         limits=options.limits,
         autopilot=autopilot_config(options),
         access=access,

@@ -416,9 +416,14 @@ class Serf:
         self._handle_user_event(event)
         self._event_queue.add(message, now)
 
-    def force_leave(self, name: str, prune: bool, now: float) -> None:
-        """Force a failed member into the left state. `prune` also removes it. Raises `UnknownMember`."""
-        if name not in self._members:
+    def has_leave_intent(self, name: str) -> bool:
+        """Return whether a node that is not in the member list was reported as left within the last minutes."""
+        intent = self._recent_intents.get(name)
+        return intent is not None and intent.status is MemberStatus.LEAVING
+
+    def force_leave(self, name: str, prune: bool, now: float, *, allow_unknown: bool = False) -> None:
+        """Force a failed member into the left state. `prune` also removes it. Raises `UnknownMember` without `allow_unknown`."""
+        if name not in self._members and not allow_unknown:
             raise UnknownMember(f"No node found with name '{name}'")
         intent = LeaveIntent(self._clock.tick(), name, prune)
         self._handle_leave_intent(intent, now)

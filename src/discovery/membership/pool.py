@@ -501,9 +501,13 @@ class GossipPool:
         self._require_core().send_user_event(name, payload, coalesce, runtime.monotonic())
         self._process_output()
 
-    def force_leave(self, name: str, prune: bool = False) -> None:
-        """Force a failed member into the left state. `prune` also removes it. Raises `UnknownMember`."""
-        self._require_core().force_leave(name, prune, runtime.monotonic())
+    def has_leave_intent(self, name: str) -> bool:
+        """Return whether a node that is not in the member list was reported as left within the last minutes."""
+        return self._require_core().has_leave_intent(name)
+
+    def force_leave(self, name: str, prune: bool = False, *, allow_unknown: bool = False) -> None:
+        """Force a failed member into the left state. `prune` also removes it. Raises `UnknownMember` without `allow_unknown`."""
+        self._require_core().force_leave(name, prune, runtime.monotonic(), allow_unknown=allow_unknown)
         self._process_output()
 
     @property

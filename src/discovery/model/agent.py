@@ -186,7 +186,7 @@ class AgentControl(Protocol):
     async def leave(self) -> None:
         """Leave the cluster gracefully. The process exits soon after this returns."""
 
-    async def force_leave(self, node: str, *, prune: bool, wan: bool) -> None: ...
+    async def force_leave(self, node: str, *, prune: bool, wan: bool, token: str) -> None: ...
     def set_token(self, slot: str, secret: str) -> None:
         """Replace one of this agent's own tokens. `slot` says which, such as `default`. Raises `NotFound` for an unknown slot."""
 

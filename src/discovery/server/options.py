@@ -58,6 +58,8 @@ class ServerOptions(GroupOptions, frozen=True, kw_only=True):
     is_read_replica: bool = False
     rpc_hold_time: float = RPC_HOLD_TIME
     session_ttl_min: float = 10.0
+    reconnect_timeout: float = 72 * 3600.0
+    """Time for which a failed node stays in the catalog if gossip does not list it."""
     autopilot: AutopilotConfig = AUTOPILOT_DEFAULTS
     """Initial configuration of autopilot. The first leader stores it in the state, which then takes precedence."""
     server_health_interval: float = 2.0
@@ -89,6 +91,8 @@ class Gossip(msgspec.Struct, frozen=True):
     wait_for_first_join: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
     """Waits until the first attempt to join the configured addresses has ended, so that `members` lists the agents that replied.
     """
+    has_leave_intent: Callable[[str], bool] = lambda name: False
+    """Returns whether a node that is not in `members` was recently reported as left, for example by `force-leave`."""
     set_tag: Callable[[str, str], None] = lambda name, value: None
     """Sets a tag of this server in the LAN pool. An empty value removes it."""
     set_cluster_id: Callable[[str, Mapping[str, str]], None] = lambda cluster_id, tags: None

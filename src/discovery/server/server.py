@@ -335,6 +335,8 @@ class Server:
             is_trusted=self._proofs.is_trusted,
             keeps_server=self._keeps_server,
             is_needed=lambda server_id: bool(self.autopilot.other_groups.explain_need(server_id)),
+            has_leave_intent=self._gossip.has_leave_intent,
+            reconnect_timeout=self._options.reconnect_timeout,
             awaits_members=lambda: self.autopilot.hooks.awaits_members(),
             metrics=self._metrics,
             log=self._log,

@@ -106,7 +106,8 @@ async def test_new_leader_reconciles_changes_made_without_leader(tmp_path: Path)
         leader = await cluster.leader()
         await wait_for_status(leader, "arrives", "passing")
         await wait_for_status(leader, "fails", "critical")
-        await wait_until(lambda: not {"leaves", "forgotten"} & node_names(leader), "the two nodes to be deregistered")
+        await wait_for_status(leader, "forgotten", "critical")
+        await wait_for_status(leader, "leaves", None)
         assert leader.serf_status("stays") == "passing"
 
 

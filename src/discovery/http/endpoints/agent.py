@@ -253,7 +253,9 @@ async def leave(context: RequestContext) -> Reply:
 
 @documented("Forces a failed member into the left state.", subpath="{node}", params=("prune", "wan"))
 async def force_leave(context: RequestContext) -> Reply:
-    await context.api.agent.force_leave(context.subpath, prune="prune" in context.params, wan="wan" in context.params)
+    await context.api.agent.force_leave(
+        context.subpath, prune="prune" in context.params, wan="wan" in context.params, token=context.token
+    )
     return DONE
 
 

@@ -139,6 +139,7 @@ class LeaderDuties(LeaderTasks):
     def stop(self) -> None:
         super().stop()
         self._reconciler.queue.clear()
+        self._reconciler.is_catalog_restored = False
         self.sessions.stop()
 
     # --- Members ---
@@ -151,6 +152,11 @@ class LeaderDuties(LeaderTasks):
         """Deregister a member that was deleted from the gossip pool."""
         self._reconciler.queue.add_reaped(member)
 
+    def start_after_restore(self) -> None:
+        """Start with a restored state. Its nodes that are not members are deregistered, because they may have left long ago."""
+        self.start()
+        self._reconciler.is_catalog_restored = True
+
     async def _reconcile(self) -> None:
         """Reconcile all members periodically, and changed members soon."""
         clock = asyncio.get_running_loop().time
@@ -158,7 +164,7 @@ class LeaderDuties(LeaderTasks):
             wait_seconds = await self._reconciler.reconcile_all()
             next_full = clock() + min(wait_seconds, RECONCILE_INTERVAL)
             while clock() < next_full:
-                await self._reconciler.queue.wait(next_full)
+                await self._reconciler.wait(next_full)
                 await self._reconciler.reconcile_due()
 
     # --- Sessions ---

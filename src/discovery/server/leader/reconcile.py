@@ -5,8 +5,11 @@
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
 - A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
   node whose name belongs to a dead member with another ID.
-- Members that left are deregistered. So are failed members that were reaped, and nodes that this leader has never seen as
-  members, but only when they have no session that depends on a TTL instead of `serfHealth`.
+- Members that left are deregistered. So are failed members that were reaped, but only when they have no session that depends on
+  a TTL instead of `serfHealth`.
+- A server never learns of members that failed before it started. So a node that gossip does not list is treated like a failed
+  member: it is critical until `reconnect_timeout` has passed since its failure, or until `force-leave`. After a restore, such
+  nodes are deregistered at once, because they may have left since the backup, or belong to another cluster.
 - A member with the tags of a server is ignored until `KnownServers` accepts it.
 - Servers also get the service `consul`, and become members of the Raft configuration without a vote. `autopilot` promotes them.
 - A server that returns as a client, with its ID or its name, loses both.
@@ -25,6 +28,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable
+from datetime import datetime
 from typing import Final
 
 from discovery.model import commands as c
@@ -84,6 +88,8 @@ _JOIN_WAIT: Final = 30.0
 """
 _RESTART_WAIT: Final = 30.0
 """Seconds for which a failed member stays healthy if it has announced a restart."""
+_LEAVE_POLL_INTERVAL: Final = 2.0
+"""Seconds between two searches for leave intents about unknown nodes. Gossip has no event for them."""
 _RAFT_VERSION_KEY: Final = "raft_version"
 _ALIVE_OUTPUT: Final = "Agent alive and reachable"
 _DEAD_OUTPUT: Final = "Agent not live or unreachable"
@@ -108,6 +114,7 @@ class Reconciler:
     - `is_trusted` returns whether a server may move to the address of a member.
     - `keeps_server` returns whether a server with this gossip status stays in the Raft configuration although it is gone.
     - `is_needed` returns whether another Raft group would have no majority without a server.
+    - `has_leave_intent` is described in `Gossip`, and `reconnect_timeout` in `ServerOptions`.
     - `awaits_members` is described in `AutopilotHooks`.
     """
 
@@ -125,11 +132,19 @@ class Reconciler:
         is_trusted: Callable[[Member], bool],
         keeps_server: Callable[[int], bool],
         is_needed: Callable[[ServerId], bool],
+        has_leave_intent: Callable[[str], bool],
+        reconnect_timeout: float,
         metrics: Metrics,
         log: logging.Logger,
         awaits_members: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._awaits_members = awaits_members
+        self._has_leave_intent = has_leave_intent
+        self._reconnect_timeout = reconnect_timeout
+        self.is_catalog_restored = False
+        """Whether the nodes of a restored catalog have yet to be compared with the members."""
+        self._unknown: dict[str, float] = {}
+        """Time at which each node that gossip does not list is deregistered, in seconds since the epoch, by name."""
         self.queue = MemberQueue()
         """Members that have changed since the last pass."""
         self._has_contact = has_contact
@@ -172,7 +187,7 @@ class Reconciler:
     async def reconcile_all(self) -> float:
         """Reconcile all live members, and queue the other members. Return the seconds until another call is needed, or infinity.
 
-        Also deregister the nodes that gossip has forgotten while there was no leader.
+        Also mark the nodes that gossip does not list as failed, and deregister them when their time is up.
         """
         started = runtime.monotonic()
         members = list(self._members())
@@ -190,10 +205,12 @@ class Reconciler:
         # After a restart of all servers, a majority can elect a leader before the others have joined.
         server_ids = self._replica.configuration.ids()
         join_seconds = self._awaits_members()
+        deadlines, self._unknown = self._unknown, {}
         for node in [node for node in nodes if not join_seconds and fold(node.node) not in names and node.id not in server_ids]:
             await pauses.pause_if_due()
             if self._serf_status(node.node) is not None:
-                await self._log_refusal(node.node, self._remove_unknown_node(node))
+                await self._log_refusal(node.node, self._reconcile_unknown_node(node, deadlines.get(node.node)))
+        self.is_catalog_restored &= bool(join_seconds)
         servers = {server.name for server in self._servers.list_all()}
         accepted = (each for each in members if each.status != ALIVE or each.name in servers or parse_server(each) is None)
         owners = {(member.name, "" if member.status == ALIVE else id_of(member)) for member in accepted}
@@ -207,18 +224,29 @@ class Reconciler:
         self._metrics.leader_reconcile.observe(runtime.monotonic() - started)
         return min(wait_seconds, join_seconds or math.inf)
 
-    async def _remove_unknown_node(self, node: Node) -> None:
-        """Deregister a node that gossip does not list. If the node has a session with a TTL, only mark the node as failed.
+    async def _reconcile_unknown_node(self, node: Node, known_deadline: float | None) -> None:
+        """Mark a node that gossip does not list as failed, or deregister it if its time is up.
 
-        The node's programs may still run and rely on that session. A node that gossip does not list need not have left, because a
-        server never learns of members that failed before the server started.
+        A node stays while it has a session with a TTL, because its programs may still run and rely on that session.
+        `known_deadline` is the node's entry of `_unknown` from the previous pass.
         """
-        if not has_ttl_session(self._store, node.node):
+        now, reads = runtime.time(), self._store.catalog_reads
+        (check,) = reads.add_status_times(each for each in reads.node_checks(node.node).value if each.check_id == SERF_CHECK_ID)
+        # Another output shows that a program has registered the check, for a node that never was a member.
+        if self.is_catalog_restored or check.output not in (_ALIVE_OUTPUT, _DEAD_OUTPUT):
+            deadline = 0.0
+        elif check.status == CRITICAL and check.status_changed_at and known_deadline != 0:
+            deadline = datetime.fromisoformat(check.status_changed_at).timestamp() + self._reconnect_timeout
+        else:
+            deadline = now + self._reconnect_timeout if known_deadline is None else known_deadline
+        if now >= deadline and not has_ttl_session(self._store, node.node):
             self._log.info("deregistering node that is not a member", extra=fields(node=node.node))
             await self._deregister_node(node.node)
             return
-        self._log.info("keeping node that is not a member until its sessions end", extra=fields(node=node.node))
-        if self._serf_status(node.node) != CRITICAL:
+        self._unknown[node.node] = deadline
+        if known_deadline is None:
+            self._log.info("keeping node that is not a member as failed; force-leave removes it", extra=fields(node=node.node))
+        if check.status != CRITICAL:
             await self._register_failure(node.node, node.id, node.address)
         await self._deregister_consul_service(node.node)
 
@@ -238,8 +266,18 @@ class Reconciler:
         waits = (since + _JOIN_WAIT - now for since in self._absent_since.values())
         return min((seconds for seconds in waits if seconds > 0), default=math.inf)
 
+    async def wait(self, until: float) -> None:
+        """Return when `reconcile_due` may have work, or at `until` (time of the event loop)."""
+        poll_at = asyncio.get_running_loop().time() + _LEAVE_POLL_INTERVAL if self._unknown else math.inf
+        await self.queue.wait(min(until, poll_at))
+
     async def reconcile_due(self) -> None:
-        """Reconcile the queued members that are due."""
+        """Reconcile the queued members that are due, and deregister the unknown nodes that have left."""
+        for name in [name for name in self._unknown if self._has_leave_intent(name)]:
+            del self._unknown[name]
+            if self._is_failed_client(name):
+                self._log.info("deregistering member", extra=fields(member=name, reason="left"))
+                await self._log_refusal(name, self._deregister_node(name))
         due = self.queue.take_due()
         if not due:
             return
@@ -249,6 +287,9 @@ class Reconciler:
                 await self.reconcile_member(members[name])
             elif reaped is not None:
                 await self._log_refusal(name, self._remove(reaped, "reaped"))
+                if self._find_node(name) is not None:
+                    # Its time is up, which may be shorter than `reconnect_timeout`.
+                    self._unknown[name] = 0.0
 
     async def reconcile_member(self, member: Member) -> None:
         """Reconcile one member. If a change is refused, log the error: the next full reconciliation tries again."""
@@ -534,6 +575,13 @@ class Reconciler:
         twins = (other for other in self._members() if other.name != member.name and fold(other.name) == name)
         has_successor = any(twin.status == ALIVE and self._claims.find_refused(twin) is None for twin in twins)
         return self._claims.has_agent(node) and not has_successor
+
+    def _is_failed_client(self, name: str) -> bool:
+        """Return whether a node is failed, and neither a member nor a server of the Raft configuration."""
+        node = self._find_node(name)
+        if node is None or node.id in self._replica.configuration.ids() or self._serf_status(name) != CRITICAL:
+            return False
+        return all(fold(member.name) != fold(name) for member in self._members())
 
     def _is_alive(self, node_id: str) -> bool:
         return any(member.status == ALIVE and id_of(member) == node_id.lower() for member in self._members())

@@ -110,7 +110,7 @@ class Restores:
                 raise RequestFailed(f"restore interrupted: {reason}; the state is unchanged, repeat the restore") from None
             # The leader's tasks would take the dropped state for the real one, and they must start again with the new one.
             self._duties.stop()
-            proposed[0].add_done_callback(lambda _: self._duties.start() if self._replica.leader_ready else None)
+            proposed[0].add_done_callback(lambda _: self._duties.start_after_restore() if self._replica.leader_ready else None)
             await _wait_for_results(proposed, remaining=0)
 
     def _propose(self, command: c.RestoreChunk, term: int) -> asyncio.Future[Result]:
