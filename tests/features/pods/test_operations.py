@@ -40,7 +40,7 @@ def test_budget_waits_until_a_server_with_a_new_volume_has_replaced_its_old_id(s
 
 
 @pytest.mark.long
-def test_needed_server_stays_ready_and_stops_only_at_its_limit_or_a_second_signal(servers: StatefulSet) -> None:
+def test_needed_server_stays_ready_and_stops_only_at_its_limit_or_an_interrupt(servers: StatefulSet) -> None:
     servers.install(3)
     servers.pods[2].agent.signal(signal.SIGSTOP)
     servers.run_until(lambda: not servers.pods[2].is_ready, 10)
@@ -55,6 +55,9 @@ def test_needed_server_stays_ready_and_stops_only_at_its_limit_or_a_second_signa
     servers.step()
     assert 1 in servers.pods
     last.signal(signal.SIGTERM)
+    current_back_end().sleep(2)
+    assert last.http("GET", "/v1/status/peers")
+    last.signal(signal.SIGINT)
     last.wait(5)
 
 
