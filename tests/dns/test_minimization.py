@@ -58,7 +58,7 @@ def test_all_forms_of_names_resolve(resolver: Resolver, zone: str) -> None:
     assert [text.lower() for text in record_texts(resolve(resolver, zone, "NS"))] == [f"s1.example.test.node.dc1.{zone}."]
 
 
-@pytest.mark.parametrize("name", ["nope.service.consul", "ack1.lan.node.consul", "dc9.alt.example", "9.2.1.10.in-addr.arpa"])
+@pytest.mark.parametrize("name", ["nope.service.consul", "ack1.lan.node.consul", "dc9.alt.example"])
 def test_missing_name_has_soa(resolver: Resolver, name: str) -> None:
     response = resolve(resolver, name)
     assert (response.rcode(), [records.rdtype.name for records in response.authority]) == (dns.rcode.NXDOMAIN, ["SOA"])

@@ -133,20 +133,20 @@ async def test_names_outside_zones_are_forwarded(tcp: bool) -> None:
 
 async def test_queries_without_recursion_desired_are_not_forwarded() -> None:
     async with running_upstream(respond) as server, server_with_recursors(server) as client:
-        for name, kind, rcode in (("www.example.org", "A", "REFUSED"), ("1.255.255.10.in-addr.arpa", "PTR", "NXDOMAIN")):
+        for name, kind, rcode in (("www.example.org", "A", "REFUSED"), ("1.255.255.10.in-addr.arpa", "PTR", "SERVFAIL")):
             query = dns.message.make_query(name, kind)
             query.flags &= ~dns.flags.RD
             assert (await client.send(query)).rcode == rcode
         assert server.queries == []
 
 
-async def test_alias_target_gets_service_ttl() -> None:
+async def test_alias_has_service_ttl_and_its_target_keeps_recursor_ttl() -> None:
     async with running_upstream(respond) as server, server_with_recursors(server) as client:
         response = await client.query("ext.service.consul")
         assert response.answer == [
             "ext.service.consul. 5 CNAME www.example.com.",
-            "real.example.com. 5 A 93.184.216.34",
-            "www.example.com. 5 CNAME real.example.com.",
+            "real.example.com. 30 A 93.184.216.34",
+            "www.example.com. 60 CNAME real.example.com.",
         ]
         assert response.flags == {"QR", "AA", "RD", "RA"}
         assert server.queries[0].question[0].rdtype == 1
@@ -159,7 +159,7 @@ async def test_external_srv_target_is_resolved() -> None:
     ):
         response = await client.query("ext.service.consul", "SRV")
         assert response.answer == ["ext.service.consul. 5 SRV 1 1 8080 www.example.com."]
-        assert response.additional == ["real.example.com. 5 A 93.184.216.34", "www.example.com. 5 CNAME real.example.com."]
+        assert response.additional == ["real.example.com. 30 A 93.184.216.34", "www.example.com. 60 CNAME real.example.com."]
 
 
 async def test_alias_of_node_preserves_recursor_ttl() -> None:

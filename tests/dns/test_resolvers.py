@@ -117,8 +117,8 @@ def test_resolver_returns_reverse_name(resolver: Resolver) -> None:
     assert record_texts(resolve(resolver, str(name), "PTR")) == ["n0.node.dc1.consul."]
 
 
-def test_unknown_reverse_name_is_nxdomain(resolver: Resolver) -> None:
-    assert resolve(resolver, "9.9.9.10.in-addr.arpa", "PTR").rcode() == dns.rcode.NXDOMAIN
+def test_unknown_reverse_name_is_not_denied(resolver: Resolver) -> None:
+    assert resolve(resolver, "9.9.9.10.in-addr.arpa", "PTR").rcode() == dns.rcode.SERVFAIL
 
 
 def test_registration_and_deregistration_are_visible(resolver: Resolver, agent: Agent) -> None:

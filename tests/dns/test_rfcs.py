@@ -122,8 +122,6 @@ async def test_each_server_can_be_name_server(node: str, address: str, target: s
 @pytest.mark.parametrize(
     ("name", "record_type", "rcode", "zone"),
     [
-        ("1.255.255.10.in-addr.arpa", "PTR", "NXDOMAIN", "255.255.10.in-addr.arpa"),
-        ("x.10.in-addr.arpa", "PTR", "NXDOMAIN", "10.in-addr.arpa"),
         ("3.2.1.10.in-addr.arpa", "A", "NOERROR", "2.1.10.in-addr.arpa"),
         ("3.2.1.10.in-addr.arpa", "SOA", "NOERROR", "2.1.10.in-addr.arpa"),
         ("1.10.in-addr.arpa", "A", "NOERROR", "1.10.in-addr.arpa"),
@@ -134,6 +132,14 @@ async def test_negative_reverse_response_has_soa(name: str, record_type: str, rc
     async with running_server() as client:
         response = await client.query(name, record_type)
         assert (response.rcode, response.answer, response.authority) == (rcode, [], [soa(zone, "consul")])
+
+
+@pytest.mark.parametrize("name", ["1.255.255.10.in-addr.arpa", "x.10.in-addr.arpa", f"{'1.' * 32}ip6.arpa"])
+async def test_unknown_reverse_name_lets_client_ask_its_next_server(name: str) -> None:
+    async with running_server() as client:
+        for record_type in ("PTR", "A", "ANY"):
+            response = await client.query(name, record_type)
+            assert (response.rcode, response.flags, response.authority) == ("SERVFAIL", {"QR", "RD", "RA"}, [])
 
 
 # --- Aliases ---------------------------------------------------------------------------------------------------------
@@ -235,7 +241,7 @@ async def test_last_name_of_chain_decides(
 
 async def test_srv_target_has_addresses_of_both_families(client: Client) -> None:
     response = await client.query("hop5.service.consul", "SRV", tcp=True)
-    assert {"dual.example.com. 0 A 192.0.2.1", "dual.example.com. 0 AAAA 2001:db8::1"} <= set(response.additional)
+    assert {"dual.example.com. 60 A 192.0.2.1", "dual.example.com. 60 AAAA 2001:db8::1"} <= set(response.additional)
 
 
 async def test_chain_that_does_not_fit_is_truncated(client: Client) -> None:

@@ -311,10 +311,6 @@ def build_service_records(
     return RecordSet(groups=groups, shuffled=shuffled, max_groups=max_groups, allow_partial=True)
 
 
-def limit_ttl(records: Sequence[Record], ttl: int) -> list[Record]:
-    return [msgspec.structs.replace(record, ttl=min(ttl, record.ttl)) for record in records]
-
-
 def _srv_group(
     query: Query, endpoint: Endpoint, view: DatacenterView, options: DnsOptions, ttl: int, resolved_hosts: ResolvedHosts
 ) -> RecordGroup:
@@ -323,7 +319,7 @@ def _srv_group(
     additional: list[Record]
     if endpoint.host:
         target = endpoint.host
-        additional = limit_ttl(resolved_hosts.get(target, ()), ttl)
+        additional = list(resolved_hosts.get(target, ()))
     else:
         # The node's name may be invalid in DNS. Then the target is a name that spells the address.
         target = node_name if endpoint.is_node_address and node_name is not None else view.address_name(endpoint.address)

@@ -74,6 +74,7 @@ from .answers import (
     MAX_NAME_SERVERS,
     NO_DATA,
     NOT_FOUND,
+    UNRESOLVED,
     DatacenterView,
     Endpoint,
     RecordGroup,
@@ -87,7 +88,6 @@ from .answers import (
     build_service_records,
     filter_healthy,
     find_endpoints,
-    limit_ttl,
     select_endpoints,
     soa_record,
 )
@@ -231,7 +231,7 @@ class Resolver:
             if not lacks_path(error):
                 raise
             result = LookupResult(NOT_FOUND)
-        if result.record_set.groups:
+        if result.record_set.groups or result.record_set.rcode == SERVFAIL:
             return result
         rcode = NOERROR if self._zones.has_zone_below(query.name) else result.record_set.rcode
         return replace(result, record_set=replace(result.record_set, rcode=rcode, authority=(self._soa_record(query, lookup),)))
@@ -435,13 +435,13 @@ class Resolver:
         if query.type in (A, AAAA) and len(candidates) < len(instances) and endpoints and endpoints[0].host:
             hosts = self._select_hosts(endpoints, search.merged_hosts or ())
             found = await self._merge_addresses(query, hosts, search)
-            records = {record.data: replace(record, name=query.name) for record in limit_ttl(found, ttl)}
+            records = {record.data: replace(record, name=query.name, ttl=min(ttl, record.ttl)) for record in found}
             addresses = [RecordGroup((record,)) for record in records.values()]
             return build_service_records(query, (), addresses, self._options, shuffled=shuffled), bool(hosts)
         resolved_hosts: ResolvedHosts = {}
         if query.type == SRV and (hosts := self._select_hosts(endpoints)):
             results = await asyncio.gather(*(self._resolve_host(host, search) for host in hosts))
-            resolved_hosts = dict(zip(hosts, results, strict=True))
+            resolved_hosts = {host: self._limit_own_ttl(found, ttl) for host, found in zip(hosts, results, strict=True)}
         groups: list[RecordGroup] = []
         async for selected in in_batches(endpoints):
             groups += build_service_groups(query, selected, view, self._options, ttl=ttl, resolved_hosts=resolved_hosts)
@@ -485,7 +485,8 @@ class Resolver:
             return LookupResult(RecordSet(groups=groups), is_forwarded=True)
         targets, ttl = await self._names_of_address(lookup.address, self._view(query, "")) if lookup.address else ([], 0)
         if not targets:
-            return LookupResult(NOT_FOUND, is_forwarded=True)
+            # The agent is not the authority for this name. After NXDOMAIN, a client would not ask its next server.
+            return LookupResult(UNRESOLVED, is_forwarded=True)
         return LookupResult(build_pointer_records(query, targets, ttl) if query.type in (PTR, ANY) else NO_DATA)
 
     async def _names_of_address(self, address: bytes, view: DatacenterView) -> tuple[list[Name], int]:
@@ -526,9 +527,13 @@ class Resolver:
             if response.rcode != NXDOMAIN:
                 break
         if record_set.allow_partial:
-            response.answer = limit_ttl(response.answer, alias.ttl)
+            response.answer = self._limit_own_ttl(response.answer, alias.ttl)
         response.answer += [record for group in metadata for record in group.records]
         return LookupResult(_with_response(record_set, response))
+
+    def _limit_own_ttl(self, records: Sequence[Record], ttl: int) -> list[Record]:
+        """Limit the TTL of the records in the agent's zones. Those from recursors do not depend on the health of a service."""
+        return [replace(record, ttl=min(ttl, record.ttl)) if self._zones.find(record.name) else record for record in records]
 
     def _select_hosts(self, endpoints: Sequence[Endpoint], known: Container[Name] = ()) -> list[Name]:
         """Return the host names to resolve for one response, except those whose lower case is in `known`."""

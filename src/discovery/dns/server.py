@@ -53,7 +53,6 @@ from .wire import (
     HEADER,
     NOERROR,
     NOTIMP,
-    NXDOMAIN,
     OPCODE,
     QR,
     RCODE,
@@ -409,7 +408,7 @@ class DnsServer:
         if result.is_forwarded and config.recursors and query.flags & RD:
             response = await self._forward(config, packet, query, budget, tcp=tcp)
             # Recursors do not know that the catalog may have addresses in a network.
-            if response[3] & RCODE == NOERROR or result.record_set.rcode == NXDOMAIN:
+            if response[3] & RCODE == NOERROR or result.record_set.rcode == SERVFAIL:
                 return response
         return self._encode(config.options, query, result.record_set, tcp=tcp)
 
