@@ -155,6 +155,14 @@ def test_expanded_token_contains_its_policies(server: Agent) -> None:
     assert [each["AccessorID"] for each in listed] == [token["AccessorID"]]
 
 
+def test_expanded_token_shows_the_datacenters_of_its_identities(server: Agent) -> None:
+    services = [{"ServiceName": "everywhere"}, {"ServiceName": "here", "Datacenters": ["dc1"]}]
+    links = {"ServiceIdentities": services, "NodeIdentities": [{"NodeName": "n", "Datacenter": "dc1"}]}
+    token = call(server, "PUT", "acl/token", links)[1]
+    policies = call(server, "GET", f"acl/token/{token['AccessorID']}?expanded=true")[1]["ExpandedPolicies"]
+    assert [each.get("Datacenters") for each in policies] == [None, ["dc1"], ["dc1"]]
+
+
 def test_login_binds_and_logout_revokes(server: Agent) -> None:
     rule = {"AuthMethod": "ci", "BindType": "service", "BindName": "${value.user}-web"}
     login = {"AuthMethod": "ci", "BearerToken": BEARER, "Meta": {"pod": "x"}}

@@ -11,7 +11,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 
-from .identities import IdentityHolder, create_synthetic_policy, identity_rules
+from .identities import IdentityHolder, create_synthetic_policy, list_identities
 from .identity import is_refusal
 from .settings import AccessOptions
 
@@ -56,9 +56,9 @@ async def expand_token(
     request = a.PolicyBatchRequest(policy_ids=list(dict.fromkeys(link.id for link in links)), datacenter=datacenter, token=secret)
     policies = (await read(methods.ACL_POLICY_RESOLVE, methods.ACL_POLICY_BATCH_READ, request)).policies or []
     holders: list[IdentityHolder] = [token, *roles]
-    origins = {rules: origin for holder in holders for origin, rules in identity_rules(holder, datacenter)}
+    synthetic = [create_synthetic_policy(*each) for holder in holders for each in list_identities(holder, datacenter)]
     return ExpandedToken(
-        expanded_policies=[*policies, *(create_synthetic_policy(origin, rules) for rules, origin in origins.items())],
+        expanded_policies=[*policies, *{each.id: each for each in synthetic}.values()],
         expanded_roles=roles,
         agent_acl_default_policy=access.default_policy,
         agent_acl_down_policy=access.down_policy,

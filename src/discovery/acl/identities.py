@@ -77,11 +77,11 @@ def has_service_identity(holder: IdentityHolder, service: str) -> bool:
     )
 
 
-def create_synthetic_policy(origin: str, rules: str) -> AclPolicy:
+def create_synthetic_policy(origin: str, rules: str, datacenters: list[str] | None = None) -> AclPolicy:
     """Return the rules of an identity or a template as a policy. It is only shown, and never stored."""
     digest = blake2b(rules.encode(), digest_size=16).hexdigest()
     description = f"synthetic policy generated from {origin}"
-    return AclPolicy(id=digest, name=f"synthetic-policy-{digest}", description=description, rules=rules)
+    return AclPolicy(id=digest, name=f"synthetic-policy-{digest}", description=description, rules=rules, datacenters=datacenters)
 
 
 def _get_variable(policy: TemplatedPolicy) -> str:
@@ -161,16 +161,22 @@ def identity_rules(holder: IdentityHolder, datacenter: str) -> Iterator[tuple[st
 
     Only those that apply in `datacenter` are included. An example of a label is `service identity "web"`.
     """
+    return ((label, rules) for label, rules, _ in list_identities(holder, datacenter))
+
+
+def list_identities(holder: IdentityHolder, datacenter: str) -> Iterator[tuple[str, str, list[str] | None]]:
+    """Yield the items of `identity_rules`, each with the datacenters to which it is limited."""
     for service in holder.service_identities or ():
         if _applies(service, datacenter):
-            yield f"service identity {quote(service.service_name)}", _service_rules(service.service_name)
+            yield f"service identity {quote(service.service_name)}", _service_rules(service.service_name), service.datacenters
     for node in holder.node_identities or ():
         if node.datacenter == datacenter:
-            yield f"node identity {quote(node.node_name)}", _node_rules(node.node_name)
+            yield f"node identity {quote(node.node_name)}", _node_rules(node.node_name), [datacenter]
     for policy in holder.templated_policies or ():
         if _applies(policy, datacenter) and policy.template_name in TEMPLATES:
             name = _get_variable(policy)
-            yield f"templated policy {policy.template_name} {quote(name)}", TEMPLATES[policy.template_name].write_rules(name)
+            rules = TEMPLATES[policy.template_name].write_rules(name)
+            yield f"templated policy {policy.template_name} {quote(name)}", rules, policy.datacenters
 
 
 def _applies(identity: ServiceIdentity | TemplatedPolicy, datacenter: str) -> bool:

@@ -31,6 +31,7 @@ from discovery.model.server_members import (
     CONNECT_CA_TAG,
     ENTRY_INTENTIONS_TAG,
     EXTERNAL_CHECKS_TAG,
+    GRPC_PORT_TAGS,
     RECONNECT_TIMEOUT_TAG,
 )
 from discovery.raft.core import Options as RaftOptions
@@ -98,6 +99,9 @@ def gossip_tags(schema: Schema, options: Options, node_id: str, *, wan: bool = F
     tags[ENTRY_INTENTIONS_TAG] = "1"
     if options.ports.serf_wan > 0 and not wan:
         tags["wan_join_port"] = str(options.ports.serf_wan)
+    if not wan:
+        grpc_ports = zip(GRPC_PORT_TAGS, (options.ports.grpc, options.ports.grpc_tls), strict=True)
+        tags |= {name: str(port) for name, port in grpc_ports if port > 0}
     if is_bootstrap_server(options):
         tags["bootstrap"] = "1"
     elif options.bootstrap_expect > 1:

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from .config_entries import WILDCARD
 from .naming import fold_key
 from .records import MeshGateway, NodeService, Proxy, Upstream
 
@@ -73,6 +74,26 @@ def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
             overrides[key] = overlay(overrides.get(key, {}), each)
     upstreams = [_merge_upstream(each, service, proxy.mesh_gateway, entries, overrides) for each in service.proxy.upstreams or ()]
     return msgspec.structs.replace(proxy, config=config or service.proxy.config, upstreams=upstreams or service.proxy.upstreams)
+
+
+def add_wildcard_upstream(merged: Proxy, service: NodeService, entries: Mapping[EntryName, Entry]) -> Proxy:
+    """Add to a result of `merge_defaults` the upstream `*`, with which Consul shows the defaults of a transparent proxy.
+
+    Our proxies do not need it: they merge the defaults into each upstream that they find.
+    """
+    upstreams = merged.upstreams or []
+    if merged.mode != "transparent" or any(each.destination_name == WILDCARD for each in upstreams):
+        return merged
+    own = entries[_SERVICE_DEFAULTS, _get_name(service)].get("UpstreamConfig") or {}
+    if not merged.mesh_gateway.mode and own.get("Defaults") is None:
+        return merged
+    wildcard = Upstream(
+        destination_name=WILDCARD, destination_namespace="default", destination_partition="default", centrally_configured=True
+    )
+    # It has no protocol from other entries, because that would override the protocol of each destination.
+    without_protocols = {**entries, _PROXY_DEFAULTS: {}, (_SERVICE_DEFAULTS, WILDCARD): {}}
+    wildcard = _merge_upstream(wildcard, service, merged.mesh_gateway, without_protocols, {})
+    return msgspec.structs.replace(merged, upstreams=[*upstreams, wildcard])
 
 
 def _merge_upstream(

@@ -17,6 +17,9 @@ STATUS_NAMES: Final = {ALIVE: "alive", LEAVING: "leaving", LEFT: "left", FAILED:
 CONNECT_CA_TAG: Final = "ca"
 """Gossip tag of servers whose version has the certificate authority of Connect. Consul has no such tag."""
 
+GRPC_PORT_TAGS: Final = ("grpc_port", "grpc_tls_port")
+"""Tags with the open gRPC ports of a server. The leader copies them to the metadata of the service `consul`."""
+
 ENTRY_INTENTIONS_TAG: Final = "ft_si"
 """Gossip tag of servers that offer intentions as configuration entries.
 

@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from .identifiers import join_host_port
 from .limits import MAX_PORT
 from .log_formats import find_format_mistakes
@@ -120,6 +122,9 @@ def find_mesh_mistakes(service: NodeService) -> Iterator[str]:
         return
     if service.proxy.destination_service_name == "*":
         yield 'Proxy.DestinationServiceName is "*", expected the name of one service'
+    # The store compares the types as they are written.
+    typed = [replace(each, destination_type=each.destination_type or "service") for each in service.proxy.upstreams or ()]
+    yield from (error for error in _validate_upstreams(typed) if "duplicates of" in error)
     for upstream in service.proxy.upstreams or ():
         if upstream.destination_name == "*" and not upstream.centrally_configured:
             yield 'The DestinationName of an upstream is "*", expected the name of one service'

@@ -9,7 +9,14 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from discovery.model.central_merge import Entry, EntryName, list_entry_names, list_overrides, merge_defaults
+from discovery.model.central_merge import (
+    Entry,
+    EntryName,
+    add_wildcard_upstream,
+    list_entry_names,
+    list_overrides,
+    merge_defaults,
+)
 from discovery.model.errors import InvalidRequest
 from discovery.model.query import QueryResult
 from discovery.model.records import CheckServiceNode, NodeService, Proxy, ServiceNode
@@ -78,7 +85,7 @@ class CentralSettings:
         key = (service.service, repr(common))
         if key not in self._merged:
             entries = {name: self._read(name) for name in sorted(list_entry_names(service))}
-            merged = merge_defaults(replace(service, proxy=common), entries)
+            merged = add_wildcard_upstream(merge_defaults(replace(service, proxy=common), entries), service, entries)
             self._merged[key] = merged, _measure_proxy(merged) - measure_bytes(common)
             self._repeated_bytes += _OVERRIDE_BYTES * len(list_overrides(service, entries))
         merged, added_bytes = self._merged[key]

@@ -51,6 +51,7 @@ from discovery.model.server_members import (
     CAPABILITIES_TAG,
     CONFIRMATION_TIME,
     FAILED,
+    GRPC_PORT_TAGS,
     LEFT,
     RESTART_TAG,
     SYNCED_TAG,
@@ -691,6 +692,7 @@ def _consul_service(server: ServerMember, member: Member) -> NodeService:
         port=server.port,
         weights=DEFAULT_WEIGHTS,
         meta={
+            **{name: member.tags[name] for name in GRPC_PORT_TAGS if name in member.tags},
             "non_voter": "false" if server.voter else "true",
             "read_replica": "false" if server.voter else "true",
             _RAFT_VERSION_KEY: member.tags.get("raft_vsn", "3"),

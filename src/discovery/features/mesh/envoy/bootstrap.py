@@ -121,17 +121,17 @@ def _build_static_resources(inputs: Bootstrap) -> Json:
 
 def _build_admin_listeners(inputs: Bootstrap) -> Iterator[Json]:
     """Yield the listeners that each publish one read-only part of the admin interface."""
-    for name, match, admin_path in (
-        ("envoy_prometheus", {"path": inputs.prometheus_path}, "/stats/prometheus"),
-        ("envoy_stats", {"prefix": "/stats"}, "/stats"),
-        ("envoy_ready", {"path": "/ready"}, "/ready"),
+    for name, stat_prefix, match, admin_path in (
+        ("envoy_prometheus", "envoy_prometheus_metrics", {"path": inputs.prometheus_path}, "/stats/prometheus"),
+        ("envoy_stats", "envoy_metrics", {"prefix": "/stats"}, "/stats"),
+        ("envoy_ready", "envoy_ready", {"path": "/ready"}, "/ready"),
     ):
         if address := inputs.config.get(f"{name}_bind_addr"):
             route = {
                 "match": {**match, "headers": [match_methods(["GET", "HEAD"])]},
                 "route": {"cluster": _ADMIN_CLUSTER, "prefix_rewrite": admin_path},
             }
-            manager = build_http_manager(name, build_route_table(name, [route]), normalize_path=True)
+            manager = build_http_manager(stat_prefix, build_route_table(name, [route]), normalize_path=True)
             yield from build_listener(name, parse_address(str(address), ALL_ADDRESSES), [build_chain([manager])]).values()
 
 

@@ -215,6 +215,9 @@ async def delete_exact(context: RequestContext) -> Reply:
 
 def _read_names(context: RequestContext) -> dict[str, Any]:
     """Return the fields of an intention that the parameters `source` and `destination` give."""
+    for name in ("source", "destination"):
+        if not context.params.get(name):
+            raise _missing_parameter_error(name)
     source, destination = _read_service_parameter(context, "source"), _read_service_parameter(context, "destination")
     return {
         "source_ns": source.namespace,
