@@ -102,7 +102,7 @@ def test_service_registers_only_itself_and_its_sidecar(agent: Agent) -> None:
 
 
 def test_ingress_gateway_with_a_tcp_listener_is_accepted(agent: Agent) -> None:
-    service = {"Name": "api", "Hosts": None, "TLS": {}, "RequestHeaders": {}, "ResponseHeaders": {}}
+    service: dict[str, Any] = {"Name": "api", "Hosts": None, "TLS": {}, "RequestHeaders": {}, "ResponseHeaders": {}}
     entry = {
         "Kind": "ingress-gateway",
         "Name": "gateway",
