@@ -1,8 +1,8 @@
 """Route: a path with its handlers and its access rule. Each module with handlers lists its routes in `ROUTES`.
 
 The path of a route that ends in `/` matches all paths below it. Paths are decoded before they are matched, so `kv/a%2Fb` is the
-key `a/b`. What follows the path of the route is a name, and is first taken literally: `kv/a//b` is the key `a//b`. If no object has
-that name, a read is redirected to the clean path, as in Consul. A write is never redirected.
+key `a/b`. What follows the path of the route is a name, and is first taken literally: `kv/a//b` is the key `a//b`. If no object
+has that name, a read is redirected to the clean path, as in Consul. A write is never redirected.
 """
 
 import posixpath

@@ -36,7 +36,7 @@ from discovery.http.response.reply import (
 from discovery.http.routes import Handler
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, DirectKeys, RequestLimit
-from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
 from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps
 from discovery.tasks.response_memory import LARGE_BYTES
