@@ -1,7 +1,10 @@
 """Text of policies: accepted forms, and errors that name the position and the fix."""
 
+import re
+
 import pytest
 
+from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import ACL, KEY, MESH, NODE, OPERATOR, SERVICE, Access
 from discovery.acl.rules import InvalidRules, Match, Rule, parse
 
@@ -67,11 +70,11 @@ def test_valid_policy_is_read(text: str, expected: set[Rule] | None) -> None:
     [
         ("key {", "line 1, column 5: this '{' is never closed"),
         (
-            'keys "a" { policy = "read" }',
+            'keys "a" { policy = "deny" }',
             'line 1, column 1: unknown resource "keys"; did you mean "key"?',
         ),
         (
-            '\n  colour = "red"',
+            '\n  colour = "deny"',
             'line 2, column 3: unknown resource "colour"; expected one of: acl, agent',
         ),
         (
@@ -172,3 +175,47 @@ def test_long_rules_are_refused_only_when_they_are_new() -> None:
     with pytest.raises(InvalidRules, match="has 65537 characters, and at most 65536 are allowed"):
         parse(text + "#")
     assert parse(text + "#", strict=False).rules == ()
+
+
+@pytest.mark.parametrize(
+    ("known", "text", "is_refused"),
+    [
+        ('service "a" { policy = "write" }', 'service "a" { policy = "write" intention = "read" }', False),
+        ('service "a" { policy = "deny" }', 'service "a" { policy = "deny" intention = "deny" }', False),
+        ('node "a" { policy = "write" }', 'node "a" { policy = "write" intentions = "deny" }', False),
+        ('key "a" { policy = "write" }', 'key "a" { policy = "write" comment = "read" }', False),
+        ("", 'service "a" { policy = "write" intention = "deny" }', True),
+        ("", 'service "a" { policy = "write" intentions = "write" intention = "read" }', True),
+        ("", 'key "a" { policy = "write" polcy = "read" }', True),
+        ("", 'key "a" { policy = "write" access = "DENY" }', True),
+    ],
+)
+def test_unknown_field_is_refused_only_if_it_restricts(known: str, text: str, is_refused: bool) -> None:
+    (warning,) = parse(text, strict=False).ignored
+    if is_refused:
+        with pytest.raises(InvalidRules, match=re.escape(warning)):
+            parse(text)
+    else:
+        assert parse(text).rules == parse(known).rules
+
+
+@pytest.mark.parametrize("level", ["deny", "read", "list", "write"])
+@pytest.mark.parametrize("wider", ["read", "list", "write"])
+@pytest.mark.parametrize("header", ['key_prefix ""', 'key_prefix "a/"', 'key_prefix "b"', 'key "a/b"', 'node_prefix ""'])
+def test_unknown_resource_is_refused_only_if_it_restricts(header: str, wider: str, level: str) -> None:
+    known = f'{header} {{ policy = "{"read" if header.startswith("node") else wider}" }}'
+    text = f'keys "a/b" {{ policy = "{level}" }} {known}'
+    actual, meant = (
+        Authorizer(parse(each).rules, allow_by_default=False, key="") for each in (known, text.replace("keys", "key"))
+    )
+    if level == "deny" or any(actual.allows("key", access, "a/b") > meant.allows("key", access, "a/b") for access in Access):
+        with pytest.raises(InvalidRules, match='unknown resource "keys"'):
+            parse(text)
+    else:
+        assert (parse(text).rules, len(parse(text).ignored)) == (parse(known).rules, 1)
+
+
+def test_misspelled_mesh_rule_must_not_leave_the_access_of_operator() -> None:
+    assert parse('operator = "read" mesch = "read"').ignored
+    with pytest.raises(InvalidRules):
+        parse('operator = "write" mesch = "read"')

@@ -8,7 +8,10 @@ from .rules import Match, Rule, parse
 
 
 def find_warnings(text: str) -> list[str]:
-    """Return all warnings about the text of a policy. Each begins with its line number. Raises `InvalidRules`."""
+    """Return the warnings about the text of a policy. Each begins with its line number. Raises `InvalidRules`.
+
+    Unknown resources and fields are left out, because the agent reports them in its response.
+    """
     parsed = parse(text)
     return [*parsed.warnings, *_find_redundant(parsed.rules)]
 

@@ -1,12 +1,13 @@
 """Parser for the rules of a policy, which are written in HCL or JSON.
 
-Consul ignores unknown resources and fields, so a typing error silently removes a permission or a denial. Here they are errors
-that name the position and the most similar valid name. Source: Consul's documentation of ACL rules.
+Consul ignores unknown resources and fields. Here they cause a warning that names the position and the most similar valid name.
+A new policy is refused only if the ignored text, spelled correctly, would take a right away, because its tokens would then have
+more rights than the author intended. Source: Consul's documentation of ACL rules.
 """
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import Final, NoReturn
 
@@ -105,10 +106,14 @@ class Rule(msgspec.Struct, frozen=True):
 
 
 class ParsedRules(msgspec.Struct, frozen=True):
-    """Rules of a policy, and remarks for its author about rules that probably do not do what was intended."""
+    """Rules of a policy, and remarks for its author about rules that probably do not do what was intended.
+
+    `ignored` has a remark for each unknown resource or field.
+    """
 
     rules: tuple[Rule, ...]
     warnings: tuple[str, ...]
+    ignored: tuple[str, ...]
 
 
 def quote(name: str) -> str:
@@ -140,8 +145,8 @@ def check_length(text: str) -> None:
 def parse(text: str, *, strict: bool = True) -> ParsedRules:
     """Return the rules of a policy. Raises `InvalidRules`.
 
-    Unless `strict` is set, the text may be longer than `MAX_LENGTH`. Unknown resources and fields then cause warnings and have no
-    effect, as in Consul.
+    Unless `strict` is set, the text may be longer than `MAX_LENGTH`, and unknown resources and fields are ignored even if they
+    would take a right away.
     """
     if strict:
         check_length(text)
@@ -157,22 +162,53 @@ class _Parser:
         self._unnamed: dict[str, Rule] = {}
         self._first_lines: dict[str, int] = {}
         self._warnings: list[str] = []
+        self._ignored: list[str] = []
 
     def parse(self) -> ParsedRules:
+        unknown = []
         try:
             for entry in read(self._text).entries:
-                self._add_resource(entry)
+                if entry.key.lower() in _RESOURCES or entry.key.lower() in _WITHOUT_EFFECT:
+                    self._add_resource(entry)
+                else:
+                    unknown.append(entry)
         except SyntaxFault as fault:
             self._refuse(fault.offset, str(fault))
-        return ParsedRules((*self._unnamed.values(), *self._named), tuple(self._warnings))
+        for entry in unknown:
+            message = f"unknown resource {quote(entry.key)}{_suggest(entry.key, _RESOURCES)}"
+            self._ignore(entry.offset, message, restricts=self._strict and self._would_restrict(entry))
+        return ParsedRules((*self._unnamed.values(), *self._named), tuple(self._warnings), tuple(self._ignored))
+
+    def _would_restrict(self, entry: Entry) -> bool:
+        """Return whether an unknown resource has a `deny`, or less access than the policy grants without it."""
+        if Access.DENY in _list_levels(entry.node):
+            return True
+        if not (word := _find_similar(entry.key, _RESOURCES)):
+            return False
+        resource, match = _RESOURCES[word]
+        if resource in UNNAMED:
+            # Without a rule of their own, `mesh` and `peering` follow `operator`.
+            rule = self._unnamed.get(resource) or self._unnamed.get(OPERATOR if resource in (MESH, PEERING) else resource)
+            return rule is not None and any(level < rule.access for level in _list_levels(entry.node))
+        blocks = entry.node.entries if isinstance(entry.node, Table) else []
+        return any(self._would_narrow(resource, match, block) for block in blocks)
+
+    def _would_narrow(self, resource: str, match: Match, block: Entry) -> bool:
+        """Return whether a rule for the name of `block` would grant less than the rule that now decides about this name."""
+        rules = [rule for rule in self._named if rule.resource == resource]
+        if any((rule.name, rule.match) == (block.key, match) for rule in rules):
+            # Of two rules for one name, the higher access applies.
+            return False
+        prefixes = [rule for rule in rules if rule.match is Match.PREFIX and block.key.startswith(rule.name)]
+        longest = max((len(rule.name) for rule in prefixes), default=0)
+        wider = [rule for rule in prefixes if len(rule.name) == longest] or [r for r in rules if r.match is Match.PATTERN]
+        fields = block.node.entries if isinstance(block.node, Table) else []
+        return any(_is_lower(field, rule) for field in fields for rule in wider)
 
     def _add_resource(self, entry: Entry) -> None:
         word = entry.key.lower()
         if word in _WITHOUT_EFFECT:
             self._warn(entry.offset, f"{word} has no effect: this program has no such resource")
-            return
-        if word not in _RESOURCES:
-            self._report_unknown(entry.offset, f"unknown resource {quote(entry.key)}{_suggest(word, _RESOURCES)}")
             return
         resource, match = _RESOURCES[word]
         if resource in UNNAMED:
@@ -193,8 +229,16 @@ class _Parser:
         header = f"{word} {quote(entry.key)}"
         if not isinstance(entry.node, Table):
             self._refuse(entry.offset, f'{header} needs a block; write {header} {{ policy = "read" }}')
-        fields = self._fields(entry.node, header, _FIELDS.get(resource, (_POLICY,)))
+        known = _FIELDS.get(resource, (_POLICY,))
+        fields = self._fields(entry.node, header, known)
+        unknown = [
+            (field, f"unknown field {quote(field.key)} of {header}{_suggest(field.key, known)}")
+            for field in entry.node.entries
+            if field.key.lower() not in known
+        ]
         if _POLICY not in fields:
+            if unknown:
+                self._refuse(unknown[0][0].offset, unknown[0][1])
             place = self._locate(entry.offset)
             raise InvalidRules(f"Invalid {word} policy: {place}: {header} has no policy; add policy = {_levels(resource)}")
         access = self._access(fields[_POLICY], word, resource)
@@ -206,14 +250,16 @@ class _Parser:
             self._warn(entry.offset, f'{header} matches only the empty name; did you mean {word}{Match.PREFIX.value} ""?')
         if match is Match.PATTERN and "*" not in entry.key:
             self._refuse(entry.offset, f"{header} has no '*'; use {resource} for a single name")
-        self._add(Rule(resource, entry.key, access, match, intentions), entry.offset)
+        rule = Rule(resource, entry.key, access, match, intentions)
+        for field, message in unknown:
+            self._ignore(field.offset, message, restricts=self._strict and _is_lower(field, rule))
+        self._add(rule, entry.offset)
 
     def _fields(self, block: Table, header: str, known: Iterable[str]) -> dict[str, Node]:
         fields: dict[str, Node] = {}
         for entry in block.entries:
             name = entry.key.lower()
             if name not in known:
-                self._report_unknown(entry.offset, f"unknown field {quote(entry.key)} of {header}{_suggest(name, known)}")
                 continue
             if name in fields:
                 self._warn(entry.offset, f"{header} sets {name} twice; only the last one counts")
@@ -260,10 +306,10 @@ class _Parser:
     def _warn(self, offset: int, message: str) -> None:
         self._warnings.append(f"{self._locate(offset)}: {message}")
 
-    def _report_unknown(self, offset: int, message: str) -> None:
-        if self._strict:
-            self._refuse(offset, message)
-        self._warn(offset, message)
+    def _ignore(self, offset: int, message: str, *, restricts: bool) -> None:
+        if restricts:
+            self._refuse(offset, f"{message} (to ignore it would grant more access than intended)")
+        self._ignored.append(f"{self._locate(offset)}: {message}")
 
     def _refuse(self, offset: int, message: str) -> NoReturn:
         raise InvalidRules(f"Failed to parse ACL rules: {self._locate(offset)}: {message}")
@@ -273,9 +319,33 @@ def _levels(resource: str) -> str:
     return '"deny", "read", "list" or "write"' if resource == KEY else '"deny", "read" or "write"'
 
 
-def _suggest(word: str, known: Iterable[str]) -> str:
-    """Return a hint that suggests the name in `known` that is most similar to `word`. If none is similar, it lists all."""
+def _list_levels(node: Node) -> Iterator[Access]:
+    """Yield each level of access that is written in `node`, at any depth."""
+    if isinstance(node, Table):
+        for entry in node.entries:
+            yield from _list_levels(entry.node)
+    elif isinstance(node, Scalar) and (level := str(node.value).upper()) in Access.__members__:
+        yield Access[level]
+
+
+def _is_lower(field: Entry, rule: Rule) -> bool:
+    """Return whether `field`, which may be misspelled, states less access than `rule` grants."""
+    meant, granted = _find_similar(field.key, (_POLICY, _INTENTIONS)), rule.access
+    if meant == _INTENTIONS:
+        if rule.resource != SERVICE:
+            return False
+        granted = min(rule.access, Access.READ) if rule.intentions is None else rule.intentions
+    return any(level < granted and (meant or level is Access.DENY) for level in _list_levels(field.node))
+
+
+def _find_similar(word: str, known: Iterable[str]) -> str:
+    """Return the name in `known` that is most similar to `word`, or an empty text if none is similar."""
     import difflib
 
-    matches = difflib.get_close_matches(word, known, n=1)
-    return f'; did you mean "{matches[0]}"?' if matches else f"; expected one of: {', '.join(sorted(known))}"
+    return next(iter(difflib.get_close_matches(word.lower(), known, n=1)), "")
+
+
+def _suggest(word: str, known: Iterable[str]) -> str:
+    """Return a hint that suggests the name in `known` that is most similar to `word`. If none is similar, it lists all."""
+    similar = _find_similar(word, known)
+    return f'; did you mean "{similar}"?' if similar else f"; expected one of: {', '.join(sorted(known))}"

@@ -1,15 +1,19 @@
 """What the endpoints below `/v1/acl/` have in common."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import wraps
 from typing import Any
 
 from msgspec.structs import replace
 
+from discovery.acl.rules import InvalidRules, parse
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import ERROR_TEXT, Reply
+from discovery.model.acl import AclPolicy
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.methods import Method
@@ -136,4 +140,9 @@ class AclObjects:
 
     async def _write(self, context: RequestContext, method: Method[Any, Any], value: Any) -> Reply:
         request = method.request_type(**{self._field: value}, **context.request_fields())
-        return context.json_reply(await context.call(method, request))
+        stored = await context.call(method, request)
+        if isinstance(stored, AclPolicy):
+            # The servers decide which rules are valid, and may be of a later release.
+            with suppress(InvalidRules):
+                context.warn((await asyncio.to_thread(parse, stored.rules, strict=False)).ignored)
+        return context.json_reply(stored)
