@@ -36,10 +36,28 @@ def syslog(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 @pytest.mark.parametrize("name", ["a.log", "a[1].log", ""])
 @pytest.mark.parametrize(("keep", "left"), [(1, 2), (-1, 1), (0, 4), (3, 4), (5, 4)])
-def test_starts_count_towards_the_limit_of_files(tmp_path: Path, name: str, keep: int, left: int) -> None:
+def test_limit_of_files_holds_across_starts(tmp_path: Path, name: str, keep: int, left: int) -> None:
     for _ in range(4):
-        write_lines(LogOptions(file=f"{tmp_path}/{name}", rotate_max_files=keep))
+        write_lines(LogOptions(file=f"{tmp_path}/{name}", rotate_bytes=1, rotate_max_files=keep), 1)
     assert len(list(tmp_path.iterdir())) == left
+
+
+def test_start_appends_to_the_log_file(tmp_path: Path) -> None:
+    for _ in range(2):
+        write_lines(LogOptions(file=f"{tmp_path}/a.log"), 1)
+    assert (tmp_path / "a.log").read_text().count("line 0") == 2
+
+
+def test_device_is_never_rotated(tmp_path: Path) -> None:
+    (link := tmp_path / "a.log").symlink_to("/dev/null")
+    write_lines(LogOptions(file=str(link), rotate_bytes=1))
+    assert list(tmp_path.iterdir()) == [link]
+
+
+def test_folder_without_slash_gives_a_log_file_beside_it(tmp_path: Path) -> None:
+    (tmp_path / "logs").mkdir()
+    write_lines(LogOptions(file=f"{tmp_path}/logs"))
+    assert "line 2" in (tmp_path / "logs.log").read_text()
 
 
 def test_only_older_files_of_the_same_log_are_deleted(tmp_path: Path) -> None:

@@ -426,13 +426,15 @@ async def test_slow_subscriber_loses_oldest_lines(logs: Logs) -> None:
         ("a.b.txt", r"a\.b-\d{19}\.txt"),
     ],
 )
-def test_log_file_name_contains_time(tmp_path: Path, path: str, pattern: str) -> None:
-    logs = Logs(LogOptions(file=f"{tmp_path}/{path}"), io.StringIO())
-    logging.getLogger("agent").info("hello")
+def test_only_rotated_log_files_have_the_time_in_their_name(tmp_path: Path, path: str, pattern: str) -> None:
+    logs = Logs(LogOptions(file=f"{tmp_path}/{path}", rotate_bytes=1), io.StringIO())
+    logging.getLogger("agent").info("old")
+    logging.getLogger("agent").info("new")
     logs.close()
-    (found,) = tmp_path.iterdir()
-    assert re.fullmatch(pattern, found.name)
-    assert without_time(found.read_text()) == ["[INFO]  agent: hello"]
+    current = tmp_path / (path or "consul.log")
+    (rotated,) = set(tmp_path.iterdir()) - {current}
+    assert re.fullmatch(pattern, rotated.name)
+    assert without_time(rotated.read_text() + current.read_text()) == ["[INFO]  agent: old", "[INFO]  agent: new"]
 
 
 @pytest.mark.parametrize(("keep", "left"), [(0, 10), (2, 3), (-1, 1)])

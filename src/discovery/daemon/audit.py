@@ -24,6 +24,7 @@ def open_audit_files(sinks: Sequence[AuditSink]) -> tuple[Callable[[str], None],
                 max_age=sink.rotate_duration.seconds,
                 max_files=sink.rotate_max_files,
                 permissions=int(sink.mode, 8),
+                always_dated=True,
             )
         )
 

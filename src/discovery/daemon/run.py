@@ -268,7 +268,7 @@ def _write_pid_file(path: str) -> Path | None:
     if not path:
         return None
     file = Path(path)
-    data = f"{os.getpid()}\n".encode()
+    data = str(os.getpid()).encode()
     if file.exists() and not (file.is_file() and os.access(file.parent, os.W_OK)):
         # An init script may have prepared the file in a directory of root.
         file.write_bytes(data)

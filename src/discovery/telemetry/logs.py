@@ -39,7 +39,7 @@ _LEVELS: Final = {
     "ERR": logging.ERROR,
     "ERROR": logging.ERROR,
 }
-_DEFAULT_PERMISSIONS: Final = 0o666
+_DEFAULT_PERMISSIONS: Final = 0o640
 """Permissions of new log files, which the umask reduces."""
 _MONITOR_QUEUE: Final = 512
 """Maximum number of lines that are buffered for a slow reader of the log. Beyond it, the oldest lines are dropped."""
@@ -50,7 +50,8 @@ _AGENT_PACKAGES: Final = frozenset({"local", "daemon", "telemetry"})
 _WARNING_PAUSE_SECONDS: Final = 3600.0
 """Time between two warnings about an output that fails."""
 _SYSLOG_ADDRESS: Final = "/var/run/syslog" if sys.platform == "darwin" else "/dev/log"
-_SYSLOG_SEVERITIES: Final = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
+_SYSLOG_SEVERITIES: Final = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 5, logging.DEBUG: 6}
+"""Severities as Consul sends them: `notice` for INFO, `info` for DEBUG, and `debug` (7) for TRACE."""
 _SYSLOG_TIMEOUT_SECONDS: Final = 0.05
 """Maximum time for which a line waits for a busy syslog daemon. If the previous line has failed, the next does not wait."""
 
@@ -63,7 +64,7 @@ logging.addLevelName(TRACE, "TRACE")
 
 
 class LogOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Options of the log. `file`: prefix of the log files, see `LogFile`. Empty texts disable the file and syslog."""
+    """Options of the log. `file`: path of the log file, see `LogFile`. Empty texts disable the file and syslog."""
 
     level: str = "INFO"
     sublevels: dict[str, str] = {}
@@ -176,30 +177,47 @@ class JsonLines(io.TextIOBase):
 class LogFile(logging.Handler):
     """Handler that writes log files, and rotates them by size and age.
 
-    Each file name contains its creation time in nanoseconds: the `path` `logs/agent.log` gives `logs/agent-<time>.log`. The
-    default name is `consul`, for a path that ends in `/`, and the default extension is `.log`. At most `max_files` older files
-    are kept (0: all, -1: none). The folder must exist.
+    The newest lines are in `path`, such as `logs/agent.log`. A rotation renames that file to `logs/agent-<time>.log`, with the
+    Unix time in nanoseconds, as Consul does since 1.16.2. With `always_dated`, each file has such a name from its creation.
+
+    The default name is `consul.log`, for a path that ends in `/`. At most `max_files` older files are kept (0: all, -1: none).
+    The folder must exist.
     """
 
     def __init__(
-        self, path: str, *, max_bytes: int, max_age: float, max_files: int, permissions: int = _DEFAULT_PERMISSIONS
+        self,
+        path: str,
+        *,
+        max_bytes: int,
+        max_age: float,
+        max_files: int,
+        permissions: int = _DEFAULT_PERMISSIONS,
+        always_dated: bool = False,
     ) -> None:
         super().__init__()
-        self._permissions = permissions
-        folder, _, name = path.rpartition("/")
-        stem, dot, extension = (name or "consul-").rpartition(".")
-        self._folder = Path(folder or ("/" if path.startswith("/") else "."))
-        self._stem, self._suffix = (f"{stem}-", f".{extension}") if dot else ((name or "consul") + "-", ".log")
-        self._stem = self._stem.replace("--", "-")
+        self._permissions, self._always_dated = permissions, always_dated
+        self._path = Path(f"{path}consul.log" if path.endswith("/") else path)
+        stem, dot, extension = self._path.name.rpartition(".")
+        self._stem, self._suffix = (f"{stem}-", f".{extension}") if dot else (f"{extension}-", ".log")
+        if self._path.is_dir():
+            # Release 0.4.0 took such a path as the prefix of files beside the folder, so it must not stop the start.
+            self._path = Path(f"{self._path}.log")
         self._max_bytes, self._max_age, self._max_files = max_bytes, max_age, max_files
+        if not always_dated and (self._path.parent == Path("/dev") or (self._path.exists() and not self._path.is_file())):
+            # A rotation must not rename a device or a pipe.
+            self._max_bytes, self._max_age = 0, 0
+        self._last_time_ns = 0
         self._open_next()
 
+    def _create_dated_path(self) -> Path:
+        self._last_time_ns = max(runtime.time_ns(), self._last_time_ns + 1)
+        return self._path.parent / f"{self._stem}{self._last_time_ns}{self._suffix}"
+
     def _open_next(self) -> None:
-        now = runtime.time_ns()
-        path = self._folder / f"{self._stem}{now}{self._suffix}"
+        path = self._create_dated_path() if self._always_dated else self._path
         self._file = _open_log(path, self._permissions)
-        self._opened_at = now / 1e9
-        self._written = 0
+        self._opened_at = runtime.time()
+        self._written = os.fstat(self._file.fileno()).st_size
         self._prune(path)
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -214,6 +232,10 @@ class LogFile(logging.Handler):
         try:
             if 0 < self._max_bytes <= self._written or now - self._opened_at >= self._max_age > 0:
                 previous = self._file
+                if not self._always_dated:
+                    # A program such as logrotate may have moved the file.
+                    with suppress(FileNotFoundError):
+                        self._path.rename(self._create_dated_path())
                 self._open_next()
                 previous.close()
         finally:
@@ -226,7 +248,7 @@ class LogFile(logging.Handler):
         if self._max_files == 0:
             return
         own_name = re.compile(rf"{re.escape(self._stem)}[0-9]{{19}}{re.escape(self._suffix)}")
-        older = sorted(path for path in self._folder.glob("*") if own_name.fullmatch(path.name) and path != current)
+        older = sorted(path for path in self._path.parent.glob("*") if own_name.fullmatch(path.name) and path != current)
         for path in older[: max(0, len(older) - max(0, self._max_files))]:
             # The file may belong to another user. That must not stop the log.
             with suppress(OSError):
@@ -264,7 +286,9 @@ class _Syslog(logging.Handler):
         self._timeout = _SYSLOG_TIMEOUT_SECONDS
 
     def emit(self, record: logging.LogRecord) -> None:
-        message = f"<{self._facility * 8 + _SYSLOG_SEVERITIES.get(record.levelno, 7)}>{self.format(record)}\0".encode()
+        priority = self._facility * 8 + _SYSLOG_SEVERITIES.get(record.levelno, 7)
+        # The rules of syslog daemons select the lines by Consul's tag.
+        message = f"<{priority}>consul[{os.getpid()}]: {self.format(record)}\0".encode()
         timeout, self._timeout = self._timeout, 0.0
         try:
             _send_to_syslog(socket.SOCK_DGRAM, message, timeout)

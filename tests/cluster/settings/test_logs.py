@@ -51,7 +51,7 @@ def test_error_at_the_start_is_json(tmp_path: Path, flag: str) -> None:
 @pytest.mark.effect_of("log_file", "log_rotate_bytes", "log_rotate_max_files")
 def test_log_file_is_rotated_by_size(tmp_path: Path) -> None:
     with run_agent(tmp_path, "n1", "-dev", f"-log-file={tmp_path}/rotated.log", "-log-rotate-bytes=1", "-log-rotate-max-files=2"):
-        until(lambda: [len(file.read_text().splitlines()) for file in tmp_path.glob("rotated-*")] == [1] * 3, "three short files")
+        until(lambda: [len(file.read_text().splitlines()) for file in tmp_path.glob("rotated*")] == [1] * 3, "three short files")
 
 
 @pytest.mark.effect_of("log_rotate_duration")
@@ -59,7 +59,7 @@ def test_log_file_is_rotated_by_age(tmp_path: Path) -> None:
     with run_agent(tmp_path, "n1", "-dev", f"-log-file={tmp_path}/rotated.log", "-log-rotate-duration=2s") as agent:
         current_back_end().sleep(2)
         agent.http("PUT", "/v1/agent/reload")
-        assert len(list(tmp_path.glob("rotated-*"))) > 1
+        assert len(list(tmp_path.glob("rotated*"))) > 1
 
 
 @pytest.mark.effect_of(

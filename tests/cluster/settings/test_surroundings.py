@@ -12,7 +12,7 @@ from tests.cluster.virtual_agents import run_virtual_agents
 from .test_dns import ask_with_edns, register_web
 from .test_http import measure_wait
 
-LOCAL3_INFO = 19 * 8 + 6
+LOCAL3_NOTICE = 19 * 8 + 5
 
 
 @pytest.mark.effect_of("enable_syslog", "syslog_facility")
@@ -23,7 +23,7 @@ def test_syslog_receives_the_log_with_its_facility(tmp_path: Path, monkeypatch: 
         daemon.bind(f"{folder}/log")
         flags = ("-dev", "-log-level=info", "-syslog", '-hcl=syslog_facility = "LOCAL3"')
         with run_virtual_agents(0), run_agent(tmp_path, "n1", *flags):
-            assert daemon.recv(4096, socket.MSG_DONTWAIT).startswith(b"<%d>" % LOCAL3_INFO)
+            assert daemon.recv(4096, socket.MSG_DONTWAIT).startswith(b"<%d>consul[" % LOCAL3_NOTICE)
 
 
 @pytest.mark.effect_of("dns_config.udp_size_limit")

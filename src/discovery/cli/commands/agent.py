@@ -68,7 +68,7 @@ _CONFIG_FLAGS: Final = (
     _ConfigFlag("join", "start_join", "Address of an agent to join at start. The agent stops if joining fails. May be repeated."),
     _ConfigFlag("join-wan", "start_join_wan", "Address of a server in another datacenter to join at start. May be repeated."),
     _ConfigFlag("license-path", "license_path", "License file of Consul Enterprise."),
-    _ConfigFlag("log-file", "log_file", "Path prefix of log files, or their directory if it ends with /."),
+    _ConfigFlag("log-file", "log_file", "Path of the log file, or its directory if it ends with /."),
     _ConfigFlag("log-json", "log_json", "Whether to log in JSON."),
     _ConfigFlag("log-level", "log_level", "Minimum log level: trace, debug, info, warn or err."),
     _ConfigFlag("log-rotate-bytes", "log_rotate_bytes", "Size in bytes at which a new log file is started."),
