@@ -167,7 +167,7 @@ def test_unit_override_has_the_new_data_directory() -> None:
     arguments, paths = ["-config-dir=/etc/consul.d", "-data-dir=/srv/100% new"], [Path("/etc/consul.d")]
     lines = [line.strip() for line in describe_unit_override(arguments, paths).splitlines()]
     assert "ExecStart=/usr/bin/discovery agent -config-dir=/etc/consul.d '-data-dir=/srv/100%% new'" in lines
-    assert "ExecReload=/usr/bin/discovery validate -quiet '-data-dir=/srv/100%% new' /etc/consul.d" in lines
+    assert "ExecReload=/usr/bin/discovery validate -quiet -require-certificates '-data-dir=/srv/100%% new' /etc/consul.d" in lines
     assert "validate" not in describe_unit_override([*arguments, "-server"], paths)
 
 

@@ -3,6 +3,7 @@
 They have one owner, so that a reload reads and checks all files first, and then replaces either all contexts or none.
 """
 
+import os
 import ssl
 from collections.abc import Callable
 from pathlib import Path
@@ -149,22 +150,58 @@ class Certificates:
         return self._contexts.checks
 
 
+def _list_interfaces(options: Options) -> dict[str, TlsOptions]:
+    """Return the TLS settings of each interface, by the name of its block in the configuration."""
+    found = {"tls.internal_rpc": rpc_options(options), "tls.https": https_options(options), "tls.grpc": grpc_options(options)}
+    found |= {block: _feature_options(options, tls) for block, tls in options.derived.tls.items()}
+    if options.ports.sql > 0:
+        found["tls.sql"] = _listener_options(options, options.tls.sql, uses_issued=True)
+    return found
+
+
 def read_certificates(loaded: LoadedConfig) -> Contexts:
     """Read and check all certificates, keys and authorities of a configuration. Raises `ConfigError`."""
-    options = loaded.options
-    rpc, https, grpc = rpc_options(options), https_options(options), grpc_options(options)
-    features = {block: _feature_options(options, tls) for block, tls in options.derived.tls.items()}
-    sql = _listener_options(options, options.tls.sql, uses_issued=True) if options.ports.sql > 0 else None
-    files = read_file_versions(_list_files(rpc, https, grpc, *features.values(), sql or TlsOptions()))
+    interfaces = _list_interfaces(loaded.options)
+    files = read_file_versions(_list_files(*interfaces.values()))
+    contexts = {block: _read(each, block, loaded) for block, each in interfaces.items()}
     return Contexts(
-        rpc=_read(rpc, "tls.internal_rpc", loaded),
-        https=_read(https, "tls.https", loaded),
-        grpc=_read(grpc, "tls.grpc", loaded),
-        features={block: _read(each, block, loaded) for block, each in features.items()},
-        sql=_read(sql, "tls.sql", loaded) if sql else None,
-        checks=_read_for_checks(options, loaded),
+        rpc=contexts["tls.internal_rpc"],
+        https=contexts["tls.https"],
+        grpc=contexts["tls.grpc"],
+        features={block: contexts[block] for block in loaded.options.derived.tls},
+        sql=contexts.get("tls.sql"),
+        checks=_read_for_checks(loaded.options, loaded),
         files=files,
     )
+
+
+def check_installed_certificates(loaded: LoadedConfig) -> list[str]:
+    """Check the TLS settings and the files that this user can read, and return a text for each other file.
+
+    Tools that set up a machine often validate the configuration before they copy the certificates. Raises `ConfigError`.
+    """
+    interfaces = _list_interfaces(loaded.options)
+    absent = {path: reason for path in _list_files(*interfaces.values()) if (reason := _describe_absence(Path(path)))}
+    for block, each in interfaces.items():
+        _read(msgspec.structs.replace(each, absent_files=frozenset(absent)), block, loaded)
+    if not absent:
+        _read_for_checks(loaded.options, loaded)
+    return [f"TLS configuration: {path} can't be used: {reason}" for path, reason in absent.items()]
+
+
+def _describe_absence(path: Path) -> str:
+    """Return why a file or the directory of `ca_path` has nothing to read, or an empty text."""
+    try:
+        if not path.is_dir():
+            os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+        elif not any(path.iterdir()):
+            return "the directory is empty"
+    except (FileNotFoundError, PermissionError) as error:
+        return str(error.strerror).lower()
+    except OSError:
+        # The files are read afterwards, which reports this error with its setting.
+        return ""
+    return ""
 
 
 def _list_files(*interfaces: TlsOptions) -> list[str]:

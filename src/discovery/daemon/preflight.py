@@ -30,19 +30,21 @@ from .features import import_enabled_features
 from .identity import DataDirectory, IdentityError
 
 
-def check_configuration(features: Sequence[Feature], loaded: LoadedConfig, *, is_partial: bool = False) -> Contexts:
+def check_configuration(features: Sequence[Feature], loaded: LoadedConfig) -> Contexts:
     """Check the configured services, checks and certificates, and that the enabled features have their libraries.
 
-    Loading the configuration checks none of these. Return the TLS contexts that were created from the certificates. With
-    `is_partial`, the configuration is incomplete, so a health check may refer to a service that is defined elsewhere. Raises
+    Loading the configuration checks none of these. Return the TLS contexts that were created from the certificates. Raises
     `ConfigError`.
     """
-    check_definitions(features, loaded, is_partial=is_partial)
+    check_definitions(features, loaded)
     return read_certificates(loaded)
 
 
 def check_definitions(features: Sequence[Feature], loaded: LoadedConfig, *, is_partial: bool = False) -> None:
-    """Check the services and checks, and that the enabled features have their libraries. Raises `ConfigError`."""
+    """Check the services and checks, and that the enabled features have their libraries. Raises `ConfigError`.
+
+    With `is_partial`, the configuration is incomplete, so a health check may refer to a service that is defined elsewhere.
+    """
     errors = list(_find_invalid_definitions(loaded, is_partial))
     try:
         import_enabled_features(features, loaded.options)

@@ -85,6 +85,8 @@ class TlsOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Whether clients without a certificate may connect to request one (`auto_encrypt.allow_tls`)."""
     awaits_certificate: bool = False
     """Whether this agent gets its certificate from a server (`auto_encrypt.tls`), instead of reading it from files."""
+    absent_files: frozenset[str] = frozenset()
+    """Paths that are not read, because they are installed later. The contexts then only serve to check the other settings."""
 
 
 class InvalidTls(ValueError):
@@ -153,13 +155,15 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         incoming.set_alpn_protocols(options.alpn_protocols)
     if options.verify_incoming:
         incoming.verify_mode = ssl.CERT_REQUIRED
-    if options.issues_certificates and options.cert_file:
+    has_certificate = options.cert_file and options.cert_file not in options.absent_files
+    if options.issues_certificates and has_certificate:
         incoming.intermediates = _read_intermediates(options.cert_file)
     if options.verify_outgoing or options.verify_server_hostname:
         own = msgspec.structs.replace(options, cert_file=options.client_cert_file, key_file=options.client_key_file)
         outgoing = _create_context(ssl.PROTOCOL_TLS_CLIENT, own if own.cert_file else options)
         outgoing.check_hostname = options.verify_server_hostname or options.verify_server_address
-    _check_own_name(options)
+    if has_certificate:
+        _check_own_name(options)
     return TlsContexts(
         options,
         incoming if options.cert_file or options.awaits_certificate else None,
@@ -176,7 +180,7 @@ def _read_files(options: TlsOptions) -> dict[str, bytes]:
     """
     names = ("ca_file", "cert_file", "key_file", "client_cert_file", "client_key_file")
     paths = {option: [Path(path)] for option in names if (path := getattr(options, option))}
-    if options.ca_path and not options.ca_file:
+    if options.ca_path and not options.ca_file and options.ca_path not in options.absent_files:
         paths["ca_file"] = list_certificate_files(Path(options.ca_path))
     files = {}
     for option, parts in paths.items():
@@ -351,6 +355,8 @@ def _set_ciphers(context: ssl.SSLContext, names: str) -> None:
 
 def _load_authorities(context: ssl.SSLContext, options: TlsOptions) -> None:
     """Trust `ca_file`. If it is not set, trust all certificates in the directory `ca_path`, like Consul."""
+    if (options.ca_file or options.ca_path) in options.absent_files:
+        return
     if options.ca_file:
         _load_authority(context, "ca_file", Path(options.ca_file))
     elif options.ca_path:
@@ -385,7 +391,10 @@ def list_certificate_files(directory: Path) -> list[Path]:
 
 
 def _load_certificate(context: ssl.SSLContext, options: TlsOptions) -> None:
-    if not options.cert_file:
+    if not options.cert_file or options.cert_file in options.absent_files:
+        return
+    if options.key_file in options.absent_files:
+        _load_authority(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "cert_file", Path(options.cert_file))
         return
     try:
         # Without a password, OpenSSL would ask for one on the terminal. It is ignored for keys that are not encrypted.

@@ -1,5 +1,6 @@
 """Tests of `validate`: output and exit codes."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -93,8 +94,8 @@ def test_certificates_are_read(capsys: pytest.CaptureFixture[str], tmp_path: Pat
     mismatch = f"cert_file {cert} and key_file {other_key} can't be used: the key does not belong to the certificate"
     assert said(f'cert_file = "{cert}" key_file = "{other_key}"') == f"{mismatch} ({file}:6:1)"
     assert said(f'tls {{ https {{ cert_file = "{cert}" key_file = "{other_key}" }} }}') == f"{mismatch} ({file}:6:15)"
-    assert said('ca_file = "/gone"') == f"ca_file /gone can't be used: no such file or directory ({file}:6:1)"
-    assert said('tls { https { ca_path = "/gone" } }') == f"ca_path /gone can't be used: no such file or directory ({file}:6:15)"
+    assert said(f'ca_file = "/gone" cert_file = "{cert}" key_file = "{other_key}"') == f"{mismatch} ({file}:6:19)"
+    assert said(f'cert_file = "{key}" key_file = "/gone"').startswith(f"cert_file {key} can't be used")
     assert said(f'ca_file = "{key}"') == f"ca_file {key} can't be used: it holds no certificate in PEM ({file}:6:1)"
     assert said("verify_incoming = true") == f"verify_incoming is set without cert_file and key_file, set both ({file}:6:1)"
 
@@ -114,3 +115,26 @@ def test_validate_sets_the_exit_code_of_the_process(tmp_path: Path) -> None:
     assert bad.stderr.startswith("Config validation failed: config: Open failed on ")
     mistaken = subprocess.run([*command, "-bogus"], capture_output=True, text=True, check=False)
     assert (mistaken.returncode, mistaken.stderr.splitlines()[0]) == (1, "flag provided but not defined: -bogus")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        'tls { defaults { ca_file = "/gone" } }',
+        'tls { https { ca_path = "/gone" } }',
+        'tls { grpc { cert_file = "/gone" key_file = "/gone.key" } }',
+        'ca_file = "/gone" cert_file = "/gone.crt" key_file = "/gone.key" verify_incoming = true verify_server_hostname = true '
+        "auto_encrypt { allow_tls = true } enable_agent_tls_for_checks = true",
+    ],
+)
+def test_missing_certificate_is_an_error_only_for_the_reload(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, settings: str
+) -> None:
+    (file := tmp_path / "a.hcl").write_text(SERVER + settings)
+    for flags in ((), ("-partial",)):
+        code, _, err = run(capsys, *flags, str(file))
+        assert (code, "/gone can't be used: no such file or directory" in err) == (0, True)
+    unit = (Path(__file__).parents[3] / "packaging/discovery.service").read_text()
+    (reload_flags,) = re.findall(r"ExecReload=\S+ validate (.*) /etc/discovery", unit)
+    code, _, err = run(capsys, *reload_flags.split(), str(file))
+    assert (code, "/gone" in err) == (1, True)

@@ -11,7 +11,8 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
-from discovery.daemon.preflight import check_configuration, check_data_dir, find_unusable_paths
+from discovery.daemon.certificates import check_installed_certificates, read_certificates
+from discovery.daemon.preflight import check_data_dir, check_definitions, find_unusable_paths
 
 _FLAGS: Final = (
     Flag("config-format", FlagType.TEXT, "Format of all files, `hcl` or `json`, regardless of their extensions."),
@@ -19,6 +20,7 @@ _FLAGS: Final = (
     Flag("etcd-config", FlagType.TEXT, "YAML file of etcd, which is validated together with the other files."),
     Flag("partial", FlagType.BOOL, "Whether the files are only a part of a configuration, such as one file with services."),
     Flag("quiet", FlagType.BOOL, "Whether to print only errors."),
+    Flag("require-certificates", FlagType.BOOL, "Whether a certificate or key that is missing or unreadable is an error."),
 )
 _ASSUMED: Final = {
     "bind_addr": ("127.0.0.1",),
@@ -37,22 +39,21 @@ def _run(parsed: Arguments) -> int:
     features = parsed.load_schema().features
     flags: dict[str, tuple[str, ...]] = {"data_dir": (parsed.text("data-dir"),)} if parsed.text("data-dir") else {}
     sources = Sources(paths=paths, etcd_file=etcd_file, format=parsed.text("config-format"), flags=flags)
-    unusable = []
+    is_partial = parsed.flag("partial")
     try:
-        if parsed.flag("partial"):
-            loaded = load(features, replace(sources, assumed=_ASSUMED))
-            check_configuration(features, loaded, is_partial=True)
-        else:
-            loaded = load(features, sources)
-            check_configuration(features, loaded)
-            # These are not errors, because the agent may run as another user, and systemd creates directories for it.
-            unusable = [f"{text}. An agent of this user would not start." for text in find_unusable_paths(loaded)]
-            if not unusable:
-                check_data_dir(features, loaded)
+        loaded = load(features, replace(sources, assumed=_ASSUMED) if is_partial else sources)
+        check_definitions(features, loaded, is_partial=is_partial)
+        if parsed.flag("require-certificates"):
+            read_certificates(loaded)
+        absent = check_installed_certificates(loaded)
+        # These are not errors, because the agent may run as another user, and systemd creates directories for it.
+        unusable = [] if is_partial else list(find_unusable_paths(loaded))
+        if not is_partial and not unusable:
+            check_data_dir(features, loaded)
     except ConfigError as error:
         raise CommandError(f"Config validation failed: {error}") from None
     if not parsed.flag("quiet"):
-        for warning in (*loaded.warnings, *unusable):
+        for warning in (*loaded.warnings, *(f"{text}. An agent of this user would not start." for text in (*absent, *unusable))):
             print(warning, file=sys.stderr)
         print("Configuration is valid!")
     return 0

@@ -28,7 +28,8 @@ def describe_unit_override(arguments: Sequence[str], config_paths: Sequence[Path
     flags = [argument for argument in arguments if not argument.startswith(("-config-dir=", "-config-file="))]
     # Without the other flags, `validate` could refuse a configuration that is valid with them.
     if config_paths and all(flag.startswith(_VALIDATE_FLAGS) for flag in flags):
-        lines.append(f"ExecReload={_format_command('validate', '-quiet', *flags, *map(str, config_paths))}")
+        command = _format_command("validate", "-quiet", "-require-certificates", *flags, *map(str, config_paths))
+        lines.append(f"ExecReload={command}")
     lines.append("ExecReload=/bin/sh -c 'kill -HUP ${MAINPID}'")
     heading = 'To run this server with the packaged unit afterwards, enter these lines in "systemctl edit discovery":'
     return "\n    ".join((heading, *lines))
