@@ -365,11 +365,11 @@ Logs and metrics:
   log_level: Lowest level that is logged, `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`. Child processes log nothing below `INFO`.
   log_sublevels: Levels that replace `log_level` for subsystems such as `agent.http`.
   log_json: Whether each line of the log, of standard output and of standard error is a [JSON object](agents.md#change-the-log-level).
-  log_file: File or folder to which the log is also written.
+  log_file: File to which the log is also written, or a folder with a final `/` for the name `consul.log`. A rotation renames `agent.log` to `agent-<time>.log`.
   log_rotate_bytes: Size in bytes at which a new log file begins. 0 means no limit.
   log_rotate_duration: Time after which a new log file begins.
   log_rotate_max_files: Number of old log files that remain. 0 means all, and -1 none.
-  enable_syslog: Whether the log is also sent to syslog.
+  enable_syslog: Whether the log is also sent to syslog, with the tag `consul`.
   syslog_facility: Facility of the messages to syslog.
   enable_debug: Whether the agent serves profiles at `/debug/pprof/`.
   telemetry.metrics_prefix: First part of the names of [metrics](monitoring.md).

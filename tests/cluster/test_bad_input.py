@@ -58,7 +58,7 @@ def test_data_directory_of_another_node_is_refused(agent: Agent, tmp_path: Path)
     [
         ("servr = true", "invalid config key servr ({file}:1:1; nearest known key: server)"),
         ('server = "maybe"', "'server' expected type 'bool'"),
-        ("server = true\nserver = false", "'server' is set twice"),
+        ("server = true\nServer = false", "'Server' is set twice"),
         ("server = ", "{file}:1"),
     ],
 )

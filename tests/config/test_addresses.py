@@ -1,5 +1,7 @@
 """Tests of listen addresses and advertised addresses."""
 
+import re
+
 import pytest
 
 from discovery.config.interfaces import InterfaceAddress, list_interfaces
@@ -7,9 +9,11 @@ from discovery.config.load import Sources, load
 from discovery.config.tree import ConfigError
 from discovery.features import FEATURES
 
-from .helpers import LOOPBACK, MACHINE, interface, load_fragments, load_options, read_error
+from .helpers import BASE, LOOPBACK, MACHINE, interface, load_fragments, load_options, read_error
 
 DATA = 'data_dir = "/d" node_name = "n"\n'
+
+NOTHING = '"{{ GetInterfaceIP `no` }}"'
 
 
 def detect_address(interfaces: list[InterfaceAddress], bind: str = "0.0.0.0") -> str:
@@ -202,9 +206,23 @@ def test_templates_work_in_all_address_keys() -> None:
         ("retry_join", 'retry_join = ["{{ GetInterfaceIP `no` }}:8301"]'),
     ],
 )
-def test_template_without_result_is_refused(key: str, text: str) -> None:
+def test_template_without_result_is_ignored_with_a_warning(key: str, text: str) -> None:
+    loaded = load_fragments(BASE, text.replace("NOTHING", NOTHING))
+    assert loaded.options == load_options(re.sub(r'NOTHING|"{{.*"', '""', text))
+    assert any(warning.startswith(key) and "finds no address" in warning for warning in loaded.warnings)
+
+
+@pytest.mark.parametrize(
+    ("key", "text"),
+    [
+        ("bind_addr", "bind_addr = NOTHING"),
+        ("serf_lan", 'bind_addr = "0.0.0.0" advertise_addr = "10.0.0.7" serf_lan = NOTHING'),
+        ("addresses.http", 'client_addr = "0.0.0.0" addresses { http = NOTHING }'),
+    ],
+)
+def test_template_without_result_must_not_expose_a_port(key: str, text: str) -> None:
     with pytest.raises(ConfigError, match=f"{key} cannot be empty: the template finds no address"):
-        load_options(text.replace("NOTHING", '"{{ GetInterfaceIP `no` }}"'))
+        load_options(text.replace("NOTHING", NOTHING))
 
 
 def test_template_can_return_several_hosts() -> None:

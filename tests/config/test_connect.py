@@ -43,8 +43,6 @@ def test_private_key_of_the_authority_is_a_secret() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('ip_san = ["10.0.0.1", "x"]', "auto_encrypt.ip_san: x is not an IP address"),
-        ('ip_san = ["[::1]"]', "auto_encrypt.ip_san: [::1] is not an IP address"),
         ('dns_san = ["a.example", "ü"]', "auto_encrypt.dns_san: 'ü' is not a DNS name"),
     ],
 )

@@ -56,7 +56,6 @@ def test_json_nodes_have_correct_offsets() -> None:
         ('{"a": 1} x', "Extra data (f:1:10)"),
         ('{"a": -Infinity}', "-Infinity is not a JSON number (f:1:7)"),
         ('{"a": {"b": 1e999}}', "1e999 is not a JSON number (f:1:13)"),
-        ('{"a": 1, "b": {"a": 1},\n "a": 1}', "'a' is set twice (f:2:2; first at f:1:2)"),
     ],
 )
 def test_json_syntax_errors_are_reported(text: str, expected_error: str) -> None:

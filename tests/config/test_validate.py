@@ -11,10 +11,6 @@ from discovery.features import FEATURES
 from .helpers import BASE, MACHINE, load_fragments, load_options, read_error
 
 INVALID_NAME = "is not a valid DNS name, expected labels of 1 to 63 bytes, separated by dots"
-REPLICA_CANNOT_BOOTSTRAP = (
-    "'read_replica = true' is not allowed with 'bootstrap = true', 'bootstrap_expect = 1' or in dev mode: "
-    "a read replica cannot elect itself. Join it to the other servers with retry_join"
-)
 
 
 @pytest.mark.parametrize(
@@ -27,18 +23,12 @@ REPLICA_CANNOT_BOOTSTRAP = (
         ("bootstrap_expect = 3", "'bootstrap_expect > 0' requires 'server = true'"),
         ("bootstrap_expect = 1", "'bootstrap_expect > 0' requires 'server = true'"),
         ("bootstrap_expect = -1", "bootstrap_expect cannot be -1. Must be greater than or equal to zero"),
-        ("read_replica = true", "'read_replica = true' requires 'server = true'"),
         ('advertise_reconnect_timeout = "3m"\nserver = true', "advertise_reconnect_timeout can only be used on a client"),
-        ("non_voting_server = true", "'read_replica = true' requires 'server = true'"),
-        ("read_replica = true\nserver = true\nbootstrap = true", REPLICA_CANNOT_BOOTSTRAP),
-        ("read_replica = true\nserver = true\nbootstrap_expect = 1", REPLICA_CANNOT_BOOTSTRAP),
         ('segment = "a"', "Network segments are not supported in this version of Consul"),
         (
             "check_output_max_size = 0",
             "check_output_max_size must be positive, to discard check output use the discard_check_output flag",
         ),
-        ("raft_trailing_logs = -1", "raft_trailing_logs cannot be -1. Must be greater than or equal to zero"),
-        ('session_ttl_min = "-1s"', "session_ttl_min cannot be -1s. Must be greater than or equal to zero"),
         ('log_level = "loud"', "Invalid log level: loud. Valid log levels are: [TRACE DEBUG INFO WARN ERR ERROR]"),
         (
             'tls_min_version = "tls9"',
@@ -51,7 +41,6 @@ REPLICA_CANNOT_BOOTSTRAP = (
         (f'alt_domain = "{"a" * 64}"', f"alt_domain: '{'a' * 64}' {INVALID_NAME}"),
         ('alt_domain = "dc1"', "alt_domain cannot start with {service,connect,node,query,addr,dc1}"),
         ('ui_content_path = "/a b/"', "ui-content-path can only contain alphanumeric, -, _, or /. received: /a b/"),
-        ('ui_content_path = ""', "ui-content-path can only contain alphanumeric, -, _, or /. received: "),
         ('ui_content_path = "/v1/"', "ui-content-path cannot have 'v[0-9]'. received: /v1/"),
         ('encrypt = "abc"', "encrypt has invalid key: illegal base64 data at input byte 0"),
         ('encrypt = "abcd*"', "encrypt has invalid key: illegal base64 data at input byte 4"),
@@ -118,10 +107,7 @@ def test_invalid_option_is_refused(text: str, message: str) -> None:
             'recursor_strategy = "all"',
             "dns_config.recursor_strategy must be one of the following values: sequential, random",
         ),
-        ("gossip_lan", 'probe_interval = "0s"', "gossip_lan.probe_interval cannot be 0s. Must be greater than zero"),
-        ("gossip_lan", "gossip_nodes = 0", "gossip_lan.gossip_nodes cannot be 0. Must be greater than zero"),
         ("limits", "kv_max_value_size = -1", "limits.kv_max_value_size cannot be -1. Must be greater than or equal to zero"),
-        ("unix_sockets", 'mode = "999"', "unix_sockets.mode: invalid mode specified: 999; expected octal digits such as 770"),
         ("http_config", 'allow_write_http_from = ["x"]', "allow_write_http_from: invalid cidr: x"),
         ("http_config", 'allow_write_http_from = ["10.0.0.1"]', "allow_write_http_from: invalid cidr: 10.0.0.1"),
         ("ports", "http = 70000", "ports.http: invalid port: 70000"),

@@ -19,7 +19,11 @@ _TEMPLATE_START: Final = "{{"
 
 
 class AddressResolver:
-    """Reader of the address keys in merged settings. It reports invalid values to `errors`."""
+    """Reader of the address keys in merged settings. It reports invalid values to `errors`.
+
+    As in Consul, a template that finds no address gives an empty value, so that the key's default applies. This adds to
+    `warnings`.
+    """
 
     def __init__(
         self, settings: Settings, errors: ErrorCollector, interfaces: Callable[[], list[InterfaceAddress]] = list_interfaces
@@ -27,6 +31,13 @@ class AddressResolver:
         self._settings = settings
         self._errors = errors
         self.interfaces = cache(interfaces)
+        self.warnings: list[str] = []
+        self._without_address: dict[str, str] = {}
+
+    def require_address(self, key: str) -> None:
+        """Report an error if the template of `key` has found no address. Use it if the default would expose a port."""
+        if key in self._without_address:
+            self._add_error(key, f" cannot be empty: {self._without_address[key]}")
 
     def resolve_words(self, key: str, default: str) -> list[str]:
         """Return the space-separated words of `key` after template expansion, without validation."""
@@ -88,7 +99,8 @@ class AddressResolver:
         try:
             return expand_addresses(text, self.interfaces)
         except NoAddressError as error:
-            self._add_error(key, f" cannot be empty: {error}")
+            self._without_address[key] = str(error)
+            self.warnings.append(f'{key}: "{text}" is ignored: {error}{self._errors.describe_location(key)}')
         except (TemplateError, OSError) as error:
             self._add_error(key, f': error parsing "{text}": {error}')
         return ""

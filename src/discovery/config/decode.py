@@ -5,6 +5,7 @@ was expected there.
 """
 
 import difflib
+import math
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
@@ -116,7 +117,7 @@ class _Decoder:
 
     def __init__(self, document: Document) -> None:
         self._document = document
-        self.decoded = Decoded()
+        self.decoded = Decoded(warnings=list(document.warnings))
         self.errors: list[str] = []
 
     # --- Keys of the configuration ----------------------------------------------------------------------------------
@@ -236,6 +237,11 @@ class _Decoder:
                 return _expect_scalar(value_type, node, label)
 
     def _decode_int(self, node: Node, label: str) -> int:
+        if isinstance(node, Scalar) and isinstance(node.value, float) and not node.value.is_integer():
+            location = self._document.location(node.offset)
+            self.decoded.warnings.append(
+                f"{label} must be a whole number, so {node.value} counts as {int(node.value)} ({location})"
+            )
         value = _expect_scalar(ValueType.INT, node, label)
         assert isinstance(value, int)
         if value not in _INT64:
@@ -300,7 +306,8 @@ class _Decoder:
                 self.decoded.warnings.append(f"{field_label} has no effect yet ({self._document.location(entry.offset)})")
                 continue
             self._store_field(found, offsets, api_name, value, entry, field_label)
-        return found
+        # Unlike in the API, a weight that a file omits is 1.
+        return {"Passing": 1, "Warning": 1} | found if shape == "weights" else found
 
     def _store_field(
         self, found: dict[str, object], offsets: dict[str, int], name: str, value: object, entry: Entry, label: str
@@ -342,7 +349,7 @@ class _Decoder:
         return self._decode_map(nested.repetition, node, label, decode_item)
 
 
-_REPEATABLE_FIELDS: Final = frozenset({"Checks", "Upstreams", "Paths", "Ports", "LocalServicePorts", "EnvoyExtensions"})
+_REPEATABLE_FIELDS: Final = frozenset({"Tags", "Checks", "Upstreams", "Paths", "Ports", "LocalServicePorts", "EnvoyExtensions"})
 
 
 def _non_null_entries(table: Table) -> Iterable[Entry]:
@@ -380,7 +387,7 @@ def _expect_scalar(value_type: ValueType, node: Node, label: str) -> object:
     expected: type = {ValueType.BOOL: bool, ValueType.INT: int, ValueType.FLOAT: float}.get(value_type, str)
     if expected is float and type(value) is int:
         return float(value)
-    if expected is int and isinstance(value, float) and value.is_integer():
+    if expected is int and isinstance(value, float) and math.isfinite(value):
         return int(value)
     if type(value) is not expected:
         raise _TypeMismatch(label, value_type, node)

@@ -170,6 +170,13 @@ def _resolve_addresses(options: Options, errors: ErrorCollector, resolver: Addre
             sql=resolver.resolve_addresses("addresses.sql", client) or client,
         ),
     )
+    # Without the address of its template, a port must not be open on more addresses than were configured.
+    resolver.require_address("bind_addr")
+    for key in ("serf_lan", "serf_wan") if is_unspecified(bind) else ():
+        resolver.require_address(key)
+    if not all(ipaddress.ip_address(address).is_loopback for address in client):
+        for name in ListenAddresses.__struct_fields__:
+            resolver.require_address(f"addresses.{name}")
     return msgspec.structs.replace(result, tagged_addresses=_build_tagged_addresses(result, errors))
 
 
@@ -184,7 +191,7 @@ def _resolve_bind_address(configured: str, errors: ErrorCollector, resolver: Add
     elif words:
         errors.add(f"bind_addr cannot be empty: invalid ip address: {words[0]}", "bind_addr")
     elif "{{" not in configured:
-        # The resolver has reported a template without a result.
+        # The resolver reports a template without a result.
         errors.add("bind_addr cannot be empty", "bind_addr")
     return _PLACEHOLDER_ADDRESS
 

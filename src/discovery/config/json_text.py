@@ -75,17 +75,13 @@ class _Reader:
 
     def _read_entries(self) -> list[Entry]:
         self._position += 1
-        entries: dict[str, Entry] = {}
+        entries: list[Entry] = []
         while not self._consume_separator("}"):
             start = self._skip_whitespace()
             key = str(self._read_scalar())
-            if key in entries:
-                first = format_location(self._name, self._text, entries[key].offset)
-                here = format_location(self._name, self._text, start)
-                raise ConfigError(f"failed to parse {self._name}: '{key}' is set twice ({here}; first at {first})")
             self._position = self._skip_whitespace() + len(":")
-            entries[key] = Entry(key, start, self.read_value())
-        return list(entries.values())
+            entries.append(Entry(key, start, self.read_value()))
+        return entries
 
     def _read_items(self) -> list[Node]:
         self._position += 1

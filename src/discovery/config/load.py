@@ -26,7 +26,7 @@ from .options import Options
 from .read import FORMATS, FileVersions, SourceText, parse, read_config_versions, read_files, read_fragments
 from .schema import known_keys
 from .secrets import find_secrets
-from .tolerance import can_ignore, resolve_recursors
+from .tolerance import resolve_recursors, tolerate
 from .tree import ConfigError, Position
 from .validate import validate
 from .warnings import find_deprecation_warnings, find_warnings
@@ -128,20 +128,21 @@ def load(
     secrets = find_secrets(settings)
     while True:
         errors = ErrorCollector(settings)
-        options = apply_defaults(features, settings, errors, AddressResolver(settings, errors, interfaces), dev=sources.dev)
+        resolver = AddressResolver(settings, errors, interfaces)
+        options = apply_defaults(features, settings, errors, resolver, dev=sources.dev)
         errors.raise_if_any()
         validate(options, settings, errors)
         for validate_feature in find_functions(features, settings, "validate"):
             validate_feature(options, errors)
-        ignored = {key: text for key, text in errors.by_key.items() if can_ignore(key, settings[key].value, options)}
-        if not ignored:
+        tolerated = tolerate(settings, errors.by_key, options, warnings)
+        if tolerated == settings:
             break
-        warnings += [f"{key} has no effect: {text}" for key, text in ignored.items()]
-        settings = {key: setting for key, setting in settings.items() if key not in ignored}
+        settings = tolerated
     errors.raise_if_any()
     refuse_missing_protection(settings, errors)
     warnings += check_missing_features(features, options, settings, errors)
     errors.raise_if_any()
+    warnings += [*resolver.warnings, *_find_shared_directory(options, sources)]
     warnings += [*find_deprecation_warnings(merged), *find_warnings(features, options, settings)]
     warnings += check_log_subsystems(options, [feature.name for feature in features])
     locations = {key: setting.location for key, setting in settings.items()}
@@ -149,6 +150,17 @@ def load(
     options = resolve_recursors(_select_cloud_joins(options), warnings)
     items = {key: setting.items for key, setting in settings.items() if setting.items}
     return LoadedConfig(options, tuple(dict.fromkeys(warnings)), locations, secrets, watched, items)
+
+
+def _find_shared_directory(options: Options, sources: Sources) -> Iterator[str]:
+    """Yield a warning if the next start would read the agent's own files as configuration."""
+    if options.dev_mode or not (options.acl.enable_token_persistence or sources.format):
+        return
+    if os.path.realpath(options.data_dir) in map(os.path.realpath, sources.paths):
+        yield (
+            f"data_dir {options.data_dir} is also a configuration directory. The next start or reload will fail when it reads a "
+            "file of the agent, such as acl-tokens.json, as configuration. Use separate directories"
+        )
 
 
 def _read_inherited_defaults(settings: Settings, warnings: list[str]) -> Settings:
@@ -197,7 +209,7 @@ def read_services(path: Path, warn: Callable[[str], object] = lambda text: None)
     found: list[dict[str, object]] = []
     for decoded in _decode_all([*read_files((path,), "", [])]):
         for text in decoded.warnings:
-            if text.startswith("service"):
+            if text.startswith(("service", "'service")):
                 warn(text)
         if checks := decoded.settings.get("checks"):
             warn(f"a check outside a service block is not registered, move it into one ({checks.location})")

@@ -13,6 +13,7 @@ import msgspec
 from discovery.model import hcl
 
 from . import json_text
+from .repeated_keys import drop_replaced_values
 from .secrets import hide_in_syntax_error
 from .tree import ConfigError, Document, check_depth, format_location
 
@@ -102,12 +103,14 @@ def parse(source: SourceText) -> Document:
     if not source.text.strip():
         return Document.empty(source.name)
     if source.format == HCL and not source.text.lstrip().startswith("{"):
-        return Document(source.name, source.text, parse_hcl(source.name, source.text))
-    try:
-        return Document(source.name, source.text, json_text.parse(source.name, source.text))
-    except ConfigError as error:
-        note = "" if source.format == JSON else "; HCL that begins with a brace is read as JSON"
-        raise ConfigError(f"{error}{note}") from None
+        root = parse_hcl(source.name, source.text)
+    else:
+        try:
+            root = json_text.parse(source.name, source.text)
+        except ConfigError as error:
+            note = "" if source.format == JSON else "; HCL that begins with a brace is read as JSON"
+            raise ConfigError(f"{error}{note}") from None
+    return drop_replaced_values(Document(source.name, source.text, root), is_json=source.format == JSON)
 
 
 def _list_files(paths: tuple[Path, ...]) -> Iterator[Path]:

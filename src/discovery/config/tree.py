@@ -1,4 +1,4 @@
-"""Parsed HCL and JSON sources. `decode` decides what a repeated key means, because this depends on the key."""
+"""Parsed HCL and JSON sources. `repeated_keys` and `decode` decide what a repeated key means."""
 
 from typing import Final
 
@@ -27,6 +27,7 @@ class Document(msgspec.Struct, frozen=True):
     name: str
     text: str
     root: Table
+    warnings: tuple[str, ...] = ()
 
     @classmethod
     def empty(cls, name: str) -> "Document":

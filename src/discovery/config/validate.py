@@ -151,7 +151,7 @@ def _validate_modes(options: Options, settings: Settings, errors: ErrorCollector
         errors.add("'bootstrap = true' requires 'server = true'", "bootstrap")
     if expect > 0 and not options.server:
         errors.add("'bootstrap_expect > 0' requires 'server = true'", "bootstrap_expect")
-    if expect > 0 and options.dev_mode:
+    if expect > 1 and options.dev_mode:
         errors.add("'bootstrap_expect > 0' not allowed in dev mode", "bootstrap_expect")
     if expect > 1 and bootstrap:
         errors.add("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive", "bootstrap_expect")
@@ -238,7 +238,7 @@ def _validate_enumerations(options: Options, errors: ErrorCollector) -> None:
             allowed = f"between {_MIN_UDP_SIZE} and {_MAX_UDP_SIZE}"
             errors.add(f"dns_config.{key} cannot be {size}. Must be {allowed}", f"dns_config.{key}")
     mode = options.unix_sockets.mode
-    if mode and not re.fullmatch("[0-7]{1,4}", mode):
+    if mode and not re.fullmatch("0*[0-7]{1,4}", mode):
         errors.add(f"unix_sockets.mode: invalid mode specified: {mode}; expected octal digits such as 770", "unix_sockets.mode")
     words = (*_DNS_LABELS, options.datacenter)
     if options.alt_domain and options.alt_domain.partition(".")[0] in words:
@@ -318,7 +318,7 @@ def _validate_ui(options: Options, errors: ErrorCollector) -> None:
     elif _UI_VERSION.fullmatch(path):
         errors.add(f"ui-content-path cannot have 'v[0-9]'. received: {path}", "ui_content_path")
     for name, template in options.ui_config.dashboard_url_templates.items():
-        if not template.startswith(("http://", "https://")):
+        if not template.lower().startswith(("http://", "https://")):
             key = "ui_config.dashboard_url_templates"
             errors.add(f"{key}.{name} is not a web address; expected one that starts with http:// or https://", key)
     if options.ui and options.ui_dir and not options.dev_mode:

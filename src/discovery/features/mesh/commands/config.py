@@ -41,9 +41,12 @@ def _read_entry(source: str) -> dict[str, Any]:
     data = sys.stdin.buffer.read() if source == "-" else read_file(source, "Failed to load data: Failed to read file")
     name = "stdin" if source == "-" else source
     try:
-        entry = to_python(parse(SourceText(name, HCL, data.decode())).root)
+        document = parse(SourceText(name, HCL, data.decode()))
     except (ConfigError, UnicodeDecodeError) as error:
         raise CommandError(f"Failed to decode config entry input: {error}") from None
+    for warning in document.warnings:
+        print(f"Warning: {warning}", file=sys.stderr)
+    entry = to_python(document.root)
     assert isinstance(entry, dict)
     return entry
 

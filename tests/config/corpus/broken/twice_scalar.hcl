@@ -1,5 +1,0 @@
-data_dir = "/var/lib/discovery"
-bind_addr = "127.0.20.1"
-datacenter = "dc1"
-node_name  = "a"
-datacenter = "dc2"
