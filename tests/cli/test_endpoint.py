@@ -120,7 +120,6 @@ def test_token_sources_have_the_documented_precedence(fake_agent: FakeAgent, tmp
 @pytest.mark.parametrize(
     ("flags", "error"),
     [
-        (("-token=a", "-token-file=b"), "Cannot specify both -token-file and -token!"),
         (("-ca-file=ca.pem",), "Cannot specify -ca-file for an address without TLS!"),
         (("-client-cert=c.pem", "-client-key=k.pem"), "Cannot specify -client-cert for an address without TLS!"),
     ],

@@ -106,3 +106,19 @@ def test_status_without_a_server_names_doctor(fake_agent: FakeAgent, reason: byt
     fake_agent.set_response("GET /v1/status/leader", reason, 500)
     result = run("status", address=fake_agent.address)
     assert (result.code, 'Run "discovery doctor"' in result.out) == (1, True)
+
+
+def test_ignored_text_of_a_policy_is_reported_once(client: Agent, tmp_path: Path) -> None:
+    (file := tmp_path / "rules.hcl").write_text('service "a" { policy = "write" intention = "read" }')
+    result = call(client, f"acl policy create -name=misspelled -rules=@{file}", "root")
+    assert (result.code, result.err.count('unknown field "intention"')) == (0, 1)
+
+
+def test_missing_token_before_the_bootstrap_names_the_bootstrap(tmp_path: Path) -> None:
+    (file := tmp_path / "backup").write_text("x")
+    with running(Cluster(tmp_path, 1, clients=1, flags=['-hcl=acl { enabled = true default_policy = "deny" }'])) as cluster:
+        client = cluster.clients[0]
+        for command in (f"snapshot restore {file}", "kv put a 1"):
+            assert "must be bootstrapped first" in call(client, command).err
+        client.http("PUT", "/v1/acl/bootstrap")
+        assert "No token was given" in call(client, "kv put a 1").err

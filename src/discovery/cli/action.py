@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import NamedTuple, TypeAlias, cast
 
+from . import surplus_arguments
 from .empty_results import EmptyResults
 from .errors import CommandError, UsageError
 from .flags import (
@@ -17,7 +18,7 @@ from .flags import (
     CommandHelp,
     Flag,
     LoadSchema,
-    find_ineffective_flag,
+    check_flags,
     format_examples,
     format_help,
     lack_schema,
@@ -52,9 +53,14 @@ class Action(NamedTuple):
     """Flags and arguments of each example on the help page. The default is one example that has only the command's name."""
 
     @property
+    def name(self) -> str:
+        """Words that select the command, such as `kv get`."""
+        return self.usage.partition(" [")[0]
+
+    @property
     def example_lines(self) -> list[str]:
         """Examples as command lines without the program's name."""
-        return [f"{self.usage.partition(' [')[0]} {example}".rstrip() for example in self.examples]
+        return [f"{self.name} {example}".rstrip() for example in self.examples]
 
     @property
     def takes_arguments(self) -> bool:
@@ -69,11 +75,22 @@ class Action(NamedTuple):
         help_text = CommandHelp(self.usage, f"{self.synopsis}. {self.description}".strip().replace("\n", " "), self.example_lines)
         empty_results = EmptyResults()
         try:
-            args = parse(help_text, self.flags, arguments, own_arguments=self.own_arguments, error_code=self.flag_error_code)
+            checks_order = self.name not in surplus_arguments.READING_COMMANDS
+            args = parse(
+                help_text,
+                self.flags,
+                arguments,
+                own_arguments=self.own_arguments,
+                error_code=self.flag_error_code,
+                checks_order=checks_order,
+            )
             if args.positional and not self.takes_arguments:
-                raise CommandError(self._describe_surplus(args.positional))
-            if reason := find_ineffective_flag(args, self.flags):
-                raise CommandError(reason)
+                if not surplus_arguments.can_ignore(self.name, args):
+                    raise CommandError(self._describe_surplus(args.positional))
+                args = args._replace(positional=(), warnings=(*args.warnings, surplus_arguments.describe(args.positional)))
+            args = check_flags(args, self.flags)
+            for warning in args.warnings:
+                print(f"Warning: {warning}", file=sys.stderr)
             validate_format(args, self.flags)
             return self.run(args._replace(load_schema=load_schema, empty_results=empty_results)) or 0
         except UsageError as error:

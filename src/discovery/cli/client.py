@@ -30,7 +30,7 @@ from discovery.model.redaction import hide_credentials
 from .empty_results import SET_TOKEN, EmptyResults
 from .endpoint import Endpoint, TlsFiles, resolve_endpoint
 from .errors import CommandError
-from .flags import Arguments
+from .flags import Arguments, program_name
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -190,7 +190,18 @@ class Client(NamedTuple):
             advice = f"The token from {source} is unknown, deleted or expired. Set it to the SecretID of a token of this cluster."
         elif not source and (is_unknown or (is_denied and path not in _WITHOUT_TOKEN)):
             advice = f"No token was given. {SET_TOKEN}"
+            if self._needs_bootstrap():
+                advice = f'No token exists yet: the ACLs must be bootstrapped first. Run "{program_name()} acl bootstrap".'
         return StatusError(status, body, advice)
+
+    def _needs_bootstrap(self) -> bool:
+        """Return whether the ACLs were never bootstrapped. The servers say so only to a request with an unknown token."""
+        probe = self.with_token(os.urandom(16).hex())
+        try:
+            probe.get("/v1/acl/policies")
+        except RequestError as error:
+            return isinstance(error, StatusError) and error.kind is ErrorKind.NEEDS_BOOTSTRAP
+        return False
 
     def _read_chunks(self, source: IO[bytes]) -> Iterator[bytes]:
         while chunk := source.read(_CHUNK_BYTES):

@@ -18,9 +18,10 @@ from .flags import HTTP_OPTIONS, Arguments, Flag, FlagType
 AGENT_FLAGS: Final = (
     Flag("http-addr", help="Address and port of the agent's HTTP API, optionally with `http://`, `https://` or `unix://`. "
          "Default: CONSUL_HTTP_ADDR, or http://127.0.0.1:8500.", metavar="address", group=HTTP_OPTIONS),
-    Flag("token", help="ACL token for the request. Default: CONSUL_HTTP_TOKEN.", metavar="value", group=HTTP_OPTIONS),
+    Flag("token", help="ACL token for the request. Default: CONSUL_HTTP_TOKEN.", metavar="value", group=HTTP_OPTIONS,
+         excludes=("token-file",), is_dispensable=True),
     Flag("token-file", help="File that contains the ACL token. Default: CONSUL_HTTP_TOKEN_FILE.", metavar="value",
-         group=HTTP_OPTIONS, excludes=("token",)),
+         group=HTTP_OPTIONS),
     Flag("ca-file", help="File with the trusted CA certificates for TLS. Default: CONSUL_CACERT.", metavar="value",
          group=HTTP_OPTIONS),
     Flag("ca-path", help="Directory with the trusted CA certificates for TLS. Default: CONSUL_CAPATH.", metavar="value",
@@ -34,14 +35,17 @@ AGENT_FLAGS: Final = (
 )  # fmt: skip
 """Flags of commands that the agent itself executes."""
 
+PARTITION: Final = Flag("partition", help="Admin partition of the request.", metavar="value", group=HTTP_OPTIONS)
+NAMESPACE: Final = Flag("namespace", help="Namespace of the request.", metavar="value", group=HTTP_OPTIONS)
+
 SERVER_FLAGS: Final = (
     *AGENT_FLAGS,
     Flag("datacenter", help="Datacenter that handles the request. Default: the datacenter of the agent.", metavar="value",
          group=HTTP_OPTIONS),
     Flag("stale", FlagType.BOOL, "Whether any server may respond to a read, not only the leader. The result may be stale.",
          group=HTTP_OPTIONS),
-    Flag("namespace", help="Namespace of the request.", metavar="value", group=HTTP_OPTIONS),
-    Flag("partition", help="Admin partition of the request.", metavar="value", group=HTTP_OPTIONS),
+    NAMESPACE,
+    PARTITION,
 )  # fmt: skip
 """Flags of commands whose response comes from the servers."""
 

@@ -79,13 +79,20 @@ class Flag(NamedTuple):
 
     The name `ARGUMENTS` stands for the positional arguments.
     """
+    is_dispensable: bool = False
+    """Whether this flag is ignored with a warning if `needs` or `excludes` would refuse the command.
+
+    Use this if Consul ignores the flag, and the command does no harm without it.
+    """
     refuses_empty: bool = False
     """Whether the command is refused if the flag is given with an empty value, as in `-id=`.
 
     Use this if the command would otherwise behave as if the flag were missing, and so act on the wrong object.
     """
     can_override: bool = False
-    """Whether the last value wins if the flag is repeated with different values. If False, the command is refused."""
+    """Whether it is usual to repeat the flag with another value. The last value wins anyway, but then without a warning."""
+    refuses_repeat: bool = False
+    """Whether the command is refused if the flag is repeated with another value, because ignoring the first would do harm."""
     same_as: str = ""
     """If this flag is an alias, the name of the real flag. The parsed value is stored under that name."""
     unavailable: str = ""
@@ -136,6 +143,8 @@ class Arguments(NamedTuple):
     """Names of the flags that were set."""
     raw_flags: tuple[tuple[str, str], ...]
     """Name and unparsed value of each flag, in the order of the command line. A boolean flag without a value has `true`."""
+    warnings: tuple[str, ...] = ()
+    """Texts about the parts of the command line that are ignored."""
     load_schema: LoadSchema = lack_schema
     """Function that imports and returns the declarations of all features."""
     empty_results: EmptyResults | None = None
@@ -190,17 +199,18 @@ def parse(
     *,
     own_arguments: int | None = None,
     error_code: int = 1,
+    checks_order: bool = True,
 ) -> Arguments:
     """Parse the flags and positional arguments of a command.
 
-    Raise `SystemExit` with code 0 after printing the help page, and with `error_code` after printing an error about a flag. Raise
-    `CommandError` if one of the command's flags follows a positional argument, as in `kv get KEY -recurse`.
+    Raise `SystemExit` with code 0 after printing the help page, and with `error_code` after printing an error about a flag. With
+    `checks_order`, raise `CommandError` if one of the command's flags follows an argument, as in `kv get KEY -recurse`.
 
     `own_arguments` is for commands that run another program, such as `lock`. Only that many positional arguments belong to the
     command. After the next one, which names the program, words that look like flags are left to that program.
     """
     try:
-        return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments)
+        return _parse({flag.name: flag for flag in flags}, list(arguments), own_arguments, checks_order=checks_order)
     except _FlagError as error:
         if _has_help_flag(arguments):
             print(format_help(help_text, flags))
@@ -219,8 +229,8 @@ def read_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> Arguments:
     return _parse({flag.name: flag for flag in flags}, list(arguments), None)
 
 
-def find_ineffective_flag(args: Arguments, flags: Sequence[Flag]) -> str:
-    """Return the error message for the first flag that is used incorrectly, or an empty text if there is none.
+def check_flags(args: Arguments, flags: Sequence[Flag]) -> Arguments:
+    """Return `args` without the dispensable flags that cannot apply. Raise `CommandError` for another misused flag.
 
     This checks `refuses_empty`, `unavailable`, `needs` and `excludes` of each `Flag`. For the last three, a flag that is given
     with its default value counts as not set.
@@ -229,16 +239,27 @@ def find_ineffective_flag(args: Arguments, flags: Sequence[Flag]) -> str:
     given |= {ARGUMENTS} if args.positional else set()
     for flag in flags:
         if flag.refuses_empty and flag.name in args.explicit and not args.values[flag.name]:
-            return f"-{flag.name} is empty. Give it a value, or omit the flag."
+            raise CommandError(f"-{flag.name} is empty. Give it a value, or omit the flag.")
         if flag.name not in given:
             continue
         if flag.unavailable:
-            return f"-{flag.name} is not available: {flag.unavailable}."
+            raise CommandError(f"-{flag.name} is not available: {flag.unavailable}.")
         if flag.needs and given.isdisjoint(flag.needs):
-            return f"Cannot specify -{flag.name} without {' or '.join(map(_format_name, flag.needs))}!"
-        if other := next((name for name in flag.excludes if name in given), ""):
-            return f"Cannot specify both -{flag.name} and {_format_name(other)}!"
-    return ""
+            condition = f"without {' or '.join(map(_format_name, flag.needs))}"
+            error = f"Cannot specify -{flag.name} {condition}!"
+        elif other := next((name for name in flag.excludes if name in given), ""):
+            condition, error = f"with {_format_name(other)}", f"Cannot specify both -{flag.name} and {_format_name(other)}!"
+        else:
+            continue
+        if not flag.is_dispensable:
+            raise CommandError(error)
+        given.remove(flag.name)
+        args = args._replace(
+            values={**args.values, flag.name: flag.default_value},
+            explicit=args.explicit - {flag.name},
+            warnings=(*args.warnings, f"-{flag.name} has no effect {condition}."),
+        )
+    return args
 
 
 def _format_name(name: str) -> str:
@@ -310,10 +331,11 @@ def _has_help_flag(arguments: Sequence[str]) -> bool:
     return False
 
 
-def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int | None) -> Arguments:
+def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int | None, *, checks_order: bool = True) -> Arguments:
     values = {name: flag.default_value for name, flag in flags.items()}
     explicit: set[str] = set()
     raw_flags: list[tuple[str, str]] = []
+    warnings: list[str] = []
     while arguments and arguments[0].startswith("-") and arguments[0] != "-":
         argument = arguments.pop(0)
         if argument == "--":
@@ -329,7 +351,9 @@ def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int |
         previous = values[name] if name in explicit else None
         values[name] = _parse_value(flag, text, previous)
         if _is_overridden(previous, values[name]) and not flag.can_override:
-            raise _FlagError(f"flag provided twice with different values: -{name}")
+            if flag.refuses_repeat:
+                raise _FlagError(f"flag provided twice with different values: -{name}")
+            warnings.append(f"-{name} is given twice with different values. The last one counts.")
         explicit.add(name)
         raw_flags.append((name, text))
     else:
@@ -337,9 +361,9 @@ def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int |
             name = argument.lstrip("-").partition("=")[0]
             if argument in HELP_FLAGS:
                 raise _FlagError("help requested")
-            if argument.startswith("-") and name in flags:
+            if checks_order and argument.startswith("-") and name in flags:
                 raise CommandError(f"Too many arguments: -{name} follows an argument. Put flags first, or -- after them.")
-    return Arguments(values, tuple(arguments), frozenset(explicit), tuple(raw_flags))
+    return Arguments(values, tuple(arguments), frozenset(explicit), tuple(raw_flags), tuple(warnings))
 
 
 def _is_overridden(previous: object, value: object) -> bool:

@@ -335,7 +335,7 @@ class Resource:
                     f"{usage} read [options]",
                     f"Shows {one}",
                     self.read,
-                    (*common, key_flag, *name_flags, *read_flags),
+                    (*common, key_flag, *(flag._replace(is_dispensable=True) for flag in name_flags), *read_flags),
                     examples=(selection,),
                 ),
                 "create": Action(
@@ -356,7 +356,7 @@ class Resource:
                     f"{usage} delete [options]",
                     f"Deletes {one}",
                     self.delete,
-                    (*SERVER_FLAGS, FORMAT, key_flag, *name_flags),
+                    (*SERVER_FLAGS, FORMAT, *(flag._replace(refuses_repeat=True) for flag in (key_flag, *name_flags))),
                     examples=(selection,),
                 ),
                 **(more or {}),

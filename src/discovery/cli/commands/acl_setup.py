@@ -8,7 +8,7 @@ from discovery.acl.identities import INITIAL_POLICIES
 from discovery.cli.acl_output import format_token
 from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, StatusError, create_client, error_context
-from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
+from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
@@ -202,6 +202,8 @@ def _set_agent_token(args: Arguments) -> None:
     kind, token = args.positional
     if kind not in _TOKEN_TYPES:
         raise CommandError("Unknown token type")
+    if args.text("datacenter"):
+        print("Warning: -datacenter has no effect: the token is set at the agent that gets the request.", file=sys.stderr)
     with error_context(f'Failed to set ACL token "{kind}"'):
         create_client(args).put(f"/v1/agent/token/{_TOKEN_TYPES[kind]}", {"Token": token})
     print_result(args, f'ACL token "{kind}" set successfully', {"Type": kind})
@@ -261,7 +263,7 @@ SET_AGENT_TOKEN: Final = Action(
     "acl set-agent-token [options] TYPE TOKEN",
     "Sets a token that the agent uses for its own requests",
     _set_agent_token,
-    (*AGENT_FLAGS, FORMAT),
+    (*SERVER_FLAGS, FORMAT),
     "TYPE is default, agent, recovery, replication, config_file_service_registration, dns or history.",
     examples=('agent "$AGENT_TOKEN"',),
 )

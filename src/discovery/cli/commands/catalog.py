@@ -116,8 +116,8 @@ CATALOG: Final = Group(
             (
                 *SERVER_FLAGS,
                 FORMAT,
-                _NODE_META,
-                Flag("node", help="Node whose services are listed.", metavar="id or name", excludes=("node-meta",)),
+                _NODE_META._replace(excludes=("node",), is_dispensable=True),
+                Flag("node", help="Node whose services are listed.", metavar="id or name"),
                 Flag("tags", FlagType.BOOL, "Whether to show the tags of each service."),
             ),
             examples=("-tags", "-node=host1"),

@@ -1,9 +1,11 @@
 """`keygen` and `keyring`: gossip encryption keys."""
 
 import base64
+import sys
 from collections.abc import Iterator
 from typing import Any, Final
 
+from discovery.cli import surplus_arguments
 from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
@@ -64,7 +66,11 @@ def _run(args: Arguments) -> int:
     # Consul's actions are flags, so this command cannot be a group.
     if args.positional[:1] == ("rotate",):
         return _ROTATE([*(f"-{name}={text}" for name, text in args.raw_flags), *args.positional[1:]])
-    require_arguments(0, args.positional)
+    if args.positional and args.flag("list"):
+        print(f"Warning: {surplus_arguments.describe(args.positional)}", file=sys.stderr)
+    else:
+        # An ignored second key of -remove would stay valid.
+        require_arguments(0, args.positional)
     _run_action(args)
     return 0
 

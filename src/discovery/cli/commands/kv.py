@@ -2,6 +2,7 @@
 
 import base64
 import json
+import sys
 from collections.abc import Iterator, Sequence
 from importlib import import_module
 from operator import itemgetter
@@ -22,6 +23,7 @@ from discovery.model.go_text import format_fields
 
 _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"
+_FIELDS: Final = ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")
 _LABEL_GAP: Final = 6
 
 
@@ -38,7 +40,12 @@ def _get(args: Arguments) -> None:
     if not key and not many:
         raise CommandError(_MISSING_KEY)
     with error_context(_QUERY_FAILED):
-        if args.flag("keys"):
+        if args.flag("keys") and args.flag("recurse") and args.flag("detailed") and not is_json(args):
+            pairs = sorted(_read_pairs(args, key), key=itemgetter("Key"))
+            write_bytes(b"\n".join(_format_fields(pair) + b"\n" for pair in pairs))
+        elif args.flag("keys"):
+            if args.flag("detailed"):
+                print("Warning: -detailed has no effect with -keys, except with -recurse in text form.", file=sys.stderr)
             keys = _list_keys(args, key)
             print_result(args, "\n".join(keys), keys)
         elif args.flag("recurse"):
@@ -95,12 +102,15 @@ def _format_value(pair: dict[str, Any], *, encode: bool) -> bytes:
     return base64.b64encode(value) if encode else value
 
 
+def _format_fields(pair: dict[str, Any]) -> bytes:
+    rows = [*((name, escape_controls(str(pair[name]))) for name in _FIELDS), ("Session", pair.get("Session") or "-")]
+    return format_fields(rows, _LABEL_GAP).encode() + b"\n"
+
+
 def _format_details(pair: dict[str, Any], *, encode: bool) -> bytes:
-    names = ("CreateIndex", "Flags", "Key", "LockIndex", "ModifyIndex")
-    rows = [*((name, escape_controls(str(pair[name]))) for name in names), ("Session", pair.get("Session") or "-")]
     # The value may be any bytes, so it cannot be formatted together with the text fields.
-    label = "Value".ljust(max(map(len, names)) + _LABEL_GAP).encode()
-    return format_fields(rows, _LABEL_GAP).encode() + b"\n" + (label + _format_value(pair, encode=encode)).rstrip(b" ") + b"\n"
+    label = "Value".ljust(max(map(len, _FIELDS)) + _LABEL_GAP).encode()
+    return _format_fields(pair) + (label + _format_value(pair, encode=encode)).rstrip(b" ") + b"\n"
 
 
 # --- Put and delete -------------------------------------------------------------------------------------------------
@@ -277,13 +287,12 @@ KV: Final = Group(
                 *SERVER_FLAGS,
                 FORMAT,
                 _SNAPSHOT,
-                Flag("base64", FlagType.BOOL, "Whether to encode values in base64."),
+                Flag("base64", FlagType.BOOL, "Whether to encode values in base64.", excludes=("keys",), is_dispensable=True),
                 Flag("detailed", FlagType.BOOL, "Whether to show flags, indexes and session."),
                 Flag(
                     "keys",
                     FlagType.BOOL,
                     "Whether to list the keys with the prefix, without values.",
-                    excludes=("base64", "detailed"),
                 ),
                 Flag("recurse", FlagType.BOOL, "Whether to show the values of all keys with the prefix."),
                 Flag(
@@ -292,6 +301,7 @@ KV: Final = Group(
                     default="/",
                     needs=("keys",),
                     excludes=("recurse",),
+                    is_dispensable=True,
                 ),
             ),
             examples=("app/port", "-recurse app/", "-snapshot=backup.snap -keys -recurse"),
@@ -306,7 +316,12 @@ KV: Final = Group(
                 *_CAS_FLAGS,
                 Flag("acquire", FlagType.BOOL, "Whether to acquire the key as a lock for -session.", excludes=("release", "cas")),
                 Flag("release", FlagType.BOOL, "Whether to release the lock that -session holds on the key.", excludes=("cas",)),
-                Flag("session", help="ID of the session for -acquire and -release.", needs=("acquire", "release")),
+                Flag(
+                    "session",
+                    help="ID of the session for -acquire and -release.",
+                    needs=("acquire", "release"),
+                    is_dispensable=True,
+                ),
                 Flag("base64", FlagType.BOOL, "Whether DATA is encoded in base64."),
                 Flag("flags", FlagType.UINT, "Number that is stored with the value."),
             ),

@@ -105,7 +105,7 @@ def _acquire(
         session = open_session()
     lock = _create_lock(args, client, prefix, session.id)
     _log(args, "Attempting lock acquisition")
-    timeout = args.duration("timeout") or args.duration("try")
+    timeout = args.duration("timeout")
     deadline, failure = Deadline(timeout.seconds if timeout else None), ""
     while True:
         try:
@@ -234,7 +234,7 @@ LOCK: Final = Action(
         Flag("pass-stdin", FlagType.BOOL, "Whether the program inherits stdin."),
         Flag("shell", FlagType.BOOL, "Whether to run the program in a shell.", default=True),
         Flag("timeout", FlagType.DURATION, "Time to wait for the lock. 0: no limit."),
-        Flag("try", FlagType.DURATION, "Time to wait for the lock. Deprecated, use -timeout.", excludes=("timeout",)),
+        Flag("try", FlagType.DURATION, "Time to wait for the lock. Deprecated, use -timeout.", same_as="timeout"),
         Flag("verbose", FlagType.BOOL, "Whether to print each step."),
     ),
     "The lock is the key <prefix>/.lock. It is compatible with all clients of Consul. If the servers do not confirm the lock "

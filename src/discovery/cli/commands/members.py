@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from discovery.cli.action import Action
 from discovery.cli.client import RequestError, create_client, error_context
-from discovery.cli.endpoint import AGENT_FLAGS
+from discovery.cli.endpoint import AGENT_FLAGS, PARTITION
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, get_status, get_type, is_json, print_json, print_result
@@ -103,12 +103,13 @@ MEMBERS: Final = Action(
     _list_members,
     (
         *AGENT_FLAGS,
+        PARTITION,
         FORMAT,
         _WAN,
         Flag("detailed", FlagType.BOOL, "Whether to show all tags of each member."),
         Flag("filter", help="Expression in Consul's filter language that the members must match."),
         Flag("status", help="Regular expression for the status of the members.", default=".*"),
-        Flag("segment", help="Network segment of the members.", default="_all", excludes=("wan",)),
+        Flag("segment", help="Network segment of the members.", default="_all", excludes=("wan",), is_dispensable=True),
     ),
     examples=("", "-status=failed"),
 )
@@ -117,7 +118,7 @@ JOIN: Final = Action(
     "join [options] address ...",
     "Joins the agent to the cluster of the given addresses",
     _join,
-    (*AGENT_FLAGS, FORMAT, _WAN),
+    (*AGENT_FLAGS, PARTITION, FORMAT, _WAN),
     examples=("10.0.0.1",),
 )
 
@@ -129,6 +130,7 @@ FORCE_LEAVE: Final = Action(
     _force_leave,
     (
         *AGENT_FLAGS,
+        PARTITION,
         FORMAT,
         _WAN,
         Flag("prune", FlagType.BOOL, "Whether to remove the member from the list of members immediately."),

@@ -21,6 +21,8 @@ def _register(args: Arguments) -> None:
         raise CommandError("Service registration requires at least one argument or flags.")
     if args.positional and args.text("name"):
         raise CommandError("Service registration requires arguments or -id, not both.")
+    if args.text("datacenter"):
+        _warn("-datacenter has no effect: the service is registered in the datacenter of the agent.")
     services = _read_files(args.positional, _warn) if args.positional else [_create_from_flags(args)]
     client, done = create_client(args), []
     for service in services:
@@ -102,22 +104,39 @@ SERVICES: Final = Group(
             "Registers services with the agent",
             _register,
             (
-                *(flag for flag in SERVER_FLAGS if flag.name != "datacenter"),
+                *SERVER_FLAGS,
                 FORMAT,
                 Flag("name", help="Name of the service."),
-                Flag("id", help="ID of the instance. Default: the name.", excludes=(ARGUMENTS,)),
-                Flag("address", help="Address of the instance. Default: the address of the node.", excludes=(ARGUMENTS,)),
-                Flag("port", FlagType.INT, "Port of the instance.", excludes=(ARGUMENTS,)),
-                Flag("socket", help="Path of the Unix socket of the instance, instead of a port.", excludes=(ARGUMENTS,)),
-                Flag("tag", FlagType.LIST, "Tag of the service. May be repeated.", excludes=(ARGUMENTS,)),
-                Flag("meta", FlagType.PAIRS, "Metadata of the service. May be repeated.", excludes=(ARGUMENTS,)),
-                Flag("kind", help="Kind of the service, for proxies and gateways.", excludes=(ARGUMENTS,)),
+                Flag("id", help="ID of the instance. Default: the name.", excludes=(ARGUMENTS,), is_dispensable=True),
+                Flag(
+                    "address",
+                    help="Address of the instance. Default: the address of the node.",
+                    excludes=(ARGUMENTS,),
+                    is_dispensable=True,
+                ),
+                Flag("port", FlagType.INT, "Port of the instance.", excludes=(ARGUMENTS,), is_dispensable=True),
+                Flag(
+                    "socket",
+                    help="Path of the Unix socket of the instance, instead of a port.",
+                    excludes=(ARGUMENTS,),
+                    is_dispensable=True,
+                ),
+                Flag("tag", FlagType.LIST, "Tag of the service. May be repeated.", excludes=(ARGUMENTS,), is_dispensable=True),
+                Flag(
+                    "meta",
+                    FlagType.PAIRS,
+                    "Metadata of the service. May be repeated.",
+                    excludes=(ARGUMENTS,),
+                    is_dispensable=True,
+                ),
+                Flag("kind", help="Kind of the service, for proxies and gateways.", excludes=(ARGUMENTS,), is_dispensable=True),
                 Flag(
                     "tagged-address",
                     FlagType.PAIRS,
                     "Tagged address with its port. May be repeated.",
                     metavar="name=address:port",
                     excludes=(ARGUMENTS,),
+                    is_dispensable=True,
                 ),
             ),
             "The services are defined in configuration files (HCL or JSON), or by the options.",

@@ -498,8 +498,15 @@ SNAPSHOT: Final = Group(
             (
                 FORMAT,
                 Flag("kvdetails", FlagType.BOOL, "Whether to show the number and size of the keys by prefix."),
-                Flag("kvdepth", FlagType.UINT, "Segments of a prefix, or 0 for whole keys.", default=2, needs=("kvdetails",)),
-                Flag("kvfilter", help="Prefix of the keys to count.", needs=("kvdetails",)),
+                Flag(
+                    "kvdepth",
+                    FlagType.UINT,
+                    "Segments of a prefix, or 0 for whole keys.",
+                    default=2,
+                    needs=("kvdetails",),
+                    is_dispensable=True,
+                ),
+                Flag("kvfilter", help="Prefix of the keys to count.", needs=("kvdetails",), is_dispensable=True),
             ),
             'To read its keys and values, use "kv get -snapshot=FILE" or "kv export -snapshot=FILE".',
             examples=("backup.snap",),

@@ -19,7 +19,7 @@ import msgspec
 
 from discovery.cli.action import Action
 from discovery.cli.client import Client, StatusError, create_client, error_context, list_certificates
-from discovery.cli.endpoint import AGENT_FLAGS, resolve_tls_files
+from discovery.cli.endpoint import AGENT_FLAGS, NAMESPACE, PARTITION, resolve_tls_files
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType, unavailable_flags
 from discovery.config.interfaces import list_interfaces
@@ -360,6 +360,8 @@ ENVOY: Final = Action(
     _run,
     (
         *AGENT_FLAGS,
+        NAMESPACE,
+        PARTITION,
         *_FLAGS_WITHOUT_EFFECT,
         *unavailable_flags("metrics are served without TLS", "prometheus-ca-file", "prometheus-ca-path", "prometheus-cert-file",
                            "prometheus-key-file"),
@@ -367,10 +369,10 @@ ENVOY: Final = Action(
         *unavailable_flags("servers federate directly, not through gateways", "expose-servers", type=FlagType.BOOL),
         *unavailable_flags("a proxy must be registered with the local agent", "node-name"),
         Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
-             excludes=("proxy-id",)),
+             excludes=("proxy-id",), is_dispensable=True),
         Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
         Flag("bootstrap", FlagType.BOOL, "Whether to print the configuration, with the token, instead of running Envoy.",
-             excludes=(ARGUMENTS,)),
+             excludes=(ARGUMENTS,), is_dispensable=True),
         Flag("envoy-binary", help="Name or path of the Envoy program.", default="envoy"),
         Flag("envoy-version", help=f"Version of the Envoy that will read the output of -bootstrap, at least {_OLDEST_ENVOY}."),
         Flag("admin-bind", help="Address and port of Envoy's admin interface, which is read-only and shows no secrets.",
@@ -380,13 +382,13 @@ ENVOY: Final = Action(
         Flag("no-central-config", FlagType.BOOL, "Whether to build the configuration without reading config entries."),
         Flag("prometheus-scrape-path", help="Path of the metrics at envoy_prometheus_bind_addr.", default="/metrics"),
         Flag("envoy-ready-bind-address", help="Address for -envoy-ready-bind-port.", default=LOOPBACK,
-             needs=("envoy-ready-bind-port",)),
+             needs=("envoy-ready-bind-port",), is_dispensable=True),
         Flag("envoy-ready-bind-port", FlagType.UINT, "Port at which Envoy serves /ready."),
         Flag("gateway", help="Kind of gateway to run: `api`, `terminating`, `mesh` or `ingress`."),
         Flag("mesh-gateway", FlagType.BOOL, "Older form of -gateway=mesh."),
         Flag("register", FlagType.BOOL, "Whether to register the gateway first."),
         Flag("service", help="Name of the gateway and of its config entry. Default for -register: its kind, such as api-gateway.",
-             needs=("gateway", "mesh-gateway")),
+             needs=("gateway", "mesh-gateway"), is_dispensable=True),
         Flag("address", help="IP address and port of the gateway. An API or ingress gateway needs the port only for its check.",
              default=":8443"),
         Flag("wan-address", help="Address and port of the gateway for other datacenters."),

@@ -7,7 +7,7 @@ from typing import Final
 
 from discovery.cli.action import Action
 from discovery.cli.client import Client, create_client, error_context
-from discovery.cli.endpoint import AGENT_FLAGS
+from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.features.mesh.proxy.process import Proxy
@@ -28,12 +28,13 @@ from .sidecars import find_sidecar_id
 _log = logging.getLogger("discovery.cli")
 
 _TIMEOUT_SECONDS: Final = 15.0
+_UNUSED_FLAGS: Final = ("pprof-addr", "datacenter", "stale", "namespace", "partition")
 _SETTING_FLAGS: Final = frozenset({"service", "service-addr", "listen", "upstream", "register", "register-id"})
 """Flags that a registration replaces."""
 
 
 def _run(args: Arguments) -> None:
-    client = create_client(args)._replace(timeout_seconds=_TIMEOUT_SECONDS)
+    client = create_client(args)._replace(timeout_seconds=_TIMEOUT_SECONDS, scope={}, stale=False)
     proxy_id = _find_proxy_id(client, args)
     try:
         settings = _read_registration(client, proxy_id) if proxy_id else _parse_flags(args)
@@ -44,7 +45,7 @@ def _run(args: Arguments) -> None:
     if args.flag("register") and settings.inbound is not None and not proxy_id:
         registration = Registration(client, settings.service, settings.inbound.bind, args.text("register-id"))
     with closing(logs):
-        for name in sorted(args.explicit & {"pprof-addr", *(_SETTING_FLAGS if proxy_id else ())}):
+        for name in sorted(args.explicit & {*_UNUSED_FLAGS, *(_SETTING_FLAGS if proxy_id else ())}):
             _log.warning("flag has no effect", extra=fields(flag=f"-{name}"))
         Proxy(client, settings, proxy_id, registration).run()
 
@@ -79,10 +80,10 @@ PROXY: Final = Action(
     "Runs the built-in proxy, which connects services with mutual TLS",
     _run,
     (
-        *AGENT_FLAGS,
-        Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR.",
-             excludes=("proxy-id",)),
-        Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID."),
+        *SERVER_FLAGS,
+        Flag("sidecar-for", help="ID of the local service whose registered sidecar to run. Default: CONNECT_SIDECAR_FOR."),
+        Flag("proxy-id", help="ID of the registered proxy to run. Default: CONNECT_PROXY_ID.",
+             excludes=("sidecar-for",), is_dispensable=True),
         Flag("service", help="Name of the service, for a proxy without a registration."),
         Flag("upstream", FlagType.LIST, "Service and its local port, as `name:port` or `name:host:port`. `name.query` is a "
              "prepared query. May be repeated."),
@@ -90,7 +91,7 @@ PROXY: Final = Action(
         Flag("service-addr", help="Address and port of the local service. Requires -listen."),
         Flag("register", FlagType.BOOL, "Whether to register the proxy while it runs. Requires -listen."),
         Flag("register-id", help="Suffix of the ID for -register, if an agent has several proxies of one service.",
-             needs=("register",)),
+             needs=("register",), is_dispensable=True),
         Flag("log-level", help="Lowest level of log lines: trace, debug, info, warn or error.", default="INFO"),
         Flag("log-json", FlagType.BOOL, "Whether to write log lines as JSON."),
         Flag("pprof-addr", help="Address for profiles in Consul. It has no effect."),

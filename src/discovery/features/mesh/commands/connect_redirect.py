@@ -12,7 +12,7 @@ import msgspec
 
 from discovery.cli.action import Action
 from discovery.cli.client import Client, create_client, error_context
-from discovery.cli.endpoint import AGENT_FLAGS
+from discovery.cli.endpoint import AGENT_FLAGS, NAMESPACE, PARTITION
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.features.mesh.envoy.bootstrap import split_address
@@ -168,11 +168,13 @@ REDIRECT_TRAFFIC: Final = Action(
     _run,
     (
         *AGENT_FLAGS,
+        NAMESPACE,
+        PARTITION,
         Flag("proxy-uid", help="ID or name of the user that runs the sidecar, and not the application. Required."),
         Flag("proxy-id", help="ID of the registered sidecar, whose ports are used.",
              excludes=("proxy-inbound-port", "proxy-outbound-port")),
         Flag("node-name", help="Node in the catalog that has -proxy-id. Default: the services of the agent.",
-             needs=("proxy-id",)),
+             needs=("proxy-id",), is_dispensable=True),
         Flag("proxy-inbound-port", FlagType.UINT, "Port of the sidecar for incoming connections."),
         Flag("proxy-outbound-port", FlagType.UINT, f"Outgoing port of the sidecar. Default: {DEFAULT_OUTBOUND_PORT}."),
         Flag("consul-dns-ip", help="IPv4 address that receives all DNS queries. Default with -consul-dns-port: 127.0.0.1."),
