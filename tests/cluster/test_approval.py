@@ -32,7 +32,8 @@ def convert(spec: msgspec.Struct, shape: str) -> dict[str, object]:
     default = type(spec)()
     for name, kind in SHAPES[shape].items():
         value = getattr(spec, name, None)
-        if value != getattr(default, name, None):
+        # In a file, an omitted weight is 1.
+        if shape == "weights" or value != getattr(default, name, None):
             if isinstance(kind, Nested):
                 assert value is not None
                 found[name] = convert(value, kind.shape)
@@ -86,7 +87,8 @@ def start(folder: Path) -> str:
 
 
 def assert_refused(folder: Path, error: str) -> None:
-    for result in (run("validate", str(folder)), run("migrate", "consul", "-dry-run", f"-config-dir={folder}")):
+    validation = run("validate", "-require-certificates", str(folder))
+    for result in (validation, run("migrate", "consul", "-dry-run", f"-config-dir={folder}")):
         assert result.code == 1
         assert error in result.err
     assert read_first_error(folder) == error

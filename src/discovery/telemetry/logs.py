@@ -432,8 +432,9 @@ def _outputs(options: LogOptions, stream: TextIO) -> dict[str, logging.Handler]:
     if options.syslog_facility:
         outputs[f"syslog at {_SYSLOG_ADDRESS}"] = _Syslog(options.syslog_facility)
     if options.file:
-        limits = {"max_bytes": options.rotate_bytes, "max_files": options.rotate_max_files}
-        outputs[f"log_file {options.file}"] = LogFile(options.file, max_age=options.rotate_seconds, **limits)
+        outputs[f"log_file {options.file}"] = LogFile(
+            options.file, max_bytes=options.rotate_bytes, max_age=options.rotate_seconds, max_files=options.rotate_max_files
+        )
     return outputs
 
 

@@ -8,7 +8,8 @@
 import json
 
 from discovery.config import json_text
-from discovery.config.tree import ConfigError, to_python
+from discovery.config.repeated_keys import drop_replaced_values
+from discovery.config.tree import ConfigError, Document, to_python
 from discovery.model.go_text import clean_text
 from discovery.model.hcl import Array, Node, Table
 from tests.fuzz.target import Target
@@ -17,7 +18,7 @@ from tests.fuzz.target import Target
 def _check(data: bytes) -> None:
     text = data.decode(errors="surrogateescape" if data[:1] == b"\xff" else "replace")
     try:
-        table = json_text.parse("test.json", text)
+        table = drop_replaced_values(Document("test.json", text, json_text.parse("test.json", text)), is_json=True).root
     except ConfigError:
         return
     assert to_python(table) == _clean(json.loads(text))
