@@ -181,8 +181,9 @@ async def test_agent_token_is_set(api: ApiHarness) -> None:
     assert (response.status, api.agent.calls) == (200, [("set_token", "default", "t")])
 
 
-@pytest.mark.parametrize(("target", "text"), [("service", 'Unknown service {"x" {}}'), ("check", 'Unknown check "x"')])
-async def test_deregistration_of_unknown_id_is_an_error(api: ApiHarness, target: str, text: str) -> None:
+@pytest.mark.parametrize("target", ["service", "check"])
+async def test_deregistration_of_unknown_id_has_the_same_error_as_without_acls(api: ApiHarness, target: str) -> None:
+    text = f'Unknown {target} ID "x". Ensure that the {target} ID is passed, not the {target} name.'
     response = await api.request("PUT", f"/v1/agent/{target}/deregister/x", X_Consul_Token="agent")
     assert (response.status, response.text) == (404, text)
 

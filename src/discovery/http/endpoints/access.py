@@ -13,10 +13,9 @@ from discovery.acl.registrations import RegistrationRules
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import RESULTS_FILTERED
 from discovery.http.routes import Rule
-from discovery.model.agent import LocalServices, Permit, permit_all
+from discovery.model.agent import LocalServices, Permit, permit_all, unknown_id_error
 from discovery.model.definitions import CheckSpec
 from discovery.model.errors import NotFound
-from discovery.model.go_text import go_quote
 from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
 
@@ -81,16 +80,14 @@ async def on_removed_service(context: RequestContext) -> None:
     """Require the permission to remove the service with the ID in the path. Raises `NotFound` if there is none."""
     await on_service_and_sidecars(context)
     if _refuses_unknown(context) and context.subpath not in context.api.services.services():
-        await refuse_removal(
-            context, NotFound(f"Unknown service {{{go_quote(context.subpath)} {{}}}}"), service_id=context.subpath
-        )
+        await refuse_removal(context, unknown_id_error("service", context.subpath), service_id=context.subpath)
 
 
 async def on_removed_check(context: RequestContext) -> None:
     """Require the permission to write the check with the ID in the path. Raises `NotFound` if there is none."""
     await on_check_id(context)
     if _refuses_unknown(context) and context.subpath not in context.api.services.checks():
-        await refuse_removal(context, NotFound(f"Unknown check {go_quote(context.subpath)}"), check_id=context.subpath)
+        await refuse_removal(context, unknown_id_error("check", context.subpath), check_id=context.subpath)
 
 
 async def refuse_removal(context: RequestContext, error: NotFound, *, service_id: str = "", check_id: str = "") -> None:
@@ -103,7 +100,7 @@ async def refuse_removal(context: RequestContext, error: NotFound, *, service_id
 
 
 def _refuses_unknown(context: RequestContext) -> bool:
-    """Return whether removing an unknown service or check fails. As in Consul, it fails only while ACLs are enforced."""
+    """Return whether the access rule refuses to remove an unknown service or check. Otherwise the handler does."""
     return bool(context.subpath) and not context.api.access.report_only
 
 
