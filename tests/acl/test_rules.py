@@ -140,7 +140,6 @@ def test_invalid_policy_names_position_and_fix(text: str, message: str) -> None:
             'service "" { policy = "read" }',
             'line 1, column 9: service "" matches only the empty name; did you mean service_prefix',
         ),
-        ('namespace "x" { policy = "read" }', "line 1, column 1: namespace has no effect"),
         (
             'key "a" { policy = "read" }\nkey "a" { policy = "deny" }',
             'line 2, column 5: key "a" is also in line 1; the stronger',
@@ -219,3 +218,22 @@ def test_misspelled_mesh_rule_must_not_leave_the_access_of_operator() -> None:
     assert parse('operator = "read" mesch = "read"').ignored
     with pytest.raises(InvalidRules):
         parse('operator = "write" mesch = "read"')
+
+
+@pytest.mark.parametrize(
+    "text",
+    ['key_prefix "" { policy = "write" RULE }', 'key_prefix "" { policy = "write" } rules { RULE }',
+     'key "b" { policy = "deny" RULE } key_prefix "" { policy = "write" }'],
+)  # fmt: skip
+def test_rule_inside_another_block_is_refused_only_if_it_restricts(text: str) -> None:
+    assert parse(text.replace("RULE", 'key_prefix "a/" { policy = "write" }')).ignored
+    for level in ("deny", "read"):
+        restricting = text.replace("RULE", f'key_prefix "a/" {{ policy = "{level}" }}')
+        assert parse(restricting, strict=False).ignored
+        with pytest.raises(InvalidRules, match="would grant more access"):
+            parse(restricting)
+
+
+def test_block_of_a_namespace_is_reported_as_ignored() -> None:
+    (remark,) = parse('namespace "default" { key_prefix "a/" { policy = "deny" } }').ignored
+    assert "namespace has no effect" in remark

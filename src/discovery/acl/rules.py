@@ -163,34 +163,34 @@ class _Parser:
         self._first_lines: dict[str, int] = {}
         self._warnings: list[str] = []
         self._ignored: list[str] = []
+        self._unknown_blocks: list[tuple[Entry, str]] = []
+        """Unknown resources and blocks within rules, each with its message. They are judged when all rules are known."""
 
     def parse(self) -> ParsedRules:
-        unknown = []
         try:
             for entry in read(self._text).entries:
                 if entry.key.lower() in _RESOURCES or entry.key.lower() in _WITHOUT_EFFECT:
                     self._add_resource(entry)
                 else:
-                    unknown.append(entry)
+                    self._unknown_blocks.append((entry, f"unknown resource {quote(entry.key)}{_suggest(entry.key, _RESOURCES)}"))
         except SyntaxFault as fault:
             self._refuse(fault.offset, str(fault))
-        for entry in unknown:
-            message = f"unknown resource {quote(entry.key)}{_suggest(entry.key, _RESOURCES)}"
+        for entry, message in self._unknown_blocks:
             self._ignore(entry.offset, message, restricts=self._strict and self._would_restrict(entry))
         return ParsedRules((*self._unnamed.values(), *self._named), tuple(self._warnings), tuple(self._ignored))
 
     def _would_restrict(self, entry: Entry) -> bool:
-        """Return whether an unknown resource has a `deny`, or less access than the policy grants without it."""
+        """Return whether an ignored entry has a `deny`, or less access than the policy grants without it."""
         if Access.DENY in _list_levels(entry.node):
             return True
+        blocks = entry.node.entries if isinstance(entry.node, Table) else []
         if not (word := _find_similar(entry.key, _RESOURCES)):
-            return False
+            return any(map(self._would_restrict, blocks))
         resource, match = _RESOURCES[word]
         if resource in UNNAMED:
             # Without a rule of their own, `mesh` and `peering` follow `operator`.
             rule = self._unnamed.get(resource) or self._unnamed.get(OPERATOR if resource in (MESH, PEERING) else resource)
             return rule is not None and any(level < rule.access for level in _list_levels(entry.node))
-        blocks = entry.node.entries if isinstance(entry.node, Table) else []
         return any(self._would_narrow(resource, match, block) for block in blocks)
 
     def _would_narrow(self, resource: str, match: Match, block: Entry) -> bool:
@@ -208,7 +208,7 @@ class _Parser:
     def _add_resource(self, entry: Entry) -> None:
         word = entry.key.lower()
         if word in _WITHOUT_EFFECT:
-            self._warn(entry.offset, f"{word} has no effect: this program has no such resource")
+            self._ignore(entry.offset, f"{word} has no effect: this program has no such resource", restricts=False)
             return
         resource, match = _RESOURCES[word]
         if resource in UNNAMED:
@@ -252,7 +252,11 @@ class _Parser:
             self._refuse(entry.offset, f"{header} has no '*'; use {resource} for a single name")
         rule = Rule(resource, entry.key, access, match, intentions)
         for field, message in unknown:
-            self._ignore(field.offset, message, restricts=self._strict and _is_lower(field, rule))
+            if isinstance(field.node, Table):
+                # A misplaced brace puts the next rule into this one.
+                self._unknown_blocks.append((field, message))
+            else:
+                self._ignore(field.offset, message, restricts=self._strict and _is_lower(field, rule))
         self._add(rule, entry.offset)
 
     def _fields(self, block: Table, header: str, known: Iterable[str]) -> dict[str, Node]:
