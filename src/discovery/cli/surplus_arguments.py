@@ -36,7 +36,16 @@ def can_ignore(command: str, args: Arguments) -> bool:
         # In `maint -disable web`, the word means a service, but the whole node would become healthy.
         is_change = args.flag("enable") or args.flag("disable")
         return not is_change or bool(args.text("service")) or args.raw_flags[-1][0] == "reason"
-    return command in READING_COMMANDS or command in WRITING_COMMANDS
+    return command in READING_COMMANDS or (command in WRITING_COMMANDS and not _may_restrict(args))
+
+
+def _may_restrict(args: Arguments) -> bool:
+    """Return whether the arguments look like a part of the last flag, without which the command would grant more rights.
+
+    Examples are `-selector a==b and c==d` without quotes, and `-merge-policies false`.
+    """
+    name = args.raw_flags[-1][0] if args.raw_flags else ""
+    return name in ("rules", "selector") or (name.startswith("merge-") and args.positional[0].lower() == "false")
 
 
 def describe(arguments: tuple[str, ...]) -> str:

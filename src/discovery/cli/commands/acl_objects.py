@@ -455,7 +455,7 @@ _POLICY: Final = Resource(
     flags=(
         Flag("name", help="Name of the policy."),
         DESCRIPTION,
-        Flag("rules", help="Rules as text, @FILE, or - for stdin."),
+        Flag("rules", help="Rules as text, @FILE, or - for stdin.", refuses_repeat=True),
         Flag("valid-datacenter", FlagType.LIST, "Datacenter in which the policy is valid. Default: all. May be repeated."),
     ),
     fields={

@@ -179,7 +179,7 @@ BINDING_RULE: Final = Resource(
     create_example="-method=ci -bind-type=service -bind-name=web",
     flags=(
         DESCRIPTION,
-        Flag("selector", help="Expression that selects logins by their attributes. Default: all."),
+        Flag("selector", help="Expression that selects logins by their attributes. Default: all.", refuses_repeat=True),
         Flag("bind-type", help="Type of the permission: service, node, role, policy or templated-policy."),
         Flag("bind-name", help="Name of the permission. It may contain attributes, such as ${serviceaccount.name}."),
         Flag("bind-vars", FlagType.PAIRS, "Variable of a policy template, such as name=${value.team}. May be repeated."),
