@@ -14,7 +14,7 @@ from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import join_host_port
-from discovery.model.records import NodeService, Proxy, is_default_scope
+from discovery.model.records import NodeService, Proxy, Weights, is_default_scope
 from discovery.model.service_rules import CONNECT_PROXY, format_errors
 
 from .definitions import find_port, list_service_checks
@@ -55,6 +55,7 @@ def create_sidecar(
         address=address,
         port=spec.port if spec.ports or spec.socket_path else port,
         locality=spec.locality or parent.locality,
+        weights=None if spec.weights == Weights() else spec.weights,
         tags=spec.tags or parent.tags,
         meta=spec.meta or parent.meta,
         panic_threshold=spec.panic_threshold or parent.panic_threshold,

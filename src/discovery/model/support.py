@@ -140,7 +140,9 @@ _IN_ORDER: Final = "failover always uses its targets in their order"
 
 
 def _is_protective(extension: Any) -> bool:
-    return not isinstance(extension, Mapping) or extension.get("Required") or extension.get("Name") not in _OPTIONAL_EXTENSIONS
+    if not isinstance(extension, Mapping):
+        return True
+    return bool(extension.get("Required")) or (_has_values(extension) and extension.get("Name") not in _OPTIONAL_EXTENSIONS)
 
 
 def _has_values(value: Any) -> bool:

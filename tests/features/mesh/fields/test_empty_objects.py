@@ -99,3 +99,10 @@ def test_catalog_registers_only_the_node_for_an_empty_service(site: Site) -> Non
     for service in ({}, msgspec.to_builtins(NodeService()), *list_variants(NodeService, {})):
         site.agent.http("PUT", "/v1/catalog/register", {"Node": "bare", "Address": "10.0.7.1", "Service": service})
         assert site.agent.http("GET", "/v1/catalog/node/bare")["Services"] == {}
+
+
+@pytest.mark.parametrize("sidecar", [{"Weights": {}}, {"Proxy": {"EnvoyExtensions": [{}]}}], ids=str)
+def test_sidecar_is_registered_with_an_empty_object(site: Site, sidecar: dict[str, Any]) -> None:
+    site.agent.http("PUT", "/v1/agent/service/register", {"Name": "bare", "Port": 80, "Connect": {"SidecarService": sidecar}})
+    assert site.agent.http("GET", "/v1/agent/service/bare-sidecar-proxy")["Weights"] == {"Passing": 1, "Warning": 1}
+    site.agent.http("PUT", "/v1/agent/service/deregister/bare")
