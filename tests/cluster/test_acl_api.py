@@ -171,7 +171,7 @@ def test_login_binds_and_logout_revokes(server: Agent) -> None:
     token = call(server, "POST", "acl/login", login, token="")[1]
     assert (token["ServiceIdentities"], token["Local"]) == ([{"ServiceName": "ann-web"}], True)
     assert token["Description"] == 'token created via login: {"pod":"x"}'
-    assert call(server, "POST", "acl/logout", token=token["SecretID"]) == (200, "")
+    assert call(server, "POST", "acl/logout", token=token["SecretID"]) == (200, True)
     assert call(server, "GET", "acl/token/self", token=token["SecretID"])[0] == 403
     assert call(server, "DELETE", f"acl/binding-rule/{rule_id}") == (200, True)
 

@@ -35,7 +35,7 @@ from discovery.http.endpoints.acl import AclObjects, requires_acl
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
-from discovery.http.response.reply import JSON, Reply
+from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
 
@@ -88,11 +88,11 @@ async def log_in(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(ACL_LOGIN, request))
 
 
-@documented("Deletes the token of the request, which a login has created.", params=COMMON)
+@documented("Deletes the token of the request, which a login has created.", params=COMMON, reply=bool)
 @requires_acl
 async def log_out(context: RequestContext) -> Reply:
     await context.call(ACL_LOGOUT, LogoutRequest(**context.request_fields()))
-    return Reply(200, b"", JSON)
+    return context.json_reply(True)
 
 
 # --- OpenID Connect ------------------------------------------------------------------------------------------------
