@@ -135,9 +135,12 @@ class Router:
         return None
 
     def lacks_slash(self, path: str) -> bool:
-        """Return whether `path` with a final slash is the path of a route. Raises `NotLoaded`."""
-        found = self.find(path + "/")
-        return found is not None and found[0].path == path + "/"
+        """Return whether `path` with a final slash is the path of a route, and `path` itself is not. Raises `NotLoaded`."""
+        return self._has_route(path + "/") and not self._has_route(path)
+
+    def _has_route(self, path: str) -> bool:
+        found = self.find(path)
+        return found is not None and found[0].path == path
 
     def find_home(self, options: HttpOptions) -> str:
         """Return the path of the web pages, with a slash at both ends, or an empty text if there are none."""
