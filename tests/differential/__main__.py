@@ -46,7 +46,7 @@ def _explore(search: Search, arguments: argparse.Namespace) -> int:
     )
     for group, sequences in sorted(search.found.items()):
         print(f"{sequences:5} {' | '.join(group)}")
-    print(f"{search.sent.total()} requests, {count} groups of differences")
+    print(f"{search.sent.total()} requests ({search.varied} variants), {count} groups of differences")
     return count
 
 

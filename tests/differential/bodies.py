@@ -247,6 +247,10 @@ UNKNOWN_FIELDS: Final = {"1.16": _AFTER_1_16, "1.8": _AFTER_1_16 | _AFTER_1_8}
 """Our fields that a release of Consul lacks."""
 _NOT_IN_FILTERS: Final = _set("Locality ServiceLocality ServicePorts ServiceSocketPath Definition Config SidecarService")
 """Fields that only our filters can select."""
+_SET_IF_EMPTY: Final = _set("SidecarService SessionBody.Checks NodeChecks RegisterRequest.Service")
+"""Fields whose empty value has an effect in Consul. The sequences decide on them, and variants do not add them."""
+_NEVER_NULL: Final = _set("NodeService.Proxy HealthCheck.Definition")
+"""Fields for whose `null` Consul closes the connection."""
 
 
 def _is_in(table: Container[str], record: type, field: str) -> bool:
@@ -269,6 +273,29 @@ def list_fields(record: type[msgspec.Struct], release: str) -> dict[str, Any]:
     fields = {field.encode_name: _without_none(field.type) for field in msgspec.structs.fields(record)}
     left_out = NOT_SENT | UNKNOWN_FIELDS[release]
     return {name: annotation for name, annotation in fields.items() if not _is_in(left_out, record, name)}
+
+
+@cache
+def list_empty_values(record: type[msgspec.Struct], release: str) -> dict[str, tuple[Any, ...]]:
+    """Return what a client can send for each field that its caller has not set, by the name of the field in JSON."""
+    empty: dict[str, tuple[Any, ...]] = {}
+    for name, annotation in list_fields(record, release).items():
+        kind = dict if _is_record(annotation) else get_origin(annotation) or annotation
+        if _is_in(_SET_IF_EMPTY, record, name):
+            continue
+        if kind in (dict, list, str, bool, int):
+            empty[name] = (kind(), kind(), kind() if _is_in(_NEVER_NULL, record, name) else None)
+        else:
+            empty[name] = ("", None) if kind is Duration else (None,)
+    return empty
+
+
+class Body(dict[str, Any]):
+    """JSON object that knows its record type, and so the fields that it lacks."""
+
+    def __init__(self, record: type[msgspec.Struct], fields: dict[str, Any]) -> None:
+        super().__init__(fields)
+        self.record = record
 
 
 class Bodies:
@@ -295,7 +322,7 @@ class Bodies:
                 chance = 0.5 if _is_in(FREQUENT, record, name) else min(0.4, self._optional_fields / len(fields))
             if name not in given and self._rng.random() < chance:
                 body[name] = self._create_value(record, name, annotation)
-        return {name: value for name, value in (given | body).items() if value is not None}
+        return Body(record, {name: value for name, value in (given | body).items() if value is not None})
 
     def _create_value(self, record: type, field: str, annotation: Any) -> Any:
         rng, origin, count = self._rng, get_origin(annotation), Choice((1, 1, 2), (0,)).draw(self._rng)

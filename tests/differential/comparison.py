@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from .sequences import Step
+from .sequences import MANAGEMENT, Step
 
 NO_RESPONSE: Final = 599
 """Status of a request at which Consul has closed the connection, as it does for a filter on a field that a row lacks."""
@@ -35,8 +35,8 @@ class Result(NamedTuple):
     status: int | str
     """Status of HTTP, or response code of DNS."""
     body: Any = None
-    missed_wake_up: bool = False
-    """The step has changed the result of a blocking query, which has not returned."""
+    has_woken: bool | None = None
+    """Whether the blocking query of the step has returned. None if it may do either, because its result is the same."""
 
 
 class Group(NamedTuple):
@@ -118,8 +118,10 @@ def compare(step: Step, theirs: Result, ours: Result) -> Iterator[Difference]:
     """Yield the differences between the results of Consul and of our agent."""
     if theirs.status == NO_RESPONSE:
         return
-    if ours.missed_wake_up and not theirs.missed_wake_up and step.watch:
+    if step.watch and ours.has_woken is False and theirs.has_woken is not False:
         yield Difference(Group(step.watch.endpoint, f"wake-up after {step.endpoint}", "missing"), "returned", "still waits")
+    if step.watch and step.watches_folder and ours.has_woken and theirs.has_woken is False:
+        yield Difference(Group(step.watch.endpoint, f"wake-up after {step.endpoint}", "extra"), "still waits", "returned")
     if _classify(step, theirs) != _classify(step, ours):
         reason = next((_describe_refusal(each.body) for each in (ours, theirs) if is_refusal(step, each) and each.body), "status")
         yield Difference(Group(step.endpoint, reason, f"{theirs.status} {ours.status}"), theirs.body, ours.body)
@@ -169,36 +171,89 @@ def _compare_rows(path: str, theirs: list[Any], ours: list[Any]) -> Iterator[tup
         yield path, "order", list(map(_name_row, theirs)), list(map(_name_row, ours))
 
 
+def grants_more(step: Step, difference: Difference) -> bool:
+    """Return whether a caller without all rights gets a permission, a row, an object or a secret that Consul denies it."""
+    (_, field, kind), theirs, ours = difference
+    if step.token == MANAGEMENT and not step.request.startswith("DNS "):
+        return False
+    if " " in kind:
+        their_status, our_status = kind.split()
+        # Consul also hides a thing by saying that it does not exist.
+        is_denied = their_status in ("403", "404", "NXDOMAIN", "SERVFAIL") or "Permission denied" in str(theirs)
+        return (is_denied or step.endpoint == "POST acl/login") and our_status in ("200", "429", "503", "NOERROR")
+    has_rows = field.endswith("*") or (isinstance(ours, list) and any(isinstance(row, dict) for row in ours))
+    has_secret = field.endswith(("SecretID", "Token")) and ours != "<hidden>"
+    return kind in ("extra", "value") and (has_rows or has_secret or (theirs is False and ours is True))
+
+
+_ARBITRARY_VALUES: Final = ("any text", 54321, {"Any": "row"}, {"any": {"ID": "any", "Service": "any"}})
+
+
+def _matches(pattern: str, value: Any) -> bool:
+    """Return whether a pattern matches a whole text, the JSON of another value, or each row of a list."""
+    if isinstance(value, list) and value:
+        return all(_matches(pattern, row) for row in value)
+    return bool(re.fullmatch(pattern, value if isinstance(value, str) else json.dumps(value, sort_keys=True), re.DOTALL))
+
+
 class Intended(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Difference that we accept. `README.md` describes the fields."""
+    """Difference that we accept. `README.md` describes the fields. Raises ValueError if the entry is too wide."""
 
     reason: str
     endpoints: list[str]
     fields: list[str]
     kinds: list[str]
+    consul: str = ""
+    ours: str = ""
     releases: list[str] = []
     request: str = ""
     after: str = ""
+    grants_more: bool = False
 
-    def covers(self, group: Group, steps: list[Step], release: str) -> bool:
+    def __post_init__(self) -> None:
+        statuses = [kind.split() for kind in self.kinds if " " in kind]
+        directions = {kind for kind in self.kinds if " " not in kind} | {consul in ("200", "NOERROR") for consul, _ in statuses}
+        rules = {
+            "have one direction": len(directions) == 1,
+            "name the value in `consul`": self.consul or not directions & {"missing", "value"},
+            "name the value in `ours`": self.ours or not directions & {"extra", "value"},
+            "not match any value": not any(
+                _matches(each, value) for each in (self.consul, self.ours) for value in _ARBITRARY_VALUES
+            ),
+            "name its case in `request` or `after`": self.request or self.after or not (self.grants_more or statuses),
+        }
+        if broken := [rule for rule, is_kept in rules.items() if not is_kept]:
+            raise ValueError(f"an intended difference must {' and '.join(broken)}: {self.reason}")
+
+    def covers(self, difference: Difference, steps: list[Step], release: str) -> bool:
         """Return whether this entry explains a difference in the last of `steps`."""
+        group, theirs, ours = difference
         if group.endpoint not in self.endpoints or group.kind not in self.kinds or release not in (self.releases or [release]):
             return False
         if " " in group.kind:
             is_named = any(field in group.field for field in self.fields)
         else:
             is_named = any(f".{group.field}".endswith(f".{field}") for field in self.fields)
-        if not is_named or not re.search(self.request, describe(steps[-1])):
+        if not is_named or not all(_matches(*pair) for pair in ((self.consul, theirs), (self.ours, ours)) if pair[0]):
             return False
-        return not self.after or any(re.search(self.after, describe(step)) for step in steps if step.is_write)
+        if grants_more(steps[-1], difference) and not self.grants_more:
+            return False
+        if not re.search(self.request, describe(steps[-1]), re.MULTILINE):
+            return False
+        return not self.after or any(re.search(self.after, describe(step), re.MULTILINE) for step in steps if step.is_write)
 
 
 def describe(step: Step) -> str:
-    """Return a step as one line, such as `client: PUT kv/a "b" with <token1-secret>`."""
-    body = "" if step.body is None else f" {json.dumps(step.body)}"
-    token = "" if step.token == "<management>" else f" with {step.token or 'no token'}"
+    """Return a step as a line such as `client: PUT kv/a "b" with <token1-secret>`. Its variant follows on a second line."""
+    token = "" if step.token == MANAGEMENT else f" with {step.token or 'no token'}"
     watch = f" while waiting for ({describe(step.watch)})" if step.watch else ""
-    return f"{step.agent}: {step.request}{body}{token}{watch}{f' as <{step.saves}>' if step.saves else ''}"
+    saves = f" as <{step.saves}>" if step.saves else ""
+    variant = f"\n      sent as {_describe_request(*step.variant)}" if step.variant else ""
+    return f"{step.agent}: {_describe_request(step.request, step.body)}{token}{watch}{saves}{variant}"
+
+
+def _describe_request(request: str, body: Any) -> str:
+    return request if body is None else f"{request} {json.dumps(body)}"
 
 
 @cache

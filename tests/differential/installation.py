@@ -12,12 +12,14 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from dnslib import QTYPE, RCODE, RR
+from msgspec.structs import replace
 
 from discovery.features.mesh.entries.kinds import KINDS
 from tests.cluster.agents import HTTP_PORT, START_SECONDS, Agent, until
 from tests.transport.peers import read_consul_release
 
 from .comparison import NO_RESPONSE, Result, normalize
+from .logins import sign
 from .sequences import MANAGEMENT, Step
 
 _SECRET: Final = "5f1c0000-0000-4000-8000-0000000000aa"
@@ -90,6 +92,8 @@ class Installation:
     def send(self, step: Step) -> Result:
         """Send a step, and return its result without what differs between two installations of one program."""
         self._sent.append(step)
+        if step.variant:
+            step = replace(step, request=step.variant[0], body=step.variant[1])
         if step.request.startswith("DNS "):
             return self._look_up(step)
         if step.agent == "remote" and step.request.startswith("GET acl/"):
@@ -127,11 +131,15 @@ class Installation:
 
     def _begin(self, connection: http.client.HTTPConnection, step: Step) -> None:
         method, path = self._fill_in(step.request).split()
-        body = step.body if isinstance(step.body, str | None) else self._fill_in(json.dumps(step.body))
+        body = step.body
+        if step.endpoint == "POST acl/login":
+            # A step has the claims instead of the JWT, so that they can be read and reduced.
+            body = {name: sign(value) if name.lower() == "bearertoken" else value for name, value in body.items()}
+        body = body if isinstance(body, str | None) else self._fill_in(json.dumps(body))
         connection.request(method, f"/v1/{path}", body, {"X-Consul-Token": self._fill_in(step.token)} if step.token else {})
 
     def _request(self, step: Step) -> tuple[int, int, Any]:
-        """Return the status, the index, and the decoded body or its text."""
+        """Return the status, the index, and the decoded body or its text. Follow redirects with the same method."""
         connection = self._connections[step.agent]
         # An idle connection is readable only if the agent has closed it.
         if connection.sock and select.select([connection.sock], [], [], 0)[0]:
@@ -147,14 +155,20 @@ class Installation:
                     # Consul may have crashed, or still hold a lock.
                     self.agents[step.agent].kill()
                     self.agents[step.agent].start().ready()
+                    # Until the server has applied its log again, other reads show an earlier state.
+                    current = Step("GET catalog/nodes?consistent", "", agent=step.agent)
+                    until(lambda: self._request(current)[0] == 200, "Consul to apply its log", START_SECONDS)
                 return NO_RESPONSE, 0, ""
             error.add_note(f"{step} at {self.agents[step.agent].log_file}")
             raise
+        if response.status in (301, 307, 308):
+            location = response.getheader("Location", "").removeprefix("/v1/")
+            return self._request(replace(step, request=f"{step.request.split()[0]} {location}"))
         is_json = text and "application/json" in response.getheader("Content-Type", "")
         return response.status, int(response.getheader("X-Consul-Index", 0)), json.loads(text) if is_json else text
 
     def _send_beside_watch(self, write: Step, read: Step) -> Result:
-        """Send a write while a blocking query waits. The query must return if the write changes the result of the read."""
+        """Send a write while a blocking query waits. Report whether the query returns, if that has a meaning."""
         before, index = self._exchange(read)
         if not index:
             return self._exchange(write)[0]
@@ -166,10 +180,13 @@ class Installation:
             # During this read, the query usually begins to wait. Otherwise it must return because of its index.
             is_stable = self._exchange(read)[0] == before
             result, _ = self._exchange(write)
+            after, new_index = self._exchange(read)
             # A write to the ACLs can change the result for a token without changing the data.
-            has_changed = is_stable and self._exchange(read)[0] != before
-            if has_changed and ("acl/" not in write.endpoint or read.token == _SECRET):
-                return result._replace(missed_wake_up=not select.select([waiting.sock], [], [], _WAKE_UP_SECONDS)[0])
+            has_changed = is_stable and after != before and ("acl/" not in write.endpoint or read.token == _SECRET)
+            if has_changed or write.watches_folder:
+                # With the same result and index, there is nothing to wait for.
+                seconds = _WAKE_UP_SECONDS if has_changed or new_index != index else 0
+                return result._replace(has_woken=bool(select.select([waiting.sock], [], [], seconds)[0]))
         return result
 
     def _look_up(self, step: Step) -> Result:

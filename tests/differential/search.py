@@ -69,11 +69,13 @@ def find_differences(
         deadline = time.monotonic() + patience
         while True:
             is_last = step.is_write or time.monotonic() >= deadline
-            results = ask_consul(position), ours.send(step)
+            theirs = ask_consul(position)
+            # `ask_consul` may have removed the variant of the step.
+            results = theirs, ours.send(steps[position])
             differences = [
                 each
                 for each in compare(step, *results)
-                if not any(entry.covers(each.group, list(steps[: position + 1]), release) for entry in load_intended())
+                if not any(entry.covers(each, list(steps[: position + 1]), release) for entry in load_intended())
             ]
             if is_last or all(each.group in known for each in differences):
                 break
@@ -92,16 +94,24 @@ class Search:
         """Number of the generated requests that were sent to both programs, by endpoint."""
         self.accepted = Counter[str]()
         """Number of those that Consul has accepted."""
+        self.varied = 0
+        """Number of those that were sent as a variant."""
         self.found = Counter[Group]()
         """Number of the sequences that have shown each group."""
 
-    def run(self, steps: Sequence[Step], patience: float, known: Container[Group] = ()) -> tuple[dict[Group, Case], list[Result]]:
-        """Send the steps and delete what they have created. Return the first case of each group, and the results of Consul."""
+    def run(self, steps: list[Step], patience: float, known: Container[Group] = ()) -> tuple[dict[Group, Case], list[Result]]:
+        """Send the steps and delete what they have created. Return the first case of each group, and the results of Consul.
+
+        A variant that Consul finds invalid is removed from `steps`, because no working program sends it.
+        """
         results: dict[int, Result] = {}
         cases: dict[Group, Case] = {}
 
         def ask_consul(position: int) -> Result:
             results[position] = self._consul.send(steps[position])
+            if steps[position].variant and results[position].status in (400, 405, 409, 500):
+                steps[position] = replace(steps[position], variant=None)
+                return ask_consul(position)
             return results[position]
 
         try:
@@ -126,13 +136,14 @@ class Search:
                 for step, result in zip(steps, results, strict=False):
                     self.sent[step.endpoint] += 1
                     self.accepted[step.endpoint] += not is_refusal(step, result)
+                    self.varied += step.variant is not None
                 new = [case for group, case in cases.items() if group not in self.found]
                 self.found.update(cases.keys())
                 yield from (replace(case, origin=f"{topic}, sequence {seed}.{number}") for case in new)
 
     def repeat(self, case: Case, steps: Sequence[Step], patience: float) -> Case | None:
         """Return the case that these steps give for the group of `case`, or None if they do not show it."""
-        found = self.run(steps, patience)[0].get(case.difference.group)
+        found = self.run(list(steps), patience)[0].get(case.difference.group)
         return found and replace(found, origin=case.origin)
 
     def reduce(self, case: Case) -> Case | None:
@@ -166,15 +177,18 @@ def _simplify(steps: list[Step]) -> Iterator[list[Step]]:
     for position in reversed(range(len(earlier))):
         yield [*earlier[:position], *earlier[position + 1 :], last]
     for position, step in reversed(list(enumerate(steps))):
-        simpler = [replace(step, watch=None), replace(step, token=MANAGEMENT)]
-        simpler += [replace(step, body=body) for body in _remove_one_part(step.body)]
+        simpler = [replace(step, watch=None), replace(step, token=MANAGEMENT), replace(step, variant=None)]
+        if step.variant:
+            simpler += [replace(step, variant=(step.variant[0], body)) for body in _remove_one_part(step.variant[1])]
+        else:
+            simpler += [replace(step, body=body) for body in _remove_one_part(step.body)]
         yield from ([*steps[:position], each, *steps[position + 1 :]] for each in simpler if each != step)
 
 
 def _remove_one_part(value: Any) -> Iterator[Any]:
     if isinstance(value, dict):
         # Without these, a step would be another endpoint, or leave a lock-delay behind.
-        for name in [name for name in value if name not in ("Kind", "Name", "LockDelay")]:
+        for name in [name for name in value if name.lower() not in ("kind", "name", "lockdelay")]:
             yield {other: item for other, item in value.items() if other != name}
             yield from (value | {name: smaller} for smaller in _remove_one_part(value[name]))
     elif isinstance(value, list):

@@ -22,11 +22,11 @@ from discovery.http.endpoints.txn import Operation
 from discovery.model import acl, records
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.requests import DeregisterRequest, RegisterRequest
-from tests.peers.test_rpc_methods import JWT_SETTINGS
 
-from . import bodies
+from . import bodies, logins
 from .bodies import CHECK_IDS, GATEWAYS, KEYS, NODES, SERVICES, SERVICES_OR_ALL, SESSIONS, Bodies, Choice, words
 from .registrations import DIALING_TYPES, Registrations, list_checks, list_services
+from .variants import FLAGS, vary
 
 MANAGEMENT: Final = "<management>"
 """Token of a step that has all rights."""
@@ -46,6 +46,10 @@ class Step(msgspec.Struct, frozen=True, omit_defaults=True):
     """Name for the ID in the response."""
     watch: "Step | None" = None
     """Read that waits as a blocking query while this write is sent."""
+    watches_folder: bool = False
+    """Programs rely on whether `watch` returns, even if its result stays the same."""
+    variant: tuple[str, Any] | None = None
+    """Request and body in another form. They are sent instead, if Consul accepts them."""
 
     @property
     def is_write(self) -> bool:
@@ -66,14 +70,16 @@ _NAMES: Final = {
     "name": words("p1 p2 | P1"),
     "method": words("m1 m1 m2"),
     "query_name": words("<query1> <query1> <query1> <query2> q q q1 q-web web | qa Q"),
-    **{kind: words(f"<{kind}1> <{kind}1> <{kind}2>") for kind in ("query", "intention", "policy", "role", "token", "rule")},
+    **{
+        kind: words(f"<{kind}1> <{kind}1> <{kind}2>")
+        for kind in ("query", "intention", "policy", "role", "token", "rule", "login")
+    },
 }
 """Values for the parts of a path that are in braces."""
 _PARAMETERS: Final = {
-    **dict.fromkeys(("passing", "recurse", "keys", "raw", "expanded", "merge-central-config", "connect"), Choice(("true",))),
+    **dict.fromkeys((*FLAGS, "replace-existing-checks"), Choice(("true",))),
     **dict.fromkeys(("source", "destination", "name"), SERVICES_OR_ALL),
     **dict.fromkeys(("acquire", "release"), SESSIONS),
-    **dict.fromkeys(("stale", "consistent", "replace-existing-checks"), Choice(("true",))),
     "tag": bodies.TAGS,
     "node-meta": words("k:a k:b l:a"),
     "separator": words("/ b"),
@@ -221,7 +227,7 @@ class _Sequence:
             write = self._rng.choice(writers)()
             watch = self._read(self._rng.choice(reads))
             can_block = not re.search(r"DNS|agent/|/(execute|explain|check|self)$", watch.endpoint)
-            yield replace(write, watch=watch) if can_block and self._rng.random() < 0.2 else write
+            yield replace(write, watch=watch) if can_block and not write.watch and self._rng.random() < 0.2 else write
             if write.endpoint.startswith("PUT agent/"):
                 # These reads also wait until both agents have synced, which later writes may depend on.
                 for path in ("catalog/node-services", "health/node"):
@@ -235,7 +241,9 @@ class _Sequence:
         match self._topic:
             case "keys":
                 keys = [self._step("PUT kv/{key}", "a", token=MANAGEMENT) for _ in range(3)]
-                return self._prepare_sessions() + keys, [self._write_key] * 3 + [self._transact], _KEY_READS
+                keys += [Step(f"PUT kv/config/{folder}/a", "PUT kv", "a") for folder in ("app", "db")]
+                writers = [self._write_key] * 3 + [self._transact, self._change_setting]
+                return self._prepare_sessions() + keys, writers, _KEY_READS
             case "sessions":
                 writers = [self._write_session] * 4 + [self._write_key] * 2 + [self._set_status] * 2 + [self._deregister]
                 return self._prepare_sessions(), writers, _SESSION_READS
@@ -265,6 +273,12 @@ class _Sequence:
             case "entries":
                 kinds = _ROUTING_KINDS + _GATEWAY_KINDS if self._is_old else _NEWER_KINDS
                 return self._prepare_protocol(), [lambda: self._write_entry(kinds)], tuple(f"config/{kind}" for kind in kinds)
+            case "logins":
+                settings = {"Name": "m1", "Type": "jwt", "Config": logins.create_settings()}
+                method = Step("PUT acl/auth-method", "PUT acl/auth-method", settings)
+                role = Step("PUT acl/role", "PUT acl/role", {"Name": "p1"}, saves="role1")
+                writers = [self._log_in] * 8 + [self._bind, self._log_out]
+                return [method, role, self._bind(), self._bind()], writers, ("acl/tokens authmethod",)
             case _:
                 method = self._step("PUT acl/auth-method", self._create_method("m1"), token=MANAGEMENT)
                 writers = [self._write_acl] * 4 + [self._write_key, self._register]
@@ -494,6 +508,15 @@ class _Sequence:
             (1, lambda: self._step("DELETE kv/{key} !recurse")),
         )
 
+    def _change_setting(self) -> Step:
+        """Write a key while a folder is watched, as Spring Cloud Consul does. Only `app/` and `db/` have keys."""
+        rng = self._rng
+        folder = rng.choice(("app", "db", "db", "shop", "app,dev"))
+        watch = Step(f"GET kv/config/{folder}/?{rng.choice(('recurse', 'keys'))}", "GET kv", agent=self._agent)
+        if rng.random() < 0.3:
+            return Step("DELETE kv/config/app/b", "DELETE kv", watch=watch, watches_folder=True)
+        return Step(f"PUT kv/config/app/{rng.choice('ab')}", "PUT kv", rng.choice("abc"), watch=watch, watches_folder=True)
+
     def _create_query(self, template: str = "POST query") -> Step:
         query = self._bodies.create(records.PreparedQuery)
         if not self._created["session"]:
@@ -627,8 +650,22 @@ class _Sequence:
         return "\n".join(f"{selector} {rule}" for selector, rule in rules.items())
 
     def _create_method(self, name: str) -> dict[str, Any]:
-        settings = JWT_SETTINGS | {"ClaimMappings": {"a": "a"}, "ListClaimMappings": {"c": "c"}}
+        settings = logins.JWT_SETTINGS | {"ClaimMappings": {"a": "a"}, "ListClaimMappings": {"c": "c"}}
         return self._bodies.create(acl.AuthMethod, Name=name, Type="jwt", Config=settings)
+
+    def _bind(self) -> Step:
+        return self._step("PUT acl/binding-rule", logins.create_rule(self._rng, "m1"), saves="rule", token=MANAGEMENT)
+
+    def _log_in(self) -> Step:
+        body = {
+            "AuthMethod": "m1",
+            "BearerToken": logins.create_claims(self._rng),
+            **self._rng.choice(({}, {"Meta": {"k": "a"}})),
+        }
+        return self._step("POST acl/login", body, saves="login", token="")
+
+    def _log_out(self) -> Step:
+        return self._step("POST acl/logout", token=f"<login{self._rng.choice('12')}-secret>")
 
     def _create_holder(self, record: type[msgspec.Struct], **given: Any) -> dict[str, Any]:
         """Return a token or role."""
@@ -661,9 +698,17 @@ class _Sequence:
         )
 
 
-TOPICS: Final = ("keys", "sessions", "catalog", "agent", "queries", "routing", "gateways", "intentions", "entries", "acl")
+TOPICS: Final = (
+    "keys", "sessions", "catalog", "agent", "queries", "routing", "gateways", "intentions", "entries", "acl", "logins",
+)  # fmt: skip
 
 
 def create_sequence(seed: str, topic: str, release: str) -> list[Step]:
     """Return the steps of a seed. `release` is that of Consul, `1.8` or `1.16`: the steps use only what it has."""
-    return list(_Sequence(random.Random(f"{seed} {topic}"), release, topic).list_steps())
+    rng = random.Random(f"{seed} {topic}")
+    steps = list(_Sequence(rng, release, topic).list_steps())
+    share = rng.choice((0, 0.3, 0.6))
+    for position, step in enumerate(steps):
+        if rng.random() < share and (variant := vary(rng, step.request, step.body, release)) != (step.request, step.body):
+            steps[position] = replace(step, variant=variant)
+    return steps

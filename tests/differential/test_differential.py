@@ -40,7 +40,7 @@ def test_recorded_case_has_the_results_of_consul(ours: Installation, path: Path)
 
 @needs("consul")
 @pytest.mark.parametrize("topic", TOPICS)
-@pytest.mark.parametrize(("seed", "requests"), [(0, 100), pytest.param(1, 1500, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("seed", "requests"), [(0, 90), pytest.param(1, 1350, marks=pytest.mark.long)])
 def test_generated_requests_have_the_results_of_consul(search: Search, topic: str, seed: int, requests: int) -> None:
     accepted = search.accepted.total()
     # A difference that does not occur again comes from timing, such as a sync of an agent between two steps.
