@@ -25,7 +25,7 @@ from discovery.transport.raft.frames import MAX_FRAME_BYTES
 from tests.cli.commands.test_snapshot import META
 from tests.features.etcd.state.helpers import command
 from tests.server.rig import Node, start_cluster, wait_until
-from tests.state.store_helpers import check, encode_snapshot, registration, service
+from tests.state.store_helpers import check, deregistration, encode_snapshot, registration, service
 from tests.state.test_fixed_log import FEATURE_LOGS, take_last_snapshot, take_snapshots
 from tests.state.test_snapshot import restore_commands, restore_store
 from tests.support.archives import MemorySink, iterate, pack
@@ -37,6 +37,7 @@ REQUEST_BYTES: Final = 512 * 1024
 NOT_WRITTEN: Final = {"restore", "scope"}
 SMALL: Final = {"autopilot", "acl_bootstrap", "virtual_ip_cursor"}
 """Tables with a single row that has nothing to enlarge."""
+SECTIONS: Final = [name for name, _ in SCHEMA.sections.values() if name not in NOT_WRITTEN | SMALL]
 NO_TRAILING: Final = SnapshotPolicy(threshold=1 << 40, interval=3600, trailing=0)
 
 Tables = dict[str, list[Any]]
@@ -141,7 +142,7 @@ def fill_table(section: str) -> StateStore:
     return load_rows([make_copy(number) for number in range(FRAME_BYTES // measure(row) + 2 if can_grow else 1)])
 
 
-@pytest.mark.parametrize("section", [name for name, _ in SCHEMA.sections.values() if name not in NOT_WRITTEN | SMALL])
+@pytest.mark.parametrize("section", SECTIONS)
 def test_table_of_largest_rows_can_be_loaded(section: str) -> None:
     source = fill_table(section)
     assert measure(list_rows(source, section)) > MAX_TEXT
@@ -189,12 +190,15 @@ def test_single_row_above_all_limits_of_frames_is_restored() -> None:
     assert set(StateStore(SCHEMA).apply(restore_commands(data, REQUEST_BYTES))) == {None}
 
 
-@pytest.mark.parametrize("count", split_cases(short=[10], long=[625]))
-async def test_servers_save_restore_restart_and_send_a_large_table(tmp_path: Path, count: int) -> None:
-    section, source = "checks", create_checks(count)
-    large = [row for row in list_rows(source, section) if measure(row) > MAX_TEXT]
-    assert measure(large) > (OLD_MAX_FRAME_BYTES if count > 100 else FRAME_BYTES)
-    async with start_cluster(tmp_path, 1, snapshots=NO_TRAILING) as cluster:
+def list_large_rows(store: StateStore, section: str) -> list[Any]:
+    return [row for row in list_rows(store, section) if measure(row) > MAX_TEXT]
+
+
+async def pass_through_servers(folder: Path, source: StateStore, section: str) -> None:
+    """Restore `source` into a server, and save, restore, restart and add a follower. Expect the large rows on both servers."""
+    large = list_large_rows(source, section)
+    assert large
+    async with start_cluster(folder, 1, snapshots=NO_TRAILING) as cluster:
         first = await cluster.leader()
         await restore(first, pack(META, encode_snapshot(source)))
         await first.server.save_snapshot(sink := MemorySink(), datacenter="", token="", stale=False)
@@ -206,8 +210,28 @@ async def test_servers_save_restore_restart_and_send_a_large_table(tmp_path: Pat
         await wait_until(lambda: new.server.replica.snapshot is not None, "the transfer of the snapshot", 120)
         await cluster.wait_for_replication()
         for node in (first, new):
-            is_complete = [row for row in list_rows(node.server.store, section) if measure(row) > MAX_TEXT] == large
+            is_complete = list_large_rows(node.server.store, section) == large
             assert is_complete
+
+
+# The tables of ranges are left out: their samples are in the middle of a move, during which servers save no backup.
+@pytest.mark.parametrize(
+    "section",
+    split_cases(short=["checks"], long=[name for name in SECTIONS if name != "checks" and not name.startswith("range_")]),
+)
+async def test_servers_save_restore_restart_and_send_each_table(tmp_path: Path, section: str) -> None:
+    source = fill_table(section)
+    if section == "services":
+        # The leader removes a node that has this check but is not a member.
+        assert source.apply([deregistration("n1", check="serfHealth")]) == [None]
+    await pass_through_servers(tmp_path, source, section)
+
+
+@pytest.mark.long
+async def test_servers_keep_a_table_above_the_old_limit_of_frames(tmp_path: Path) -> None:
+    source = create_checks(625)
+    assert measure(list_large_rows(source, "checks")) > OLD_MAX_FRAME_BYTES
+    await pass_through_servers(tmp_path, source, "checks")
 
 
 async def test_row_that_an_older_server_refuses_is_not_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
