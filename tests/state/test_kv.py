@@ -164,6 +164,19 @@ def test_empty_prefix_watches_the_nearest_prefix_with_keys(harness: StoreHarness
     assert harness.store.kv.list_under(prefix).index == harness.store.index
 
 
+def test_thousand_watchers_of_filled_prefixes_sleep_through_other_writes(harness: StoreHarness) -> None:
+    prefixes = [f"config/app{number}/" for number in range(1000)]
+    for prefix in prefixes:
+        harness.set(prefix + "color")
+    before = [harness.store.kv.list_under(prefix) for prefix in prefixes]
+    watches = [harness.watch(*each.topics) for each in before]
+    for key in ("other", "config/app", "config/new/color", "config/app7/color"):
+        harness.set(key, b"2")
+    assert [number for number, watch in enumerate(watches) if watch.fired] == [7]
+    indexes = [harness.store.kv.list_under(prefix).index for prefix in prefixes]
+    assert [number for number, each in enumerate(before) if each.index != indexes[number]] == [7]
+
+
 def test_deleting_a_tree_raises_the_index_of_longer_prefixes(harness: StoreHarness) -> None:
     """Check that an older tombstone under the prefix does not hide the deletion: a blocking query would never return."""
     harness.set("d/e/x")
