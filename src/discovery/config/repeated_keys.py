@@ -22,28 +22,29 @@ _PROTECTION: Final = re.compile(
 def drop_replaced_values(document: Document, *, is_json: bool) -> Document:
     """Return `document` without the values that later ones replace, and with a warning for each. Raises `ConfigError`."""
     warnings: list[str] = []
-
-    def clean(node: Node, path: str) -> Node:
-        if isinstance(node, Scalar):
-            return node
-        if isinstance(node, Array):
-            return Array([clean(item, path) for item in node.nodes], node.offset)
-        last = {entry.key: entry for entry in node.entries}
-        kept = []
-        for entry in node.entries:
-            later, label = last[entry.key], f"{path}{entry.key}"
-            if later is entry or not (is_json or (isinstance(entry.node, Scalar) and isinstance(later.node, Scalar))):
-                kept.append(Entry(entry.key, entry.offset, clean(entry.node, f"{label}.")))
-                continue
-            places = f"({document.location(later.offset)}; first at {document.location(entry.offset)})"
-            if lost := _find_lost_protection(label.lower(), entry.node, later.node):
-                raise ConfigError(f"failed to parse {document.name}: '{label}' is set twice, so {lost} would be lost {places}")
-            warnings.append(f"'{label}' is set twice, only the last value counts {places}")
-        return Table(kept, node.offset)
-
-    root = clean(document.root, "")
+    root = _clean(document, document.root, "", is_json, warnings)
     assert isinstance(root, Table)
     return Document(document.name, document.text, root, tuple(warnings))
+
+
+def _clean(document: Document, node: Node, path: str, is_json: bool, warnings: list[str]) -> Node:
+    """Return `node`, which is at `path`, without its replaced values. Add a warning for each to `warnings`."""
+    if isinstance(node, Scalar):
+        return node
+    if isinstance(node, Array):
+        return Array([_clean(document, item, path, is_json, warnings) for item in node.nodes], node.offset)
+    last = {entry.key: entry for entry in node.entries}
+    kept = []
+    for entry in node.entries:
+        later, label = last[entry.key], f"{path}{entry.key}"
+        if later is entry or not (is_json or (isinstance(entry.node, Scalar) and isinstance(later.node, Scalar))):
+            kept.append(Entry(entry.key, entry.offset, _clean(document, entry.node, f"{label}.", is_json, warnings)))
+            continue
+        places = f"({document.location(later.offset)}; first at {document.location(entry.offset)})"
+        if lost := _find_lost_protection(label.lower(), entry.node, later.node):
+            raise ConfigError(f"failed to parse {document.name}: '{label}' is set twice, so {lost} would be lost {places}")
+        warnings.append(f"'{label}' is set twice, only the last value counts {places}")
+    return Table(kept, node.offset)
 
 
 def _find_lost_protection(path: str, earlier: Node, later: Node) -> str:
