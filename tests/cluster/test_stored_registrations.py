@@ -21,19 +21,23 @@ CHANGES = (
 )
 
 
-def test_changes_fail_while_they_cannot_be_stored_but_heartbeats_succeed(tmp_path: Path) -> None:
+def test_changes_fail_while_they_cannot_be_stored_but_others_succeed(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, 1)) as cluster:
         [agent] = cluster.servers
         agent.http("PUT", "/v1/agent/check/register", {"Name": "heartbeat", "TTL": "1h"})
-        # A file cannot take the name of a directory, and each change waits for the earlier ones.
-        obstacle = agent.data_dir / "checks" / file_name("disk")
-        obstacle.mkdir()
-        for path, body in (("check/register", {"Name": "disk", "TTL": "1h"}), *CHANGES):
+        # A file cannot take the name of a directory.
+        files = (("services", "web"), ("checks", "memory"), ("checks", "_node_maintenance"))
+        obstacles = [agent.data_dir / folder / file_name(name) for folder, name in files]
+        for obstacle in obstacles:
+            obstacle.mkdir(parents=True)
+        for path, body in CHANGES:
             status, _, text = agent.status_of("PUT", f"/v1/agent/{path}", body)
             assert (status, b"a restart would undo it" in text) == (500, True), (path, text)
         agent.http("PUT", "/v1/agent/check/pass/heartbeat")
+        agent.http("PUT", "/v1/agent/check/register", {"Name": "disk", "TTL": "1h"})
 
-        obstacle.rmdir()
+        for obstacle in obstacles:
+            obstacle.rmdir()
         agent.http("PUT", "/v1/agent/maintenance?enable=false")
         agent.kill()
         agent.start().ready()
