@@ -31,7 +31,8 @@ OTHERS: Final[dict[str, Write]] = {
     "/v1/kv/missing?": ("PUT", "/v1/kv/missing", b"2"),
     "/v1/kv/tree/?recurse&": ("PUT", "/v1/kv/tree/leaf", b"2"),
     "/v1/kv/tree/?keys&stale&": ("PUT", "/v1/kv/tree/leaf", b"2"),
-    "/v1/kv/empty/?recurse&": ("PUT", "/v1/kv/empty/leaf", b"2"),
+    # As in Consul, a prefix without keys watches the nearest prefix with keys, which is `app/`.
+    "/v1/kv/app/empty/?recurse&": ("PUT", "/v1/kv/app/empty/leaf", b"2"),
     "/v1/kv/consistent?consistent&": ("PUT", "/v1/kv/consistent", b"2"),
     "/v1/health/service/absent?": ("PUT", "/v1/catalog/register", instance("n3", "absent", 1)),
     "/v1/catalog/service/absent?": ("PUT", "/v1/catalog/register", instance("n3", "absent", 1)),
@@ -108,7 +109,7 @@ async def wait_for_blocking_queries(agent: Agent, count: int) -> None:
 
 
 async def test_blocking_queries_wake_only_for_relevant_writes(agent: Agent) -> None:
-    for key in ("key", "consistent", "tree/leaf"):
+    for key in ("key", "consistent", "tree/leaf", "app/color"):
         agent.put(key, b"1")
     agent.http("PUT", "/v1/catalog/register", instance("n1", "web", 80))
     web_watchers = [await start_watcher(agent, target) for target in WEB for _ in range(WEB_WATCHERS)]
