@@ -282,7 +282,12 @@ def test_closed_server_port_is_the_first_error_without_a_token(tmp_path: Path, s
 def test_recovery_token_is_not_sent_to_another_agent(tmp_path: Path, fake_agent: FakeAgent) -> None:
     fake_agent.set_response("GET /v1/agent/self", b"Permission denied", 403)
     examine(Agent(tmp_path, "new", '-hcl=acl { tokens { agent_recovery="secret" } }'), f"-http-addr={fake_agent.address}")
-    assert not any("X-Consul-Token" in request.headers for request in fake_agent.requests)
+    tokens = {
+        request.line: request.headers["X-Consul-Token"] for request in fake_agent.requests if "X-Consul-Token" in request.headers
+    }
+    # With a random token, the command learns whether the ACLs were bootstrapped.
+    assert tokens.keys() <= {"GET /v1/acl/policies"}
+    assert "secret" not in repr(tokens)
 
 
 def test_server_without_incoming_connections_is_told_to_open_its_port(server: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
