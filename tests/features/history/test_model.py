@@ -181,7 +181,7 @@ class Rig(StoreHarness):
                 return Response(404, found.index, b"", "")
             value = base64.b64encode(entry.value or b"").decode()
             pair = {"Value": value, "Flags": entry.flags, "ModifyIndex": entry.modify_index, "LockIndex": entry.lock_index}
-            return Response(200, found.index, msgspec.json.encode([pair]), "")
+            return Response(200, found.index, msgspec.json.encode([{"Key": entry.key, **pair}]), "")
         period = {name: Timestamp.parse(str(params[name])) // 1000 for name in ("since", "until") if name in params}
         return Response(200, 0, msgspec.json.encode(self.read(path.split("/")[-1], key=params.get("key", ""), **period)), "")
 
