@@ -79,6 +79,13 @@ def test_lock_key_and_session_match_consul(agent: Agent, address: str, tmp_path:
     assert is_clean(agent, "kind")
 
 
+@pytest.mark.parametrize("prefix", ["jobs//nightly", "//jobs/./nightly/"])
+def test_other_spelling_of_a_prefix_names_the_same_lock(agent: Agent, address: str, prefix: str) -> None:
+    # Otherwise a program with the clean spelling could get a second lock.
+    result = run("lock", prefix, f"{' '.join(PROGRAM)} kv get -keys -recurse jobs/", address=address)
+    assert (result.code, result.out.split()) == (0, ["jobs/nightly/.lock"])
+
+
 def test_second_lock_waits_for_the_first(agent: Agent, address: str, tmp_path: Path) -> None:
     with hold_lock(agent, address, "one", tmp_path):
         refused = run("lock", "-timeout=300ms", "one", "echo in", address=address)

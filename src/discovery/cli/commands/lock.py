@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import posixpath
 import subprocess
 import sys
 import threading
@@ -48,7 +49,8 @@ def _run_lock(args: Arguments) -> int:
         raise CommandError("Lock holder limit must be positive")
     if args.number("monitor-retry") < 0:
         raise CommandError("Number for 'monitor-retry' must be >= 0")
-    prefix, arguments = args.positional[0].removeprefix("/"), args.positional[1:]
+    # As in Consul, `a//b` and `a/b` name the same lock.
+    prefix, arguments = posixpath.normpath("/" + args.positional[0]).lstrip("/"), args.positional[1:]
     name = args.text("name") or f"Consul lock for '{' '.join(arguments)}' at '{prefix}'"
     client = create_client(args)._replace(timeout_seconds=REQUEST_TIMEOUT_SECONDS)
     try:
