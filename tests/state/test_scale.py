@@ -100,7 +100,8 @@ def test_listing_folders_does_not_read_their_keys(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(OrderedMap, "first_key_from", counting)
     monkeypatch.setattr(kv.KVStore, "entries", lambda *_: pytest.fail("the index was computed from all entries"))
     assert store.kv.keys("d/", "/").value == [f"d/{folder}/" for folder in range(10)]
-    assert lookup_count == 11
+    # One lookup for each folder, one that finds the end, and one that tells whether the prefix has keys.
+    assert lookup_count == 12
 
 
 def test_lookup_of_a_very_long_key_needs_little_memory() -> None:
