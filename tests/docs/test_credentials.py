@@ -39,7 +39,6 @@ shop_pid=$!
 cp -r . ../former
 """
 HELPERS = r"""
-import_into_browser() { :; }
 read_progress() { curl -sS --retry 60 --retry-delay 1 --retry-connrefused 10.77.0.5:8080/progress | jq ".$1"; }
 expect_progress() {
   rounds=$(read_progress rounds)

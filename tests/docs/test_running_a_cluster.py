@@ -66,6 +66,7 @@ RESULTS = {
     "Renew certificates": "if cmp operator/tls/agent.pem ../former/agent.pem; then exit 1; fi",
     "Change the authority": """
         changed_at=$(date +%s.%N)
+        import_into_browser
         expect_in_browser shop
         for host in $servers; do
           get agent/self "$host" >/dev/null

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .pages import DOCS, ROOT
+from .pages import CLUSTER_PAGE, CREDENTIALS_PAGE, DOCS, ROOT, read_commands
 
 _FOLDERS = ("src", "tests", "scripts", "benchmarks", "docs", "examples", "packaging", "config", "monitoring")
 _FILES = [
@@ -109,3 +109,12 @@ def test_name_of_missing_code_is_found(name: str) -> None:
 def test_name_of_missing_page_is_found(name: str) -> None:
     assert list(list_missing_pages(f"See docs/{name} and docs/architecture.md#features.")) == [name]
     assert list(list_missing_pages(f"See [this]({name}) and [that](#terms).", DOCS / "index.md")) == [name]
+
+
+def test_page_on_credentials_repeats_the_functions_that_it_calls() -> None:
+    """An operator follows that page months after the set-up, in a new shell."""
+    commands = read_commands(CREDENTIALS_PAGE.read_text())
+    for page in (CLUSTER_PAGE, DOCS / "ui.md"):
+        for function in re.finditer(r"(?ms)^(\w+)\(\) \{$.*?^\}$", read_commands(page.read_text())):
+            if re.search(rf"(?<![\w-]){function[1]}\b", commands):
+                assert function[0] in commands

@@ -37,7 +37,6 @@ pytestmark = [
 
 HELPERS = r"""
 hour=3600 day=86400
-import_into_browser() { :; }
 retry() {
   local limit=$((SECONDS + 180))
   until "$@"; do ((SECONDS < limit)) || exit 1; sleep 1; done
