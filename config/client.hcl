@@ -1,5 +1,5 @@
+# Do not edit: "discovery init" replaces this file. Your settings belong in site.hcl, which overrides it.
 # Client agent for a machine that runs services. It registers them, and forwards requests to the servers.
-# "discovery init" writes this file, the certificates in tls/, and secrets.hcl with the gossip key and the tokens.
 # Start:  discovery agent -config-dir /etc/discovery
 # Local programs use localhost: HTTP on port 8500, DNS on port 8600.
 
@@ -8,7 +8,7 @@ domain     = "consul"
 data_dir   = "/var/lib/discovery"
 retry_join = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
 
-# Address for other agents. A template selects the private address of the machine. If there are several, name one.
+# Address for other agents. A template selects the private address of the machine.
 bind_addr = "{{ GetPrivateIP }}"
 
 # All TLS connections need a certificate of the cluster's authority on both sides.

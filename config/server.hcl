@@ -1,5 +1,5 @@
+# Do not edit: "discovery init" replaces this file. Your settings belong in site.hcl, which overrides it.
 # Server. The servers replicate the catalog and the key-value store, and work while a majority of them runs.
-# "discovery init" writes this file, the certificates in tls/, and secrets.hcl with the gossip key and the tokens.
 # Start:  discovery agent -config-dir /etc/discovery
 # Local programs use localhost: HTTP on port 8500, DNS on port 8600.
 
@@ -8,7 +8,7 @@ domain     = "consul"
 data_dir   = "/var/lib/discovery"
 retry_join = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
 
-# Address for other agents. A template selects the private address of the machine. If there are several, name one.
+# Address for other agents. A template selects the private address of the machine.
 bind_addr = "{{ GetPrivateIP }}"
 
 # All TLS connections need a certificate of the cluster's authority on both sides.
@@ -39,7 +39,7 @@ telemetry {
 server           = true
 bootstrap_expect = 3
 
-# 1 detects a failed leader within about a second. 5 is for slow machines and networks.
+# The servers detect a failed leader within about a second.
 performance {
   raft_multiplier = 1
 }
@@ -55,14 +55,14 @@ ui_config {
   enabled = true
 }
 
-# Snapshots of the last two days. To keep them if all machines are lost, add "args" with a command that copies each one elsewhere.
+# Snapshots of the last two days.
 backup {
   directory = "/var/lib/discovery/backups"
   interval  = "1h"
   retain    = 48
 }
 
-# Changes of checks and registrations. To record the values of keys too, add for example: kv_prefixes = ["config/"]
+# Changes of checks and registrations.
 history {
   retention = "30d"
 }

@@ -1,9 +1,13 @@
-# Configuration of Prometheus. "discovery init" writes it, with the alert rules, token and certificates that it names.
-# Paths are relative to this file.
+# This file is yours: "discovery init" creates it once, and later changes only the addresses of the servers in it.
+# Paths are relative to this file. To use a suggestion, remove the "#" before it, and send Prometheus SIGHUP.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
 
+# Alertmanager that receives the alerts.
+#alerting: {alertmanagers: [{static_configs: [{targets: ["localhost:9093"]}]}]}
+
+# Your own rules belong in a further file, such as site-alerts.yml.
 rule_files: ["*-alerts.yml"]
 
 scrape_configs:

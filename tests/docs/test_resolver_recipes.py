@@ -68,7 +68,7 @@ MACHINES = {
 }
 """Commands that prepare a machine as it is before the recipe."""
 CHECKS = """
-cmp "/etc/discovery/resolver/$program.conf" "$(find /etc -name discovery.conf)"
+diff -I '^# Do not edit' "/etc/discovery/resolver/$program.conf" "$(find /etc -name discovery.conf)"
 getent hosts other.example | grep 198.18.0.1
 if getent hosts unknown.service.consul; then exit 1; fi
 """

@@ -122,7 +122,7 @@ done
 APPLICATION = r"""
 started=$(now)
 discovery init -client=$clients $servers
-sed -i '/cert_file\|key_file/d' $clients/client.hcl
+echo 'tls { defaults { cert_file = "", key_file = "" } }' >>$clients/site.hcl
 echo 'auto_encrypt { tls = true }' >$clients/auto-encrypt.hcl
 create_token() { discovery acl token create -format=json "$@" | jq -r .SecretID; }
 mesh_token=$(create_token -service-identity=api -service-identity=web)
@@ -277,7 +277,8 @@ def provide_program_with_offset(work: Path) -> None:
 def test_cluster_passes_all_deadlines_of_twelve_years(tmp_path: Path) -> None:
     provide_program_with_offset(tmp_path / "work")
     start = read_sections(CLUSTER_PAGE)["Secure and start"]
-    start = start.replace("init $servers", "init -history-prefix=config/ $servers; sed -i '/retain/s/48/5/' */server.hcl")
+    few_backups = "sed -i '/retain/s/.*/backup { retain = 5 }/' */site.hcl"
+    start = start.replace("init $servers", f"init -history-prefix=config/ $servers; {few_backups}")
     steps = [SERVERS, SLOW_MACHINES, HELPERS, SET_UP, start, read_procedures(), APPLICATION]
     steps += [FIRST_MONTHS, YEARS, BACKUPS, OUTAGES]
     with network(4) as hosts:

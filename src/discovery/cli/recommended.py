@@ -10,6 +10,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 HTTPS_PORT: Final = 8501
+SITE_FILE: Final = "site.hcl"
+"""The operator's file in the folder of an agent. Its name sorts after those of the generated files, so its values win."""
+NOTICE: Final = '# Do not edit: "discovery init" replaces this file.'
 _MONITORING_FOLDER: Final = Path(__file__).with_name("monitoring")
 _PRIVATE_IPV6: Final = '{{ GetPrivateInterfaces | include "type" "IPv6" | attr "address" }}'
 
@@ -48,8 +51,8 @@ tls {{
 }}
 """
 _COMMON: Final = """\
+{notice} Your settings belong in {site_file}, which overrides it.
 # {title}
-# "discovery init" writes this file, the certificates in tls/, and secrets.hcl with the gossip key and the tokens.
 # Start:  discovery agent -config-dir {config_dir}
 # Local programs use localhost: HTTP on port 8500, DNS on port 8600.
 
@@ -58,7 +61,7 @@ domain     = {domain}
 data_dir   = "/var/lib/discovery"
 retry_join = {servers}
 
-# Address for other agents. A template selects the private address of the machine. If there are several, name one.
+# Address for other agents. A template selects the private address of the machine.
 bind_addr = {address}
 
 # All TLS connections need a certificate of the cluster's authority on both sides.
@@ -80,7 +83,7 @@ _SERVER: Final = """
 server           = true
 bootstrap_expect = {count}
 
-# 1 detects a failed leader within about a second. 5 is for slow machines and networks.
+# The servers detect a failed leader within about a second.
 performance {{
   raft_multiplier = 1
 }}
@@ -96,14 +99,14 @@ ui_config {{
   enabled = true
 }}
 {origins}
-# Snapshots of the last two days. To keep them if all machines are lost, add "args" with a command that copies each one elsewhere.
+# Snapshots of the last two days.
 backup {{
   directory = "{backup_dir}"
   interval  = "1h"
   retain    = 48
 }}
 
-# Changes of checks and registrations. To record the values of keys too, add for example: kv_prefixes = ["config/"]
+# Changes of checks and registrations.
 history {{
   retention = "30d"
 {kv_prefixes}}}
@@ -120,6 +123,33 @@ dns_config {
   serve_stale_for = "1h"
 }
 """
+_SITE: Final = """\
+# This file is yours: "discovery init" creates it once, and keeps your settings.
+# The agent reads it after {role}.hcl and secrets.hcl. A value here replaces theirs, and a list is added to theirs.
+# To use a suggestion, remove the "#" before it, and restart the agent.
+
+# Address for other agents, if the machine has several private addresses.
+#bind_addr = "{{{{ GetInterfaceIP `eth0` }}}}"
+"""
+_SITE_BY_ROLE: Final = {
+    "server": """
+# Command that copies each backup elsewhere, so that it remains if all machines are lost.
+#backup { args = ["sh", "-c", "scp $DISCOVERY_BACKUP_FILE backups.example.com:"] }
+
+# Number of hourly backups to keep.
+#backup { retain = 168 }
+
+# Prefixes of the keys whose earlier values are recorded, for "discovery kv rollback".
+#history { kv_prefixes = ["config/"] }
+
+# Slower detection of a failed leader, for slow machines and networks.
+#performance { raft_multiplier = 5 }
+""",
+    "client": """
+# Longest time for which DNS returns the last known instances while no server responds.
+#dns_config { serve_stale_for = "24h" }
+""",
+}
 _SECONDARY: Final = """
 # Datacenter that owns the tokens, policies, intentions and roots of the mesh. The servers here have copies.
 primary_datacenter = {primary}
@@ -129,12 +159,16 @@ _WAN: Final = """
 retry_join_wan = {servers}
 """
 _PROMETHEUS: Final = """\
-# Configuration of Prometheus. "discovery init" writes it, with the alert rules, token and certificates that it names.
-# Paths are relative to this file.
+# This file is yours: "discovery init" creates it once, and later changes only the addresses of the servers in it.
+# Paths are relative to this file. To use a suggestion, remove the "#" before it, and send Prometheus SIGHUP.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
 
+# Alertmanager that receives the alerts.
+#alerting: {{alertmanagers: [{{static_configs: [{{targets: ["localhost:9093"]}}]}}]}}
+
+# Your own rules belong in a further file, such as site-alerts.yml.
 rule_files: ["*-alerts.yml"]
 
 scrape_configs:
@@ -205,6 +239,8 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
     """
     is_ipv6 = any(":" in host for host in (address, *cluster.servers))
     text = _COMMON.format(
+        notice=NOTICE,
+        site_file=SITE_FILE,
         title="Server. The servers replicate the catalog and the key-value store, and work while a majority of them runs."
         if role == "server"
         else "Client agent for a machine that runs services. It registers them, and forwards requests to the servers.",
@@ -233,6 +269,11 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
     )
 
 
+def format_site(role: str) -> str:
+    """Return the first content of the operator's file for a `server` or `client`. It has only suggestions, as comments."""
+    return _SITE.format(role=role) + _SITE_BY_ROLE[role]
+
+
 def format_tls(config_dir: str) -> str:
     """Return the HCL block for mutual TLS with the files in the folder `tls` of `config_dir`."""
     return _TLS.format(config_dir=json.dumps(config_dir, ensure_ascii=False)[1:-1])
@@ -250,6 +291,7 @@ def format_secrets(role: str, gossip_key: str, tokens: Mapping[str, str], own_to
         own["initial_management"] = tokens["management"]
         blocks["initial_tokens"] = {name: tokens[name] for name in ("agent", "dns", "metrics")}
     lines = [
+        f"{NOTICE} Your settings belong in {SITE_FILE}, which overrides it.",
         "# Only the user of the agent may read this file.",
         "# The token agent_recovery works only with the agent that has this file, but also while no server responds.",
         f"encrypt = {json.dumps(gossip_key)}",
@@ -273,7 +315,7 @@ def format_resolver_files(cluster: Cluster) -> dict[str, str]:
 
     Each file makes the resolver forward queries for the cluster's domain to the agent on the same machine.
     """
-    return {f"{program}.conf": text.format(domain=cluster.domain) for program, text in _RESOLVERS.items()}
+    return {f"{program}.conf": f"{NOTICE}\n{text.format(domain=cluster.domain)}" for program, text in _RESOLVERS.items()}
 
 
 def read_monitoring_files() -> dict[str, bytes]:

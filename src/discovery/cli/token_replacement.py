@@ -16,6 +16,7 @@ from discovery.cli.cluster_files import RECORD_FILE, read_setting
 from discovery.cli.cluster_tokens import HostToken, create_host_token
 from discovery.cli.commands.acl_setup import create_token
 from discovery.cli.errors import CommandError
+from discovery.cli.generated_files import compute_checksum, read_checksums, record_checksums
 from discovery.cli.values import read_file
 from discovery.tasks import runtime
 
@@ -63,13 +64,16 @@ def _rewrite_files(secrets: Mapping[str, str]) -> list[Path]:
     """Replace each key of `secrets` by its value, and return the changed files."""
     # The record comes first, so that `init -overwrite` can complete an interrupted run.
     paths = [Path(RECORD_FILE), *sorted(path for pattern in _PATTERNS for path in Path().glob(pattern))]
-    changed = {}
+    changed, unedited, checksums = {}, {}, read_checksums()
     for path in paths:
         data = former = read_file(str(path), "Error reading the secrets")
         for old, new in secrets.items():
             data = data.replace(old.encode(), new.encode())
         if data != former:
             changed[path] = data
+            if checksums.get(str(path)) == compute_checksum(former):
+                unedited[path] = data
     for path, data in changed.items():
         replace_file(path, data)
+    record_checksums(unedited)
     return list(changed)

@@ -36,6 +36,10 @@ def read_all() -> dict[str, bytes]:
     return {str(path): path.read_bytes() if path.is_file() else b"" for path in Path().rglob("*")}
 
 
+def read_without_checksums() -> dict[str, bytes]:
+    return {name: data for name, data in read_all().items() if name != "checksums.json"}
+
+
 def find_folders_with(secret: str) -> set[str]:
     return {Path(name).parts[0] for name, data in read_all().items() if secret.encode() in data} - {"cluster.json"}
 
@@ -109,7 +113,7 @@ def test_prometheus_gets_the_tested_rules_and_the_dashboard() -> None:
     rules = {path.name for path in Path("prometheus").glob(pattern)}
     assert rules == set(yaml.safe_load((tested / "alert-tests.yml").read_text())["rule_files"])
     for name in (*rules, "dashboard.json"):
-        assert Path("prometheus", name).read_bytes() == (tested / name).read_bytes()
+        assert Path("prometheus", name).read_bytes().endswith((tested / name).read_bytes())
 
 
 def test_each_agent_gets_resolver_files_for_the_domain() -> None:
@@ -138,19 +142,19 @@ def test_ipv6_addresses_have_one_spelling_and_brackets_in_urls() -> None:
 
 def test_later_runs_add_hosts_and_replace_settings_only_on_request(capsys: pytest.CaptureFixture[str]) -> None:
     assert INIT(SERVERS) == 0
-    before = read_all()
+    before = read_without_checksums()
     capsys.readouterr()
     assert INIT(["-client=web1", *SERVERS, "10.0.1.13"]) == 0
     output, after = capsys.readouterr().out, read_all()
     assert "10.0.1.13/  ->  10.0.1.13, /etc/discovery\n      web1/       ->  web1, /etc/discovery\n\n" in output
-    assert "add -overwrite:\n\n      10.0.1.10/server.hcl\n" in output
+    assert "add -overwrite:\n\n      prometheus/prometheus.yml\n      10.0.1.10/server.hcl\n" in output
     assert {name: after[name] for name in before} == before
     assert find_folders_with(json.loads(before["cluster.json"])["gossip_key"]) == {*SERVERS, "10.0.1.13", "web1", "client"}
     load_certificate("web1/tls/agent.pem").verify_directly_issued_by(load_certificate("consul-agent-ca.pem"))
 
     assert INIT(["-overwrite", *SERVERS, "10.0.1.13"]) == 0
     changed = {name for name, data in read_all().items() if data != after[name]}
-    shared = {"client/client.hcl", "prometheus/prometheus.yml", "operator/env.sh"}
+    shared = {"client/client.hcl", "prometheus/prometheus.yml", "operator/env.sh", "checksums.json"}
     assert changed == {*(f"{host}/server.hcl" for host in SERVERS), *shared}
 
 
@@ -171,11 +175,11 @@ def test_overwrite_derives_all_shared_secrets_from_one_file(capsys: pytest.Captu
         assert text in output
     assert INIT(["-overwrite", "-dc=dc2", "b"]) == 0
     # The servers of the first datacenter have also learned the address of the second.
-    files = {name: data for name, data in read_all().items() if not name.startswith("replaced_")}
+    files = read_without_checksums()
     assert {name for name, data in files.items() if data != expected[name]} == {f"{host}/server.hcl" for host in SERVERS}
 
 
-def test_overwrite_saves_secrets_that_only_a_replaced_file_has(capsys: pytest.CaptureFixture[str]) -> None:
+def test_discarded_secrets_are_saved_and_never_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert INIT([*SERVERS]) == 0
     original = read_all()
     edits = {
@@ -185,7 +189,9 @@ def test_overwrite_saves_secrets_that_only_a_replaced_file_has(capsys: pytest.Ca
     for number, (name, data) in enumerate(edits.items(), 1):
         Path(name).write_bytes(data)
         Path(SERVERS[0], "secrets.hcl").write_bytes(b"# A comment\n" + original[f"{SERVERS[0]}/secrets.hcl"])
-        assert INIT(["-overwrite", *SERVERS]) == 0
+        assert INIT(["-overwrite", *SERVERS]) == 1
+        assert not re.search("newer|mine", capsys.readouterr().err)
+        assert INIT(["-overwrite", "-discard-edits", *SERVERS]) == 0
         copy = Path(f"replaced_{number}", name)
         assert str(copy) in capsys.readouterr().err
         assert stat.S_IMODE(copy.stat().st_mode) == 0o600
@@ -208,7 +214,7 @@ def test_named_client_has_its_own_node_name_and_token(capsys: pytest.CaptureFixt
 
 def test_second_datacenter_shares_the_secrets_and_changes_no_file() -> None:
     assert INIT(["-client=web1", *SERVERS]) == 0
-    before = read_all()
+    before = read_without_checksums()
     assert INIT(["-dc=dc2", "a"]) == 0
     assert INIT(["-dc=dc2", "a", "b"]) == 0
     assert before.items() <= read_all().items()

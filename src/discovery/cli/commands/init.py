@@ -3,6 +3,9 @@
 The command writes one folder for each host, one for the operator and one for Prometheus. If it runs again in the same directory,
 it creates what is missing, with the same authority and secrets. It prepares all files before it writes the first one.
 
+`site.hcl` and `prometheus.yml` belong to the operator, and are created once. `-overwrite` replaces the other settings, but stops
+if the operator has edited them (`generated_files.py`).
+
 `cluster.json` is the source of all shared secrets, and the other files are derived from it. A later run first compares it with
 the running cluster, so that new files get the secrets that are valid now.
 
@@ -10,13 +13,12 @@ Each run is for one datacenter. The first run creates the primary one, and a run
 """
 
 import ipaddress
-import itertools
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -48,14 +50,27 @@ from discovery.cli.cluster_tokens import HostToken, create_missing, create_opera
 from discovery.cli.endpoint import SERVERS_VARIABLE
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
+from discovery.cli.generated_files import (
+    CHECKSUM_FILE,
+    describe_edits,
+    find_edits,
+    list_settings,
+    read_checksums,
+    record_checksums,
+    save_copies,
+)
 from discovery.cli.output import FORMAT, print_result
+from discovery.cli.prometheus_servers import describe_remaining_steps, replace_servers
 from discovery.cli.recommended import (
+    NOTICE,
+    SITE_FILE,
     Cluster,
     format_configuration,
     format_https_address,
     format_prometheus,
     format_resolver_files,
     format_secrets,
+    format_site,
     read_monitoring_files,
 )
 from discovery.cli.token_replacement import replace_tokens
@@ -72,6 +87,7 @@ _DIRECTORY: Final = re.compile(r"(?:/[\w.@:+-]+)+")
 _DEFAULTS: Final = Cluster(())
 
 _ENVIRONMENT: Final = """\
+{notice} Your settings belong in site.sh in this folder.
 # Settings of the command line for this cluster. Load them in bash or zsh with:  . {operator}/env.sh
 discovery_files=$(CDPATH= cd "$(dirname "${{BASH_SOURCE[0]:-$0}}")" && pwd)
 export CONSUL_HTTP_ADDR="https://{address}"
@@ -82,6 +98,7 @@ export CONSUL_CLIENT_CERT="$discovery_files/tls/agent.pem"
 export CONSUL_CLIENT_KEY="$discovery_files/tls/agent-key.pem"
 export CONSUL_HTTP_TOKEN="$(cat "$discovery_files/management.token")"
 """
+_SITE_SCRIPT: Final = 'if [ -f "$discovery_files/site.sh" ]; then . "$discovery_files/site.sh"; fi\n'
 _NEXT_STEPS: Final = """\
 ==> Start each agent, as a user who may read its files:
 
@@ -107,7 +124,8 @@ _NEXT_STEPS: Final = """\
       {config_dir}/resolver/dnsmasq.conf           ->  /etc/dnsmasq.d/discovery.conf
       {config_dir}/resolver/unbound.conf           ->  /etc/unbound/unbound.conf.d/discovery.conf
 
-==> Connect Prometheus to your Alertmanager, and import {prometheus}/dashboard.json into Grafana.
+==> Put your own settings into site.hcl in the folder of an agent. It has suggestions, and later runs keep it.
+==> Name your Alertmanager in {prometheus}/prometheus.yml, and import {prometheus}/dashboard.json into Grafana.
 ==> Each server saves a backup every hour in {backup_dir}.{backup_access}
 ==> Protect this directory, and keep a copy: it gives access to the whole cluster."""
 _REPLACED_SECRETS: Final = """\
@@ -155,81 +173,56 @@ class _Record(msgspec.Struct, frozen=True, omit_defaults=True):
         return "" if datacenter == self.datacenter else f"_{datacenter}"
 
 
+class _Changes(NamedTuple):
+    """Files that a run has created or replaced, those that differ but remain, and the steps that are left to the operator."""
+
+    created: list[Path]
+    replaced: list[Path]
+    kept: list[Path]
+    steps: list[str]
+
+
 def _init(args: Arguments) -> None:
     former = _read_record() if Path(RECORD_FILE).exists() else None
     if args.flag("create-tokens"):
         _create_all_tokens(args, _require_record(args, former, "create-tokens"))
-        return
-    if args.texts("replace-token"):
+    elif args.texts("replace-token"):
         _replace_tokens(args, _require_record(args, former, "replace-token"))
-        return
+    else:
+        _write_datacenter(args, former)
+
+
+def _write_datacenter(args: Arguments, former: _Record | None) -> None:
+    """Write the folders of one datacenter, create the tokens of its new folders, and print the result."""
     datacenters = _find_datacenters(former)
     cluster, clients = _parse_arguments(args, former, datacenters)
     _check_directory(cluster, list(clients))
     comparison = _compare(cluster, former, datacenters) if former else Comparison("", {})
     current = former and msgspec.structs.replace(former, gossip_key=comparison.gossip_key, tokens=comparison.tokens)
     record, authority, files = _open_cluster(cluster, current)
-    settings: Files = {}
-    shared, operator, prometheus = (name + cluster.suffix for name in (SHARED_CLIENT, _OPERATOR, _PROMETHEUS))
-    known_secrets = (read_setting(Path(host, "secrets.hcl"), "replication") for host in cluster.servers)
-    replication = next(filter(None, known_secrets), runtime.create_uuid())
-    roles = dict.fromkeys(cluster.servers, "server") | dict.fromkeys(clients, "client")
-    for host, role in roles.items():
-        address = host if is_ip(host) else ""
-        name = "" if address or host == shared else host
-        secrets, node = Path(host, "secrets.hcl"), clients.get(host, "")
-        own_keys = ("agent_recovery", "agent") if node else ("agent_recovery",)
-        own_tokens = {key: read_setting(secrets, key) or runtime.create_uuid() for key in own_keys}
-        if role == "server" and (cluster.primary or read_setting(secrets, "replication")):
-            own_tokens["replication"] = replication
-        files |= create_tls_files(cluster, authority, host, role, args.number("days"))
-        settings[secrets] = format_secrets(role, record.gossip_key, record.tokens, own_tokens, node).encode()
-        settings[Path(host, f"{role}.hcl")] = format_configuration(cluster, role, address=address, name=name).encode()
-        settings |= {Path(host, "resolver", file): text.encode() for file, text in format_resolver_files(cluster).items()}
-    for folder in (operator, prometheus):
-        files |= create_tls_files(cluster, authority, folder, "cli", args.number("days"), for_browser=folder == operator)
-    settings[Path(operator, "management.token")] = f"{record.tokens['management']}\n".encode()
-    settings[Path(prometheus, "discovery.token")] = f"{record.tokens['metrics']}\n".encode()
-    addresses = [format_https_address(host) for host in cluster.servers]
-    urls = " ".join(f"https://{address}" for address in addresses)
-    environment = _ENVIRONMENT.format(address=addresses[0], variable=SERVERS_VARIABLE, urls=urls, operator=operator)
-    settings[Path(operator, "env.sh")] = environment.encode()
-    settings[Path(prometheus, "prometheus.yml")] = format_prometheus(cluster).encode()
-    settings |= {Path(prometheus, name): data for name, data in read_monitoring_files().items()}
-
-    new = {path: data for path, data in (files | settings).items() if not os.path.lexists(path)}
-    different = [path for path, data in settings.items() if path not in new and read_file(str(path), "Error comparing") != data]
-    replaced, kept = (different, []) if args.flag("overwrite") else ([], different)
+    files |= _create_initial_files(cluster, clients, authority, args.number("days"))
     # Tokens of earlier runs are left alone, because the operator may have deleted them on purpose.
     earlier = _list_tokens(record)
-    write_new_files(new)
-    if former:
-        _save_unknown_secrets({path: settings[path] for path in replaced}, former)
-    if (args.flag("overwrite") or cluster.datacenter not in datacenters.values()) and former not in (None, record):
-        replace_file(Path(RECORD_FILE), files[Path(RECORD_FILE)])
-    elif current != former:
-        kept.insert(0, Path(RECORD_FILE))
-    for path in replaced:
-        replace_file(path, settings[path])
+    changes = _write_files(args, cluster, clients, files, record, former)
     comparison.differences += _find_stale_datacenters(record, cluster.datacenter)
-    changed = list(dict.fromkeys(path.parts[0] for path in (*new, *replaced) if path.parent.name))
     tokens = [token for token in _list_tokens(record) if token not in earlier]
     is_done, report = _create_new_tokens(tokens, former and record)
-    result = {"Created": list(map(str, new)), "Replaced": list(map(str, replaced)), "Different": list(map(str, kept))}
-    result |= {"CreatedTokens": [], "MissingTokens": []}
+    paths = {"Created": changes.created, "Replaced": changes.replaced, "Different": changes.kept}
+    result = {key: list(map(str, values)) for key, values in paths.items()} | {"CreatedTokens": [], "MissingTokens": []}
     result["CreatedTokens" if is_done else "MissingTokens"] = [token.description for token in tokens]
     result |= {"ClusterDifferences": comparison.differences, "NotCompared": comparison.not_compared}
-    if any(path.name == "secrets.hcl" for path in replaced):
+    if any(path.name == "secrets.hcl" for path in changes.replaced):
         report.append(_REPLACED_SECRETS)
     if former:
         report += _describe_comparison(comparison)
-    print_result(args, _describe(cluster, changed, kept, report, has_new_files=bool(new)), result)
+    print_result(args, _describe(cluster, changes, report), result)
     if args.flag("promote"):
-        print(
-            f"Note: {cluster.datacenter} keeps the tokens, policies and intentions that it has last copied. After the promotion,"
-            " repeat the revocations and denials that may not have reached it.",
-            file=sys.stderr,
+        changes.steps.append(
+            f"{cluster.datacenter} keeps the tokens, policies and intentions that it has last copied. After the promotion,"
+            " repeat the revocations and denials that may not have reached it."
         )
+    for step in changes.steps:
+        print(f"Note: {step}", file=sys.stderr)
 
 
 # --- Comparison -----------------------------------------------------------------------------------------------------
@@ -436,10 +429,7 @@ def _parse_arguments(args: Arguments, former: _Record | None, datacenters: Mappi
 
 
 def _choose_history_prefixes(args: Arguments, former: _Record | None) -> tuple[str, ...]:
-    """Return the values of `-history-prefix`, or the previous run's if the flag is not given.
-
-    The old prefixes are kept because a server erases the recorded values of a prefix that is no longer configured.
-    """
+    """Return the values of `-history-prefix`, or the previous run's if the flag is not given."""
     prefixes = args.texts("history-prefix")
     if "" in prefixes:
         raise CommandError("-history-prefix is empty. To record all keys, including secrets, set it to /")
@@ -501,7 +491,7 @@ def _parse_host(text: str) -> str:
     name = text.lower()
     if not text.isascii() or not _DNS_NAME.fullmatch(name):
         raise CommandError(f"{text!r} is neither an IP address nor a DNS name. Name the host without a port or brackets.")
-    if name in (SHARED_CLIENT, _OPERATOR, _PROMETHEUS, RECORD_FILE) or name.endswith(".pem"):
+    if name in (SHARED_CLIENT, _OPERATOR, _PROMETHEUS, RECORD_FILE, CHECKSUM_FILE) or name.endswith(".pem"):
         raise CommandError(f"{name} is the name of other files of this command. Use the address or the full name of the host.")
     return name
 
@@ -537,7 +527,7 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
 
 
 def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Authority, Files]:
-    """Return the cluster's secrets, its certificate authority, and the files that must be written to store both.
+    """Return the cluster's secrets, its certificate authority, and the files that must be written to store a new authority.
 
     `former` is the record of an earlier `init` in the working directory. If it is None, the secrets are new.
     """
@@ -557,30 +547,198 @@ def _open_cluster(cluster: Cluster, former: _Record | None) -> tuple[_Record, Au
     if not cluster.primary and cluster.datacenter != record.get_primary():
         record = msgspec.structs.replace(record, promoted=cluster.datacenter)
     authority, files = open_authority(cluster.domain, may_create=former is None)
-    return record, authority, files | {Path(RECORD_FILE): msgspec.json.format(msgspec.json.encode(record)) + b"\n"}
+    return record, authority, files
 
 
-def _save_unknown_secrets(replacements: Files, former: _Record) -> None:
-    """Back up the files with secrets that would lose an unknown line when they are overwritten with `replacements`.
+def _list_roles(cluster: Cluster, clients: Mapping[str, str]) -> dict[str, str]:
+    return dict.fromkeys(cluster.servers, "server") | dict.fromkeys(clients, "client")
 
-    A line is unknown if it contains none of the secrets in `former`. Such a line may be the only copy of a token.
+
+def _create_initial_files(cluster: Cluster, clients: Mapping[str, str], authority: Authority, days: int) -> Files:
+    """Return the files that are written only if they are missing: the certificates and the operator's files."""
+    files = {Path(_PROMETHEUS + cluster.suffix, "prometheus.yml"): format_prometheus(cluster).encode()}
+    for host, role in _list_roles(cluster, clients).items():
+        files |= create_tls_files(cluster, authority, host, role, days)
+        files[Path(host, SITE_FILE)] = format_site(role).encode()
+    for name in (_OPERATOR, _PROMETHEUS):
+        files |= create_tls_files(cluster, authority, name + cluster.suffix, "cli", days, for_browser=name == _OPERATOR)
+    return files
+
+
+def _format_settings(cluster: Cluster, clients: Mapping[str, str], record: _Record) -> Files:
+    """Return the files that belong to this command. The tokens of single hosts are those in their current files."""
+    known_secrets = (read_setting(Path(host, "secrets.hcl"), "replication") for host in cluster.servers)
+    replication = next(filter(None, known_secrets), runtime.create_uuid())
+    files: Files = {}
+    for host, role in _list_roles(cluster, clients).items():
+        files |= _format_secret_file(host, role, clients.get(host, ""), record, replication if cluster.primary else "")
+        files |= _format_agent_file(cluster, host, role)
+        files |= {Path(host, "resolver", name): text.encode() for name, text in format_resolver_files(cluster).items()}
+    files[Path(_OPERATOR + cluster.suffix, "env.sh")] = (_format_environment(cluster) + _SITE_SCRIPT).encode()
+    for name, data in read_monitoring_files().items():
+        notice = f"{NOTICE} Your rules belong in site-alerts.yml.\n" if name.endswith(".yml") else ""
+        files[Path(_PROMETHEUS + cluster.suffix, name)] = notice.encode() + data
+    return files | _format_token_files(record, cluster.suffix)
+
+
+def _format_secret_file(host: str, role: str, node: str, record: _Record, replication: str = "") -> Files:
+    path = Path(host, "secrets.hcl")
+    own_keys = ("agent_recovery", "agent") if node else ("agent_recovery",)
+    own_tokens = {key: read_setting(path, key) or runtime.create_uuid() for key in own_keys}
+    if role == "server" and (secret := read_setting(path, "replication") or replication):
+        own_tokens["replication"] = secret
+    return {path: format_secrets(role, record.gossip_key, record.tokens, own_tokens, node).encode()}
+
+
+def _format_agent_file(cluster: Cluster, host: str, role: str) -> Files:
+    address = host if is_ip(host) else ""
+    name = "" if address or host == SHARED_CLIENT + cluster.suffix else host
+    return {Path(host, f"{role}.hcl"): format_configuration(cluster, role, address=address, name=name).encode()}
+
+
+def _format_token_files(record: _Record, suffix: str) -> Files:
+    return {
+        Path(_OPERATOR + suffix, "management.token"): f"{record.tokens['management']}\n".encode(),
+        Path(_PROMETHEUS + suffix, "discovery.token"): f"{record.tokens['metrics']}\n".encode(),
+    }
+
+
+def _format_environment(cluster: Cluster) -> str:
+    addresses = [format_https_address(host) for host in cluster.servers]
+    urls, operator = " ".join(f"https://{address}" for address in addresses), _OPERATOR + cluster.suffix
+    return _ENVIRONMENT.format(notice=NOTICE, address=addresses[0], variable=SERVERS_VARIABLE, urls=urls, operator=operator)
+
+
+def _read_existing(paths: Iterable[Path]) -> Files:
+    return {path: read_file(str(path), "Error comparing") for path in paths if os.path.lexists(path)}
+
+
+def _write_files(
+    args: Arguments, cluster: Cluster, clients: Mapping[str, str], initial: Files, record: _Record, former: _Record | None
+) -> _Changes:
+    """Create the missing files, and with `-overwrite` replace the settings that differ. Raises `CommandError`."""
+    settings, overwrites = _format_settings(cluster, clients, record), args.flag("overwrite")
+    found = _read_existing(settings)
+    secrets = _reproduce_secrets(former) if former else {}
+    edits = find_edits(found, settings, [secrets, *_reproduce_settings(cluster, clients, former)]) if former else {}
+    if overwrites and edits and not args.flag("discard-edits"):
+        raise CommandError(describe_edits(edits))
+    # Files of release 0.4.0 get their checksums while the values that they were written from are still known.
+    checksums, others = read_checksums(), _read_existing(path for path in secrets if path not in settings)
+    unedited = {path: data for path, data in found.items() if path not in edits}
+    for path, data in others.items():
+        if str(path) not in checksums and list_settings(data) == list_settings(secrets[path]):
+            unedited[path] = data
+
+    stored, is_outdated = _choose_record(record, former, cluster.datacenter, overwrites=overwrites)
+    prometheus, steps = _update_prometheus(cluster)
+    new = {path: data for path, data in (stored | initial | settings).items() if not os.path.lexists(path)}
+    # Prometheus comes first, because its former servers are known only until env.sh is replaced.
+    different = prometheus | {path: settings[path] for path, data in found.items() if data != settings[path]}
+    replaced = different if overwrites else {}
+    write_new_files(new)
+    if overwrites and edits:
+        steps.append(f"The edited files were saved: {' '.join(map(str, save_copies(edits)))}")
+    record_checksums(unedited | {path: data for path, data in new.items() if path in settings})
+    for path, data in ((stored if former else {}) | replaced).items():
+        replace_file(path, data)
+    record_checksums({path: data for path, data in replaced.items() if path in settings})
+    kept = [Path(RECORD_FILE)] * is_outdated + [path for path in different if path not in replaced]
+    return _Changes(list(new), list(replaced), kept, steps + _describe_lacking_settings(_list_roles(cluster, clients), new))
+
+
+def _choose_record(record: _Record, former: _Record | None, datacenter: str, *, overwrites: bool) -> tuple[Files, bool]:
+    """Return `cluster.json` if it must be written, and whether it keeps outdated secrets.
+
+    The options of a run are always stored, because a later run would otherwise undo them in the folders that this one adds.
     """
-    known = [secret.encode() for secret in (former.gossip_key, *former.tokens.values())]
-    folder = next(path for number in itertools.count(1) if not os.path.lexists(path := Path(f"replaced_{number}")))
-    copies = {}
-    for path, data in replacements.items():
-        if path.name == "secrets.hcl" or path.suffix == ".token":
-            old = read_file(str(path), "Error comparing")
-            lost = set(map(bytes.strip, old.splitlines())) - set(map(bytes.strip, data.splitlines()))
-            if any(line and not line.startswith(b"#") and not any(secret in line for secret in known) for line in lost):
-                copies[folder / path] = old
-    write_new_files(copies)
-    if copies:
-        print(
-            f"Warning: these files had values that {RECORD_FILE} lacks, and were saved: {' '.join(map(str, copies))}."
-            f" Move what you still need to {RECORD_FILE} or to a file of your own, and then delete {folder}.",
-            file=sys.stderr,
-        )
+    stored = record
+    if former and not overwrites and datacenter in _find_datacenters(former).values():
+        stored = msgspec.structs.replace(record, gossip_key=former.gossip_key, tokens=former.tokens)
+    files = {} if stored == former else {Path(RECORD_FILE): msgspec.json.format(msgspec.json.encode(stored)) + b"\n"}
+    return files, stored != record
+
+
+def _update_prometheus(cluster: Cluster) -> tuple[Files, list[str]]:
+    """Return the operator's `prometheus.yml` if its servers must change, and what the operator must change by hand."""
+    path = Path(_PROMETHEUS + cluster.suffix, "prometheus.yml")
+    if not path.exists():
+        return {}, []
+    text = read_file(str(path), "Error comparing").decode(errors="surrogateescape")
+    old, new = (list(map(format_https_address, hosts)) for hosts in (_read_former_servers(cluster.suffix), cluster.servers))
+    updated = text if set(old) == set(new) else replace_servers(text, old, new)
+    steps = describe_remaining_steps(updated, old, new)
+    files = {path: updated.encode(errors="surrogateescape")} if updated != text else {}
+    return files, [f"Change the servers in {path} by hand: {', '.join(steps)}."] if steps else []
+
+
+def _describe_lacking_settings(roles: Mapping[str, str], new: Files) -> list[str]:
+    """Return a note for each new folder if an older one of the same role has settings of the operator."""
+    files = {Path(host, SITE_FILE): role for host, role in roles.items()}
+    models = {files[path]: path for path, data in _read_existing(files).items() if list_settings(data)}
+    return [
+        f"{path} has no settings yet. Copy those of {models[role]} that this machine needs too."
+        for path, role in files.items()
+        if path in new and role in models
+    ]
+
+
+# --- Output of earlier runs -----------------------------------------------------------------------------------------
+
+
+def _read_former_servers(suffix: str) -> tuple[str, ...]:
+    """Return the servers of the run that last wrote `env.sh` in a datacenter's folder for the operator."""
+    urls = read_setting(Path(_OPERATOR + suffix, "env.sh"), f"export {SERVERS_VARIABLE}")
+    return tuple(url.removeprefix("https://").rpartition(":")[0].strip("[]") for url in urls.split())
+
+
+def _read_hosts(path: Path, key: str) -> tuple[str, ...]:
+    """Return the hosts in the line `key = [...]` of a generated file, or nothing if there is no such line."""
+    found = re.search(rf"(?m)^{key} = (\[.*\])$".encode(), _read_existing([path]).get(path, b""))
+    try:
+        return msgspec.json.decode(found[1], type=tuple[str, ...]) if found else ()
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return ()
+
+
+def _reproduce_secrets(former: _Record) -> Files:
+    """Return the files with secrets of all datacenters as they follow from `former`."""
+    files: Files = {}
+    for role in ("server", "client"):
+        for host in list_hosts(role):
+            node = read_setting(Path(host, "secrets.hcl"), "node_name") if role == "client" else ""
+            files |= _format_secret_file(host, role, node, former)
+    for datacenter in set(_find_datacenters(former).values()):
+        files |= _format_token_files(former, former.get_suffix(datacenter))
+    return files
+
+
+def _reproduce_settings(cluster: Cluster, clients: Mapping[str, str], former: _Record) -> list[Files]:
+    """Return the settings that earlier runs can have written, once for each datacenter that can have been the primary one.
+
+    A run without `-overwrite` leaves older lists of servers in place, so each file may have its own. A list counts as generated
+    if it has only known servers, and lacks none that has belonged to the datacenter all along.
+    """
+    before = _read_former_servers(cluster.suffix) or cluster.servers
+    suffixes = [path.name.removeprefix(_OPERATOR) for path in Path().glob(f"{_OPERATOR}*")]
+    remote = {*cluster.wan_servers, *(host for one in suffixes if one != cluster.suffix for host in _read_former_servers(one))}
+    config_dir, backup_dir = former.get_directories(cluster.datacenter)
+    prefixes = former.history_prefixes.get(cluster.datacenter, ())
+    base = cluster._replace(servers=before, config_dir=config_dir, backup_dir=backup_dir, history_prefixes=prefixes)
+    primaries = {"" if name == cluster.datacenter else name for name in (former.datacenter, former.get_primary())}
+    versions: dict[str, Files] = {primary: {} for primary in sorted(primaries)}
+    for host, role in _list_roles(cluster, clients).items():
+        servers, wan_servers = (_read_hosts(Path(host, f"{role}.hcl"), key) for key in ("retry_join", "retry_join_wan"))
+        is_generated = set(before) & set(cluster.servers) <= set(servers) <= {*before, *cluster.servers}
+        own = base._replace(servers=servers) if servers and is_generated else base
+        own = own._replace(wan_servers=tuple(host for host in wan_servers if host in remote))
+        for primary, files in versions.items():
+            files |= _format_agent_file(own._replace(primary=primary), host, role)
+    environment, path = _format_environment(base), Path(_OPERATOR + cluster.suffix, "env.sh")
+    return [*versions.values(), {path: environment.encode()}, {path: (environment + _SITE_SCRIPT).encode()}]
+
+
+# --- Record and report ----------------------------------------------------------------------------------------------
 
 
 def _read_record() -> _Record:
@@ -593,9 +751,8 @@ def _read_record() -> _Record:
     return record
 
 
-def _describe(
-    cluster: Cluster, changed: Sequence[str], kept: Sequence[Path], report: Sequence[str], *, has_new_files: bool
-) -> str:
+def _describe(cluster: Cluster, changes: _Changes, report: Sequence[str]) -> str:
+    changed = list(dict.fromkeys(path.parts[0] for path in (*changes.created, *changes.replaced) if path.parent.name))
     targets = {
         SHARED_CLIENT + cluster.suffix: f"every other machine with a client agent, {cluster.config_dir}",
         _OPERATOR + cluster.suffix: "your workstation only",
@@ -605,12 +762,12 @@ def _describe(
     if changed:
         width = max(map(len, changed)) + 1
         lines += [f"      {f'{one}/':<{width}}  ->  {targets.get(one, f'{one}, {cluster.config_dir}')}" for one in changed] + [""]
-    if kept:
+    if changes.kept:
         lines += ["==> These files differ from what the command would write. To replace them, add -overwrite:", ""]
-        lines += [f"      {path}" for path in kept] + [""]
+        lines += [f"      {path}" for path in changes.kept] + [""]
     is_writable = Path(cluster.backup_dir).is_relative_to(Path(_DEFAULTS.backup_dir).parent)
     # The steps would hide the report. But they have the line for the unit, which a changed -backup-dir may need.
-    if is_writable and not has_new_files:
+    if is_writable and all(path.name == SITE_FILE for path in changes.created):
         return "\n".join([*lines, *report]).rstrip()
     steps = _NEXT_STEPS.format(
         program=program_name(),
@@ -641,7 +798,8 @@ INIT: Final = Action(
         Flag("config-dir", help="Folder on the hosts to which you copy the files.", default=_DEFAULTS.config_dir),
         Flag("backup-dir", help="Folder on the servers for scheduled backups.", default=_DEFAULTS.backup_dir),
         Flag("history-prefix", FlagType.LIST, 'Prefix of keys whose values are recorded, for "kv rollback". May be repeated.'),
-        Flag("overwrite", FlagType.BOOL, "Whether to replace settings and secrets that differ. Certificates always remain."),
+        Flag("overwrite", FlagType.BOOL, "Whether to update the command's own files. It stops if you have edited one."),
+        Flag("discard-edits", FlagType.BOOL, "Whether -overwrite also replaces edited files, after it has saved a copy."),
         Flag("promote", FlagType.BOOL, "Whether the datacenter replaces a primary one that is lost. Needs -overwrite."),
         Flag("create-tokens", FlagType.BOOL, "Whether to only create the tokens of all folders that the running cluster lacks."),
         Flag(
@@ -654,6 +812,7 @@ INIT: Final = Action(
     "Each HOST is the IP address or DNS name of a server. The command writes folders to the current directory: one for each "
     "server, and one each for client agents, for you and for Prometheus. Run it again with more hosts to add them, or "
     "with another -dc to add a datacenter. It then creates the tokens of new folders at a server of the primary datacenter. "
-    "Each later run compares the directory with the running cluster, adopts its gossip key, and names other differences.",
+    "Each later run compares the directory with the running cluster, adopts its gossip key, and names other differences. "
+    "Your own settings belong in site.hcl and prometheus.yml, where later runs keep them.",
     examples=("10.0.0.1 10.0.0.2 10.0.0.3",),
 )
