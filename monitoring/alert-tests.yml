@@ -11,7 +11,7 @@ tests:
   - series: raft_leader_elections_total{job="discovery",instance="good"}
     values: 1+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="RaftLeaderElection",instance="bad"}'
@@ -24,7 +24,7 @@ tests:
   - series: raft_leader_last_contact_seconds{job="discovery",instance="good"}
     values: 0.1+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="RaftNoLeader",instance="bad"}'
@@ -37,7 +37,7 @@ tests:
   - series: raft_replication_append_entries_rpc_duration_seconds{job="discovery",instance="good"}
     values: 0.01+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="RaftLogReplicationLag",instance="bad"}'
@@ -58,7 +58,7 @@ tests:
   - series: raft_commit_duration_seconds_bucket{job="discovery",instance="good",le="+Inf"}
     values: 0+10x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="RaftHighCommitLatency",instance="bad"}'
@@ -71,7 +71,7 @@ tests:
   - series: up{job="discovery",instance="good"}
     values: 1+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryAgentDown",instance="bad"}'
@@ -84,7 +84,7 @@ tests:
   - series: process_start_time_seconds{job="discovery",instance="good"}
     values: 1+0x15 2+0x15
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryAgentRestarting",instance="bad"}'
@@ -97,7 +97,7 @@ tests:
   - series: consul_host_1_raft_commit_stalled_seconds{job="discovery",instance="good"}
     values: 0+0x19 6 0+0x9
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryCommitsStalled",instance="bad"}'
@@ -110,7 +110,7 @@ tests:
   - series: consul_host_1_state_differing_servers{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryStateDiffers",instance="bad"}'
@@ -123,7 +123,7 @@ tests:
   - series: consul_host_1_replication_primary_replaced{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryPrimaryReplaced",instance="bad"}'
@@ -136,7 +136,7 @@ tests:
   - series: consul_host_1_replication_lag_seconds{job="discovery",instance="good",kind="tokens"}
     values: 64+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryReplicationBehind",instance="bad"}'
@@ -157,7 +157,7 @@ tests:
   - series: consul_host_1_server_isLeader{job="discovery",instance="follower"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryServerUnhealthy",instance="bad"}'
@@ -178,7 +178,7 @@ tests:
   - series: consul_server_isLeader{job="discovery",instance="follower"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryNoFailureTolerance",instance="bad"}'
@@ -195,7 +195,7 @@ tests:
   - series: consul_runtime_memory_limit_bytes{job="discovery",instance="good"}
     values: 2000+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryMemoryLow",instance="bad"}'
@@ -208,7 +208,7 @@ tests:
   - series: consul_raft_disk_free_bytes{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryDiskFilling",instance="bad"}'
@@ -221,7 +221,7 @@ tests:
   - series: consul_raft_disk_low{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryDiskFull",instance="bad"}'
@@ -238,7 +238,7 @@ tests:
   - series: consul_raft_leader_dispatchLog_count{job="discovery",instance="good"}
     values: 0+100x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryDiskSlow",instance="bad"}'
@@ -255,7 +255,7 @@ tests:
   - series: consul_runtime_loop_lag_count{job="discovery",instance="good"}
     values: 0+100x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryAgentOverloaded",instance="bad"}'
@@ -268,7 +268,7 @@ tests:
   - series: consul_runtime_saturation{job="discovery",instance="good"}
     values: 0.3x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryAgentSaturated",instance="bad"}'
@@ -285,7 +285,7 @@ tests:
   - series: consul_client_rpc{job="discovery",instance="good"}
     values: 0+100x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryRequestsFailing",instance="bad"}'
@@ -306,7 +306,7 @@ tests:
   - series: consul_client_http_exceeded{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryRequestsLimited",instance="bad"}'
@@ -319,7 +319,7 @@ tests:
   - series: consul_memberlist_health_score{job="discovery",instance="good"}
     values: 1+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryGossipDegraded",instance="bad"}'
@@ -332,7 +332,7 @@ tests:
   - series: consul_tls_certificate_days_left{job="discovery",instance="good"}
     values: 31+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryCertificateExpiring",instance="bad"}'
@@ -347,7 +347,7 @@ tests:
   - series: consul_acl_token_days_left{job="discovery",instance="none"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryTokenExpiring",instance="bad"}'
@@ -360,7 +360,7 @@ tests:
   - series: consul_mesh_active_root_ca_expiry{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryMeshRootExpiring",instance="bad"}'
@@ -373,7 +373,7 @@ tests:
   - series: consul_mesh_intermediate_overdue_seconds{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryMeshIntermediateOverdue",instance="bad"}'
@@ -386,7 +386,7 @@ tests:
   - series: consul_mesh_leaf_overdue_seconds{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryMeshLeafOverdue",instance="bad"}'
@@ -403,7 +403,7 @@ tests:
   - series: process_max_fds{job="discovery",instance="good"}
     values: 100+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryDescriptorsLow",instance="bad"}'
@@ -416,7 +416,7 @@ tests:
   - series: consul_history_stopped{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryHistoryStopped",instance="bad"}'
@@ -429,7 +429,7 @@ tests:
   - series: consul_ranges_without_leader{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryRangeUnavailable",instance="bad"}'
@@ -442,7 +442,7 @@ tests:
   - series: consul_ranges_unhealthy{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryRangeUnhealthy",instance="bad"}'
@@ -455,7 +455,7 @@ tests:
   - series: consul_ranges_max_size_usage{job="discovery",instance="good"}
     values: 0.5+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryRangeFilling",instance="bad"}'
@@ -468,7 +468,7 @@ tests:
   - series: consul_backup_consecutive_failures{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryBackupFailing",instance="bad"}'
@@ -481,10 +481,19 @@ tests:
   - series: consul_backup_overdue_seconds{job="discovery",instance="good"}
     values: 0+0x30
   promql_expr_test:
-  - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryBackupOverdue",instance="bad"}'
+      value: 1
+- name: DiscoveryWatchdog
+  interval: 1m
+  input_series: []
+  promql_expr_test:
+  - expr: count by (alertname) (ALERTS{alertstate="firing"})
+    eval_time: 1m
+    exp_samples:
+    - labels: '{alertname="DiscoveryWatchdog"}'
       value: 1
 - name: DiscoveryJobMissing
   interval: 1m
@@ -492,7 +501,7 @@ tests:
   - series: up{job="agents",instance="good"}
     values: 1+0x40
   promql_expr_test:
-  - expr: count by (alertname) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 35m
     exp_samples:
     - labels: '{alertname="DiscoveryJobMissing"}'
@@ -530,20 +539,20 @@ tests:
   - series: consul_health_services_omitted{job="discovery",instance="t1",datacenter="dc2"}
     values: 0x30
   promql_expr_test:
-  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 8m
     exp_samples:
     - labels: '{alertname="DiscoveryServiceDown",datacenter="dc1",service="bad"}'
       value: 1
-  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 12m
     exp_samples:
     - labels: '{alertname="DiscoveryServiceDown",datacenter="dc1",service="bad"}'
       value: 1
-  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 16m
     exp_samples: []
-  - expr: sum by (alertname, datacenter, service) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+  - expr: sum by (alertname, datacenter, service) (count_over_time(ALERTS{alertstate="firing",severity!="none"}[1h]))
     eval_time: 25m
     exp_samples:
     - labels: '{alertname="DiscoveryServiceDown",datacenter="dc1",service="bad"}'
@@ -565,17 +574,17 @@ tests:
   - series: consul_health_services_omitted{job="discovery",instance="s2",datacenter="dc1"}
     values: _x12 0x70
   promql_expr_test:
-  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 11m
     exp_samples:
     - labels: '{alertname="DiscoveryServiceGone",datacenter="dc1",service="bad"}'
       value: 1
-  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryServiceGone",datacenter="dc1",service="bad"}'
       value: 1
-  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 70m
     exp_samples: []
 # A service that the limit has displaced is not reported as gone.
@@ -589,7 +598,7 @@ tests:
   - series: consul_health_services_omitted{job="discovery",instance="s1",datacenter="dc1"}
     values: 0x5 7x24
   promql_expr_test:
-  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryServicesOmitted",datacenter="dc1"}'
@@ -605,7 +614,7 @@ tests:
   - series: consul_health_services_omitted{job="discovery",instance="t1",datacenter="dc2"}
     values: 0x30
   promql_expr_test:
-  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing"})
+  - expr: count by (alertname, datacenter, service) (ALERTS{alertstate="firing",severity!="none"})
     eval_time: 20m
     exp_samples:
     - labels: '{alertname="DiscoveryServicesHidden",datacenter="dc1"}'

@@ -44,6 +44,7 @@ def test_series_of_a_service_raise_no_alert(tmp_path: Path) -> None:
     """The series with which the alerts are tested come from the job `services`, while the agent is healthy."""
     cases = yaml.safe_load((FOLDER / "alert-tests.yml").read_text().replace('job="discovery"', 'job="services"'))
     cases["rule_files"] = [str(FOLDER / name) for name in cases["rule_files"]]
+    cases["tests"] = [case for case in cases["tests"] if case["name"] != "DiscoveryWatchdog"]
     for case in cases["tests"]:
         case["input_series"].append({"series": 'up{job="discovery",instance="agent"}', "values": "1+0x60"})
         for check in case["promql_expr_test"]:

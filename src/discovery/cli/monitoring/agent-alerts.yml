@@ -4,6 +4,13 @@
 groups:
 - name: discovery.rules
   rules:
+  - alert: DiscoveryWatchdog
+    expr: vector(1)
+    labels:
+      severity: none
+    annotations:
+      summary: This alert always fires, to show that Prometheus and Alertmanager deliver alerts
+      description: Route it to a receiver that notifies you when it stops arriving.
   - alert: DiscoveryAgentDown
     expr: up{job="discovery"} == 0
     for: 2m
