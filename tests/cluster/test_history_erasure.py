@@ -150,18 +150,44 @@ def test_erasure_reaches_another_datacenter(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("remaining", ['"config/"', ""])
-def test_withdrawn_prefix_leaves_the_file(tmp_path: Path, remaining: str) -> None:
+def test_values_of_an_absent_prefix_are_hidden_until_it_returns_or_is_erased(tmp_path: Path, remaining: str) -> None:
     with run_agent(tmp_path, "server", *SINGLE, HISTORY) as agent:
+        flags, narrow = agent.flags, f'-hcl=history {{ retention = "1d" kv_prefixes = [{remaining}] }}'
+
+        def restart(history: str) -> None:
+            agent.kill()
+            agent.flags = tuple(history if flag == HISTORY else flag for flag in flags)
+            agent.start().ready()
+
         write([agent], "config/a", b"1", b"2")
-        write([agent], "secret/a", b"LEAKED")
+        write([agent], "secret/a", b"LEAKED", b"LEAKED too")
         cursor = agent.http("GET", "/v1/history/kv?after")["Cursor"]
-        agent.kill()
-        history = f'-hcl=history {{ retention = "1d" kv_prefixes = [{remaining}] }}'
-        agent.flags = tuple(history if flag == HISTORY else flag for flag in agent.flags)
-        agent.start().ready()
-        assert (list_values(agent, ""), has_leak(agent)) == ([b"1", b"2"] if remaining else [], False)
+        restart(narrow)
+        assert list_values(agent, "") == ([b"1", b"2"] if remaining else [])
         assert agent.http("GET", f"/v1/history/kv?after={cursor}")["Reset"]
+        until(lambda: "history erase -recurse" in agent.log(), "the warning")
+        agent.put("secret/a", b"unseen")
+        restart(HISTORY)
+        until(lambda: list_values(agent, "secret/") == [b"LEAKED", b"LEAKED too", b"unseen"], "the old versions")
+        assert agent.http("GET", "/v1/history/kv?key=secret/a")["Rows"][0]["AfterGap"]
+        restart(narrow)
+        erase(agent)
+        wait_for_pending(agent)
+        assert not has_leak(agent)
+        restart(narrow)
         until(lambda: "No agent" in erase(agent).out, "the new report")
+
+
+def test_command_names_the_server_that_records_a_key(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3, flags=['-hcl=history { retention = "1d" }'])
+    first, second, _ = cluster.servers
+    second.flags += (HISTORY,)
+    with running(cluster):
+        write([second], "config/a", b"1")
+        for command in ("history", "rollback"):
+            ask = partial(run_in_process, "kv", command, address=f"{first.address}:{HTTP_PORT}", variables={})
+            assert f"add -agent={second.name}." in ask("config/a").err
+            assert "add a prefix" in ask("other").err
 
 
 def test_token_cannot_hide_a_recorder_of_keys_that_it_cannot_read(tmp_path: Path) -> None:

@@ -170,13 +170,19 @@ def test_failed_write_leaves_neither_rows_nor_position(file: File) -> None:
     assert file.writer.read_position(CATALOG_TABLES) == position
 
 
-def test_values_of_a_removed_prefix_are_removed_at_once(file: File) -> None:
+def test_values_of_a_removed_prefix_remain_and_get_a_gap_for_the_whole_pause(file: File) -> None:
     file.start(kv_prefixes=("a/", "b/"))
     file.put("a/1", b"1")
-    file.put("b/1", b"1")
-    file.start(kv_prefixes=("b/",))
-    assert file.select("DISTINCT reason, tables FROM gaps") == [("kv_prefixes_changed", "kv")]
-    assert file.select("key FROM kv") == [("b/1",)]
+    paused_at = file.now
+    for prefixes in [("b/",), ("a/x", "b/"), ("a/x", "b/"), ("a/", "b/")]:
+        file.start(kv_prefixes=prefixes)
+        assert file.writer.paused_prefixes == (() if "a/" in prefixes else ("a/",))
+        restarted_at = file.now
+        file.now += DAY
+        file.put("b/1", str(file.now).encode())
+    assert file.select("value FROM kv WHERE key = 'a/1'") == [(b"1",)]
+    covering = f"start_time <= {paused_at} AND end_time >= {restarted_at}"
+    assert file.select(f"DISTINCT reason, tables FROM gaps WHERE {covering}") == [("kv_prefixes_changed", "kv")]
 
 
 async def test_erased_values_leave_the_file_and_its_log(tmp_path: Path) -> None:

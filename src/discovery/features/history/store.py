@@ -108,4 +108,8 @@ class HistoryStore:
         if version == 0:
             connection.executescript(tables.build_script())
         tables.add_checksum_column(connection)
+        self.load_id(connection)
+
+    def load_id(self, connection: sqlite3.Connection) -> None:
+        """Read `id` from the file, after it has changed there."""
         (self.id,) = connection.execute("SELECT value FROM meta WHERE name = 'id'").fetchone()

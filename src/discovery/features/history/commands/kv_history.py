@@ -17,7 +17,7 @@ def _show_key(args: Arguments) -> None:
     versions = with_type("key", reader.read("kv", {"key": key}, count_needed_rows(args)))
     newest = list(islice(versions, 1))
     if not reader.is_key_recorded:
-        raise CommandError(describe_unrecorded(reader))
+        raise CommandError(describe_unrecorded(reader, key))
     print_timeline(args, reader, chain(newest, versions), ("Index", "Action", "Flags", "Value"), _format_version, is_one_key=True)
 
 

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
@@ -75,6 +76,16 @@ class Reader:
         """Return the gaps in the tables that were read, the one that ended last first. Raises `CommandError`."""
         gaps = (gap for gap in self.read("gaps", period) if not self._tables.isdisjoint(gap["Tables"]))
         return sorted(gaps, key=itemgetter("EndTime"), reverse=True)
+
+    def find_recorder(self, key: str) -> str:
+        """Return another server that records a key, or an empty text. Servers that cannot be listed or asked are left out."""
+        with suppress(RequestError):
+            servers = {each["Node"] for each in self.client.get("/v1/catalog/service/consul", {"stale": True}).json()}
+            for name in sorted(servers - {self.agent}):
+                with suppress(CommandError):
+                    if self._request("kv", {"key": key, "limit": 1, "agent": name}).get("Recorded"):
+                        return str(name)
+        return ""
 
     def _request(self, table: str, params: Params) -> Row:
         try:

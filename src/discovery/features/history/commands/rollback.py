@@ -92,7 +92,7 @@ def _find_version(reader: Reader, key: str, index: int) -> Target:
     for row in reader.read("kv", {"key": key}):
         if row["Index"] == index:
             return _to_target(row)
-    advice = 'List the versions with "kv history".' if reader.is_key_recorded else describe_unrecorded(reader)
+    advice = 'List the versions with "kv history".' if reader.is_key_recorded else describe_unrecorded(reader, key)
     raise CommandError(f"Error! The history has no version of this key with index {index}. {advice}")
 
 
@@ -106,7 +106,7 @@ def _find_previous(reader: Reader, key: str) -> tuple[Row | None, Target]:
         (entry, index), versions = _read_entry(reader.client, key), reader.read("kv", {"key": key}, _PAGE_ROWS)
         newest = next(versions, None)
         if not reader.is_key_recorded:
-            raise CommandError(f"Error! {describe_unrecorded(reader)}")
+            raise CommandError(f"Error! {describe_unrecorded(reader, key)}")
         is_same_write = bool(entry and newest and newest["Index"] == index)
         # An equal content is not enough: the key may have had another one since.
         is_current = Content.of(entry) == Content.of(newest) and (is_same_write or reader.recorded_index >= index)

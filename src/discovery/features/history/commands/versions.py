@@ -45,9 +45,15 @@ def parse_key(args: Arguments) -> str:
     return key
 
 
-def describe_unrecorded(reader: Reader) -> str:
-    agent = escape_unprintable(reader.agent)
-    return f"This key is not under history.kv_prefixes of {agent}. To record its values, add a prefix and restart that agent."
+def describe_unrecorded(reader: Reader, key: str) -> str:
+    """Return the next step for a key that the agent of `reader` does not record."""
+    problem = f"This key is not under history.kv_prefixes of {escape_unprintable(reader.agent)}."
+    if other := reader.find_recorder(key):
+        return f"{problem} Another server records it. To use that history, add -agent={escape_unprintable(other)}."
+    return (
+        f"{problem} If another server records it, name that one with -agent. Otherwise add a prefix and restart the agent,"
+        " which also shows the values that it has recorded earlier."
+    )
 
 
 def format_difference(old: Content, new: Content, old_name: str, new_name: str) -> list[str]:

@@ -47,7 +47,8 @@ class Visibility:
     def sees_row(self, names: tuple[str, ...]) -> bool:
         """Return whether a row is visible. `names` are the columns of `selection.Table.names`."""
         if self._request.table == KV:
-            return self._authorizer.allows(KEY, self._key_access, names[0])
+            # The newest row of a key that is no longer recorded would pass for its current value.
+            return names[0].startswith(self._kv_prefixes) and self._authorizer.allows(KEY, self._key_access, names[0])
         if self._request.table == GAPS:
             return any(map(self._sees_part_of, names[0].split()))
         if self._request.table == OBJECTS:

@@ -47,13 +47,17 @@ def overwrite_removed(store: HistoryStore, connection: sqlite3.Connection) -> No
         _move_rows(connection, KV, "remaining")
         _move_rows(connection, "remaining", KV)
         connection.execute("DROP TABLE remaining")
-        # Cursors depend on the id, so a client that holds a copy of the rows gets `Reset`.
-        connection.execute("UPDATE meta SET value = lower(hex(randomblob(16))) WHERE name = 'id'")
-    (store.id,) = connection.execute("SELECT value FROM meta WHERE name = 'id'").fetchone()
+        renew_id(connection)
+    store.load_id(connection)
     is_busy, *_ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
     if is_busy:
         raise sqlite3.OperationalError("erased values remain in the log, because another program reads the file")
     connection.execute("DELETE FROM meta WHERE name = ?", [_MARK])
+
+
+def renew_id(connection: sqlite3.Connection) -> None:
+    """Give the file a new id. Cursors depend on it, so a client that holds a copy of the rows gets `Reset`."""
+    connection.execute("UPDATE meta SET value = lower(hex(randomblob(16))) WHERE name = 'id'")
 
 
 def _move_rows(connection: sqlite3.Connection, source: str, target: str) -> None:

@@ -9,6 +9,8 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery.acl.identity import is_lasting_refusal
 from discovery.config.options import History
 from discovery.features.history import GAPS, SIZE_BYTES, STOPPED
@@ -67,6 +69,7 @@ class Recorder:
         self._metrics = metrics
         self._interruption = Reason.AGENT_DOWN
         self._failures = 0
+        self._paused_prefixes: tuple[str, ...] = ()
         self._recorded_until = read_clock()
         self._expired_at = 0
         self._jobs: asyncio.Queue[Callable[[], None]] = asyncio.Queue()
@@ -94,13 +97,14 @@ class Recorder:
         started = read_clock()
         writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
+        self._report_paused(writer.paused_prefixes)
         parts = await self._store.run(lambda _connection: writer.read_part_positions())
         objects = await self._store.run(lambda _connection: writer.read_position(OBJECT_TABLES))
         followers = Followers(self._source, writer, self._submit, self._options, self._interruption)
         await self._store.run(partial(self._erase, writer, writer.executed))
         if has_no_keys := await self._store.run(lambda _connection: writer.has_no_keys()):
             self._store.may_show_keys.set()
-        if catalog is not None or self._options.kv_prefixes:
+        if catalog is not None or self._list_prefixes():
             await followers.wait_until_current()
         await self._execute_erasures(writer, followers)
         await followers.check_keys()
@@ -119,7 +123,7 @@ class Recorder:
 
     async def _execute_erasures(self, writer: Writer, followers: Followers) -> None:
         """Tell the leader that this agent records keys, execute the erasures that it has missed, and report that."""
-        while self._options.kv_prefixes and (wanted := await self._find_erasures(writer.executed.digest, wait_ns=1)):
+        while self._list_prefixes() and (wanted := await self._find_erasures(writer.executed.digest, wait_ns=1)):
             if wanted.digest == writer.executed.digest:
                 break
             self._store.may_show_keys.clear()
@@ -132,7 +136,7 @@ class Recorder:
 
     async def _watch_erasures(self, digest: str) -> None:
         """Raise `_NewErasure` when the erasures differ from `digest`. The other tasks report a loss of the servers."""
-        prefixes = self._options.kv_prefixes
+        prefixes = self._list_prefixes()
         while True:
             try:
                 wanted = await self._find_erasures(digest, _ERASURE_WAIT_NS if prefixes else 1)
@@ -149,10 +153,21 @@ class Recorder:
                 self._store.may_show_keys.clear()
                 raise _NewErasure
 
+    def _list_prefixes(self) -> tuple[str, ...]:
+        """Return the prefixes of all keys whose values the file may have."""
+        return (*self._options.kv_prefixes, *self._paused_prefixes)
+
     async def _find_erasures(self, digest: str, wait_ns: int) -> Erasures | None:
         """Return None while a server of Consul prevents erasures."""
+        request = ErasuresRequest(prefixes=self._list_prefixes(), digest=digest, max_query_time=wait_ns)
         try:
-            return await self._report(ErasuresRequest(prefixes=self._options.kv_prefixes, digest=digest, max_query_time=wait_ns))
+            try:
+                return await self._report(request)
+            except DiscoveryError as error:
+                if not (self._paused_prefixes and is_lasting_refusal(error)):
+                    raise
+            # The token need not read a paused prefix. The servers then keep the earlier report, so an erasure names this agent.
+            return await self._report(replace(request, prefixes=self._options.kv_prefixes))
         except DiscoveryError as error:
             if not is_unavailable(error):
                 raise
@@ -170,6 +185,7 @@ class Recorder:
             self._recorded_until = catalog.time
         # This comes before the check of the disk, so that lower limits free space.
         writer.start(read_clock())
+        self._store.load_id(connection)
         self._check_disk()
         return writer, catalog, writer.read_position(KEY_TABLES)
 
@@ -209,6 +225,15 @@ class Recorder:
             _log.info("history continues")
             self._failures, self._store.open_gap = 0, None
             self._metrics.gauge(STOPPED).set(0)
+
+    def _report_paused(self, prefixes: tuple[str, ...]) -> None:
+        if prefixes and prefixes != self._paused_prefixes:
+            _log.warning(
+                "history keeps and hides the values of prefixes that history.kv_prefixes no longer has; add them again, "
+                'or run "history erase -recurse PREFIX", which loses these values on all agents',
+                extra=fields(prefixes=",".join(prefix or "/" for prefix in prefixes)),
+            )
+        self._paused_prefixes = prefixes
 
     def _report_gaps(self, writer: Writer) -> None:
         gaps, writer.new_gaps = writer.new_gaps, []

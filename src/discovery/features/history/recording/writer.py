@@ -8,7 +8,7 @@ import heapq
 import logging
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -22,7 +22,7 @@ from discovery.features.history.schema import Erasure, Erasures
 from discovery.telemetry import fields
 
 from .clock import RowClock
-from .erasure import remove_keys
+from .erasure import remove_keys, renew_id
 from .limits import Limits
 
 _log = logging.getLogger(__name__)
@@ -31,6 +31,8 @@ CATALOG_TABLES: Final = (r.CHECKS, r.CATALOG)
 KEY_TABLES: Final = (r.KV,)
 OBJECT_TABLES: Final = (r.OBJECTS,)
 _PART_POSITIONS: Final = "positions of parts"
+_PAUSED: Final = "paused prefixes"
+"""For each prefix that has rows but is no longer configured, the time until which it was recorded."""
 _ERASURES: Final = "erasures"
 _PASSED_ERASURES: Final = "passed erasures"
 """For the main group and each part, the number of erasures whose values lie before its position."""
@@ -67,6 +69,8 @@ class Writer:
         self.limits = Limits(connection, options)
         self.new_gaps: list[r.Gap] = []
         """Gaps that were added, apart from those of the limits. The caller empties it."""
+        self.paused_prefixes: tuple[str, ...] = ()
+        """Prefixes that were not configured at the start, but had rows. Readers hide these rows, and erasures remove them."""
         self._has_reported_limit = False
         self._clock = RowClock(connection)
         self.executed: Erasures = _read_meta(connection, _ERASURES, Erasures) or Erasures()
@@ -98,18 +102,37 @@ class Writer:
         self.limits.shrink_file()
 
     def _apply_prefixes(self, now: int) -> None:
-        before, prefixes = _read_meta(self._connection, "kv_prefixes", set[str]), self._options.kv_prefixes
-        if before == set(prefixes):
-            return
-        self._write_meta("kv_prefixes", prefixes)
-        if before is None:
-            return
-        position = self.read_position(KEY_TABLES) or Position(0, now)
-        self._add_gap(_describe_key_gap(position, now, r.Reason.PREFIXES_CHANGED))
-        names = [f"position of {r.KV}", _PART_POSITIONS, _PASSED_ERASURES]
-        self._connection.execute("DELETE FROM meta WHERE name IN (?, ?, ?)", names)
-        if not all(prefix.startswith(prefixes) for prefix in before):
-            remove_keys(self._connection, lambda key: not key.startswith(prefixes))
+        """Pause the prefixes that are no longer configured. Their rows remain, because the setting may be missing by mistake."""
+        prefixes = self._options.kv_prefixes
+        stored = _read_meta(self._connection, "kv_prefixes", set[str])
+        paused: dict[str, int] = _read_meta(self._connection, _PAUSED, dict[str, int]) or {}
+        was_paused, before = tuple(paused), (stored or set()) - paused.keys()
+        if stored is not None and before != set(prefixes):
+            stopped = (self.read_position(KEY_TABLES) or Position(0, now)).time
+            stopped = min([stopped, *(position.time for position in self.read_part_positions().values())])
+            added = set(prefixes) - before
+            resumed = (at for old, at in paused.items() for new in added if old.startswith(new) or new.startswith(old))
+            self._add_gap(_describe_key_gap(Position(0, min([stopped, *resumed])), now, r.Reason.PREFIXES_CHANGED))
+            names = [f"position of {r.KV}", _PART_POSITIONS, _PASSED_ERASURES]
+            self._connection.execute("DELETE FROM meta WHERE name IN (?, ?, ?)", names)
+            paused = dict.fromkeys(before, stopped) | paused
+        paused = {prefix: at for prefix, at in paused.items() if not prefix.startswith(prefixes)}
+        self.paused_prefixes = tuple(sorted(filter(self.has_hidden_keys, paused)))
+        if len(self.paused_prefixes) < len(paused):
+            # No erasure will reach these prefixes any more, and expired rows may have left their bytes.
+            remove_keys(self._connection, lambda _key: False)
+        if self.paused_prefixes != was_paused or (was_paused and before != set(prefixes)):
+            # Other rows are hidden now, so a client that holds a copy of the rows must get `Reset`.
+            renew_id(self._connection)
+        self._write_meta(_PAUSED, {prefix: paused[prefix] for prefix in self.paused_prefixes})
+        # Release 0.4.0 would show the rows of a paused prefix as current. If the prefix is listed here, it removes them.
+        self._write_meta("kv_prefixes", [*prefixes, *self.paused_prefixes])
+
+    def has_hidden_keys(self, prefix: str) -> bool:
+        """Return whether a prefix has rows of keys that are not recorded now."""
+        statement = "SELECT key FROM key_totals WHERE key >= ? AND key < CAST(? AS TEXT)"
+        with closing(self._connection.execute(statement, [prefix, prefix.encode() + b"\xff"])) as keys:
+            return any(not key.startswith(self._options.kv_prefixes) for (key,) in keys)
 
     # --- Erasures ---
 
