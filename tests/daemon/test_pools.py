@@ -4,6 +4,7 @@ import logging
 from collections.abc import Mapping
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.daemon import pools
 from discovery.daemon.pools import MergeRules, member_to_api, validate_wan
@@ -71,11 +72,22 @@ def test_wan_pool_refuses_members_of_lan_pool() -> None:
 def test_duplicate_node_id_is_logged_with_solution(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pools, "_limited_log", RateLimitedLog(logging.getLogger("test")))
     with pytest.raises(RefusedMerge):
-        RULES.validate_lan([member("original", {"id": OTHER_ID}), member("copy", {"id": OTHER_ID})])
+        RULES.validate_lan([member("original", {"id": OTHER_ID}), replace(member("copy", {"id": OTHER_ID}), port=8311)])
     (record,) = caplog.records
     assert "delete the file node-id in the data_dir" in record.getMessage()
     shown = record.fields  # type: ignore[attr-defined]
     assert (shown["node"], shown["other_node"]) == ("copy", "original")
+
+
+@pytest.mark.parametrize("names", [["former"], ["former", "new"]])
+def test_same_id_at_the_same_address_is_logged_as_a_new_name(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, names: list[str]
+) -> None:
+    monkeypatch.setattr(pools, "_limited_log", RateLimitedLog(logging.getLogger("test")))
+    rules = MergeRules("dc1", "ours", OUR_ID if len(names) == 1 else OTHER_ID, address="127.0.0.1:8301")
+    with pytest.raises(RefusedMerge):
+        rules.validate_lan([member(name, {"id": OUR_ID}) for name in names])
+    assert [record.getMessage().partition(",")[0] for record in caplog.records] == ["agent was renamed"]
 
 
 def test_member_status_is_a_number_in_api() -> None:

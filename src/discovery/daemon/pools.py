@@ -35,7 +35,8 @@ def create_lan_pool(
 ) -> GossipPool:
     """Create the pool of all agents of this datacenter. Raises `KeyringError`."""
     tags = gossip_tags(schema, options, node_id)
-    rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_NAME_TAG, ""))
+    address = join_host_port(options.advertise_addr, options.ports.serf_lan)
+    rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_NAME_TAG, ""), address)
     snapshot, key_file = _pool_files(options, data_dir, _LAN_FILES)
     own_keys = [runtime.create_secret(32)] if options.derived.exchanges_gossip_keys else None
     pool = PoolOptions(
@@ -104,7 +105,8 @@ def _pool_files(options: Options, data_dir: Path | None, names: tuple[str, str])
 class MergeRules:
     """Conditions that members of the LAN pool must meet."""
 
-    def __init__(self, datacenter: str, node_name: str, node_id: str, cluster_tag: str = "") -> None:
+    def __init__(self, datacenter: str, node_name: str, node_id: str, cluster_tag: str = "", address: str = "") -> None:
+        self._address = address
         self._cluster_tag = cluster_tag
         self._datacenter = datacenter
         self._node_name = node_name
@@ -130,23 +132,27 @@ class MergeRules:
         if not node_id:
             return
         if node_id == self._node_id and fold(member.name) != fold(self._node_name):
-            _log_duplicate_id(member, other_name=self._node_name)
+            _log_duplicate_id(member, other_name=self._node_name, other_address=self._address)
             raise RefusedMerge(f"Member '{member.name}' has conflicting node ID '{node_id}' with this agent's ID")
         owner = owners.setdefault(node_id, member)
         if fold(owner.name) != fold(member.name):
-            _log_duplicate_id(member, other_name=owner.name)
+            _log_duplicate_id(member, other_name=owner.name, other_address=join_host_port(owner.address, owner.port))
             raise RefusedMerge(f"Member '{member.name}' has conflicting node ID '{node_id}' with member '{owner.name}'")
 
 
-def _log_duplicate_id(member: Member, *, other_name: str) -> None:
-    """Log advice about two members with the same node ID, which usually means that a machine was copied."""
-    _limited_log.error(
-        "two nodes have the same node ID, delete the file node-id in the data_dir of the copied one and restart it",
-        id=member.tags.get("id"),
-        node=member.name,
-        address=join_host_port(member.address, member.port),
-        other_node=other_name,
-    )
+def _log_duplicate_id(member: Member, *, other_name: str, other_address: str) -> None:
+    """Log advice about two members with the same node ID. At one address, the agent was renamed. Otherwise it was copied."""
+    address = join_host_port(member.address, member.port)
+    values = {"id": member.tags.get("id"), "node": member.name, "address": address, "other_node": other_name}
+    if address == other_address:
+        _limited_log.warning(
+            'agent was renamed, and cannot join while its former name is a member; run "force-leave -prune" with the former name',
+            **values,
+        )
+    else:
+        _limited_log.error(
+            "two nodes have the same node ID, delete the file node-id in the data_dir of the copied one and restart it", **values
+        )
 
 
 def validate_wan(members: Sequence[Member]) -> None:
