@@ -178,6 +178,15 @@ def test_values_of_an_absent_prefix_are_hidden_until_it_returns_or_is_erased(tmp
         until(lambda: "No agent" in erase(agent).out, "the new report")
 
 
+def test_raised_limits_outlive_their_settings(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "server", *SINGLE, HISTORY, "-hcl=history { max_rows = 2000000 max_bytes = 900000000 }") as agent:
+        agent.kill()
+        agent.flags = tuple(flag for flag in agent.flags if "max_rows" not in flag)
+        agent.start().ready()
+        assert "setting=history.max_rows value=2000000" in agent.log()
+        assert "setting=history.max_bytes value=900000000" in agent.log()
+
+
 def test_command_names_the_server_that_records_a_key(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3, flags=['-hcl=history { retention = "1d" }'])
     first, second, _ = cluster.servers

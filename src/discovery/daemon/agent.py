@@ -521,6 +521,9 @@ class Agent:
 
         self.tasks.spawn(run())
 
+    def is_configured(self, key: str) -> bool:
+        return key in self._loaded.locations
+
     def on_reload(self, callback: Callable[[], object]) -> None:
         self._reload_callbacks.append(callback)
 

@@ -79,6 +79,9 @@ class AgentContext(Protocol):
     def start_task(self, work: Callable[[], Awaitable[object]]) -> None:
         """Add a task to `tasks` that runs `work` once the listeners are open, and again if it fails."""
 
+    def is_configured(self, key: str) -> bool:
+        """Return whether a file or a flag sets a key, such as `backup.retain`."""
+
     def on_reload(self, callback: Callable[[], object]) -> None:
         """Call `callback` whenever a reload has replaced `options`."""
 

@@ -70,3 +70,27 @@ def test_invalid_setting_is_refused(setting: str) -> None:
 @pytest.mark.parametrize("text", ['backup { directory = "b" }', "server = true backup { retain = 3 }"])
 def test_settings_without_effect_cause_a_warning(text: str) -> None:
     assert any(warning.startswith("backup has no effect") for warning in load_fragments(BASE, text).warnings)
+
+
+@pytest.mark.parametrize("retain", [0, 48])
+def test_only_an_explicit_setting_lowers_the_number_of_backups(tmp_path: Path, retain: int) -> None:
+    agent = Agent(tmp_path, "a", "-server", "-bootstrap")
+    flags, old = agent.flags, [tmp_path / f"dc1-a-20000101T0000{second:02}Z.snap" for second in range(40)]
+    for path in old:
+        path.touch()
+
+    def count_old_after_backups(setting: str) -> int:
+        before = set(tmp_path.glob("*.snap"))
+        agent.flags = (*flags, configure(tmp_path, f'interval = "1s" {setting}'))
+        agent.start()
+        try:
+            until(lambda: len(set(tmp_path.glob("*.snap")) - before) >= 2, "a backup after the one that was followed by deletions")
+        finally:
+            agent.kill()
+        return sum(path.exists() for path in old)
+
+    assert count_old_after_backups(f"retain = {retain}") == 40
+    assert count_old_after_backups("") == 40
+    assert "setting=backup.retain" in agent.log()
+    assert count_old_after_backups("retain = 30") < 30
+    assert not list(agent.data_dir.glob("*.limit"))

@@ -3,7 +3,11 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from msgspec.structs import replace
+
+from discovery.config.options import Backup
 from discovery.daemon.features import AgentContext
+from discovery.daemon.kept_limits import keep_limit
 
 from .schedule import BackupSchedule
 
@@ -16,7 +20,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     agent.start_task(
         BackupSchedule(
             server.store.schema,
-            options.backup,
+            replace(options.backup, retain=keep_limit(agent, "backup.retain", options.backup.retain, Backup().retain)),
             owner,
             agent.metrics,
             is_current=server.dispatcher.confirm_consistency,

@@ -8,7 +8,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from discovery.config.options import History
 from discovery.daemon.features import AgentContext
+from discovery.daemon.kept_limits import keep_limit
 from discovery.model.requests import QueryOptions
 
 from . import records as r
@@ -24,7 +26,12 @@ RequestT = TypeVar("RequestT", bound=QueryOptions)
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    options = agent.options
+    history = replace(
+        agent.options.history,
+        max_rows=keep_limit(agent, "history.max_rows", agent.options.history.max_rows, History().max_rows),
+        max_bytes=keep_limit(agent, "history.max_bytes", agent.options.history.max_bytes, History().max_bytes),
+    )
+    options = replace(agent.options, history=history)
     store = HistoryStore(None if options.dev_mode else Path(options.data_dir, FILE_NAME))
     server = agent.server
     source = _Servers(agent) if server is None else ServerSource(server)
