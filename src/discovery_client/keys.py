@@ -30,12 +30,24 @@ class Entry:
 
     @property
     def text(self) -> str:
-        """Value, decoded as UTF-8."""
-        return self.value.decode()
+        """Value, decoded as UTF-8. Raises a `UnicodeDecodeError` that names the key."""
+        try:
+            return self.value.decode()
+        except UnicodeDecodeError as error:
+            error.reason += f"; the value of the key {self.key!r} is not UTF-8: store text, or read its bytes with get_entry"
+            raise
 
     def json(self) -> Any:
-        """Return the value, decoded as JSON."""
-        return json.loads(self.value)
+        """Return the value, decoded as JSON. Raises a `ValueError` that names the key."""
+        try:
+            return json.loads(self.value)
+        except json.JSONDecodeError as error:
+            raise json.JSONDecodeError(
+                f"the value of the key {self.key!r} is not JSON: {error.msg}", error.doc, error.pos
+            ) from None
+        except UnicodeDecodeError as error:
+            error.reason += f"; the value of the key {self.key!r} is not JSON"
+            raise
 
 
 class AsyncKeys:

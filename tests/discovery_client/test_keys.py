@@ -111,3 +111,16 @@ def test_forgotten_token_does_not_look_like_an_empty_folder(server: Server, name
         server.http("PUT", f"/v1/kv/{name}/color", b"blue")
         with pytest.raises(PermissionDenied):
             anonymous.kv.get_settings(name)
+
+
+@with_long_consul
+def test_value_that_cannot_be_decoded_is_reported_with_its_key(server: Server, name: str) -> None:
+    with closing(server.connect_synchronously()) as client:
+        client.kv.put(f"{name}/logo", b"a\xff")
+        client.kv.put(f"{name}/color", "blue")
+        for read in (lambda: client.kv.get_settings(name), lambda: client.kv.get(f"{name}/logo")):
+            with pytest.raises(UnicodeDecodeError, match=f"{name}/logo"):
+                read()
+        for key, entry in client.kv.list(name).items():
+            with pytest.raises(ValueError, match=key):
+                entry.json()
