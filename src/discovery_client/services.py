@@ -3,7 +3,7 @@
 import ipaddress
 import random
 import re
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -52,7 +52,7 @@ class AsyncServices:
 
     async def instances(self, name: str, *, tag: str = "", datacenter: str = "") -> list[Instance]:
         """Return the healthy instances."""
-        return _parse_instances(await read(self._connection, f"/v1/health/service/{name}", {"tag": tag, "dc": datacenter}))
+        return _parse_healthy(await read(self._connection, f"/v1/health/service/{name}", {"tag": tag, "dc": datacenter}))
 
     async def address(self, name: str, *, tag: str = "", datacenter: str = "") -> Address:
         """Return the address of a healthy instance, chosen at random by weight. Raises `NoInstance`."""
@@ -75,7 +75,7 @@ class AsyncServices:
         """Yield the healthy instances, now and after each change. The arguments are as in `AsyncKeys.watch`."""
         params = {"tag": tag, "dc": datacenter}
         return watch(
-            self._connection, f"/v1/health/service/{name}", params, _parse_instances, on_error, timeout, may_start_stale=True
+            self._connection, f"/v1/health/service/{name}", params, _parse_healthy, on_error, timeout, may_start_stale=True
         )
 
 
@@ -87,10 +87,11 @@ class Services(Blocking[AsyncServices]):
     watch = blocking_iterator(AsyncServices.watch)
 
 
-def describe_missing(name: str) -> str:
-    """Return the message for a service without healthy instances."""
+def describe_missing(name: str, *, is_query: bool = False) -> str:
+    """Return the message for a service or a prepared query without healthy instances."""
+    subject = "the prepared query exists, that its service" if is_query else "the service"
     return (
-        f"{name} has no healthy instance: check that the service is registered, that its checks pass, "
+        f"{name} has no healthy instance: check that {subject} is registered, that its checks pass, "
         "and that the token may read the service and its nodes"
     )
 
@@ -104,7 +105,18 @@ def _is_host(text: str) -> bool:
     return bool(_INTERFACE.fullmatch(text.partition("%")[2]))
 
 
-def _parse_instances(items: list[Any]) -> list[Instance]:
+def _parse_healthy(items: list[Any]) -> list[Instance]:
+    healthy = [item for item in items if all(check["Status"] != "critical" for check in item["Checks"] or ())]
+    return sort_instances(parse_instances(healthy, log.warning))
+
+
+def sort_instances(instances: list[Instance]) -> list[Instance]:
+    """Return the instances ordered by node and ID."""
+    return sorted(instances, key=lambda instance: (instance.node, instance.id))
+
+
+def parse_instances(items: list[Any], warn: Callable[..., None]) -> list[Instance]:
+    """Convert the entries of a response, in their order. `warn` logs each one that is left out for its address."""
     instances = []
     for item in items:
         node, service, statuses = item["Node"], item["Service"], {check["Status"] for check in item["Checks"] or ()}
@@ -112,8 +124,8 @@ def _parse_instances(items: list[Any]) -> list[Instance]:
         # The catalog accepts any text. In a URL, `host/path?` or `user@host` would change the request of the caller.
         if not _is_host(address) or not 0 <= port <= _MAX_PORT:
             text = "instance %.300r is left out: expected a host name or an IP address and a port, but it has %.300r and %d"
-            log.warning(text, service["ID"], address, port)
-        elif "critical" not in statuses:
+            warn(text, service["ID"], address, port)
+        else:
             instances.append(
                 Instance(
                     id=service["ID"],
@@ -125,4 +137,4 @@ def _parse_instances(items: list[Any]) -> list[Instance]:
                     meta=service.get("Meta") or {},
                 )
             )
-    return sorted(instances, key=lambda instance: (instance.node, instance.id))
+    return instances

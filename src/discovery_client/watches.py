@@ -52,11 +52,14 @@ def watch(
     *,
     may_start_stale: bool = False,
     verify: Callable[[Response], Awaitable[None]] | None = None,
+    extract: Callable[[str, Response], list[Any]] = get_items,
+    poll_seconds: float = 0,
 ) -> AsyncGenerator[T, None]:
     """Yield each different result of `parse`, until the client is closed. `verify` can refuse a response with an `AgentError`.
 
     With `may_start_stale`, the first result may come from a server without a leader. Raises `TimeoutError` after `timeout`
-    seconds without a new result, and `AgentError` if a retry would not help.
+    seconds without a new result, and `AgentError` if a retry would not help. `poll_seconds` is the pause between the requests to
+    an endpoint that cannot block.
     """
     runtime = connection.runtime
     closings = runtime.closings
@@ -90,7 +93,7 @@ def watch(
                 await runtime.sleep(pause * random.uniform(0.5, 1))
                 pause = min(2 * pause, _MAX_PAUSE_SECONDS)
                 continue
-            items = get_items(path, response)
+            items = extract(path, response)
             if tries_stale:
                 tries_stale = False
                 # A server that has just started may not have loaded its data yet.
@@ -104,6 +107,9 @@ def watch(
                 last = (value,)
                 # The consumer gets its own copy, because it may change it.
                 yield copy(value)
+            if poll_seconds:
+                await runtime.sleep(poll_seconds)
+                continue
             if response.index <= index:
                 # Without this pause, an agent that does not block would get requests as fast as it can answer.
                 await runtime.sleep(started_at + _MIN_PAUSE_SECONDS - time.monotonic())
