@@ -32,6 +32,20 @@ def test_partial_restore_changes_only_the_prefix(tmp_path: Path, kind: type[Agen
         assert (run("kv", "export", "app/"), agent.get("apple")) == (saved, b"new")
 
 
+def test_partial_restore_leaves_locked_keys_alone(agent: Agent, address: str, tmp_path: Path) -> None:
+    run = partial(run_in_process, address=address, variables={}, folder=tmp_path)
+    for key in ("jobs/leader", "jobs/plain"):
+        agent.put(key, b"old")
+    assert run("snapshot", "save", "file").code == 0
+    session = agent.http("PUT", "/v1/session/create", {"NodeChecks": []})["ID"]
+    for key in (f"jobs/leader?acquire={session}", f"jobs/later?acquire={session}", "jobs/plain"):
+        agent.put(key, b"new")
+    result = run("snapshot", "restore", "-only=kv/jobs/", "file")
+    assert result.out == "Restored keys: 1 written, 0 deleted, 0 unchanged, 2 locked and skipped\n"
+    assert "Skipped, because a session has locked it: jobs/leader\n" in result.err
+    assert [agent.get(f"jobs/{name}") for name in ("leader", "later", "plain")] == [b"new", b"new", b"old"]
+
+
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [

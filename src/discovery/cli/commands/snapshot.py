@@ -290,6 +290,7 @@ def _restore_keys(args: Arguments, path: str) -> None:
     """Make the keys that `-key` and `-only` select equal to those in the archive. Raises `CommandError` and `RequestError`.
 
     The changes are shown first. Each is written with check-and-set, so it cannot replace a value that was not compared.
+    A locked key is left alone, because its value describes the current holder, and its deletion would end the lock.
     """
     keys, prefixes = {key.removeprefix("/") for key in args.texts("key")}, tuple(map(_parse_prefix, args.texts("only")))
     # A comparison with stale values could skip keys that have changed.
@@ -300,23 +301,23 @@ def _restore_keys(args: Arguments, path: str) -> None:
             read_entries = _open_entries(args.load_schema(), file)
             saved = _digest_saved_keys(read_entries(), keys, prefixes)
             current = _read_current_keys(client.with_progress(comparing.advance), keys, prefixes)
-        written = sorted(key for key, digest in saved.items() if current.get(key, _ABSENT).digest != digest)
-        deleted = sorted(current.keys() - saved.keys())
-        unchanged, is_done = len(saved) - len(written), not args.flag("dry-run")
-        to_write, to_delete = (
-            [f"{key} (locked by a session)" if current.get(key, _ABSENT).is_locked else key for key in each]
-            for each in (written, deleted)
-        )
+        different = {key for key in saved.keys() | current.keys() if current.get(key, _ABSENT).digest != saved.get(key)}
+        locked = {key for key in different if current.get(key, _ABSENT).is_locked}
+        written, deleted = sorted((different - locked) & saved.keys()), sorted(different - locked - saved.keys())
+        unchanged, is_done = len(saved.keys() - different), not args.flag("dry-run")
+        print(_list_keys("Skipped, because a session has locked it", sorted(locked), None), end="", file=sys.stderr)
         if is_done and (written or deleted):
-            print(_list_keys("Will write", to_write), _list_keys("Will delete", to_delete), sep="", end="", file=sys.stderr)
+            print(_list_keys("Will write", written), _list_keys("Will delete", deleted), sep="", end="", file=sys.stderr)
             _check_prefixes(args, [each for each in prefixes if each in saved or each in current], written + deleted)
             _confirm(args, f"write {len(written)} and delete {len(deleted)} keys")
             _write(client, read_entries(), set(written), deleted, current)
     if is_done:
         text = f"Restored keys: {len(written)} written, {len(deleted)} deleted, {unchanged} unchanged"
+        text += f", {len(locked)} locked and skipped" if locked else ""
     else:
-        text = _list_keys("Would write", to_write, None) + _list_keys("Would delete", to_delete, None) + "Nothing was changed"
-    print_result(args, text, {"Written": written, "Deleted": deleted, "Unchanged": unchanged, "Done": is_done})
+        text = _list_keys("Would write", written, None) + _list_keys("Would delete", deleted, None) + "Nothing was changed"
+    result = {"Written": written, "Deleted": deleted, "Locked": sorted(locked), "Unchanged": unchanged, "Done": is_done}
+    print_result(args, text, result)
 
 
 def _list_keys(label: str, keys: Sequence[str], limit: int | None = _MAX_LISTED_KEYS) -> str:
