@@ -231,11 +231,10 @@ def test_intention_commands_manage_intentions(address: str) -> None:
 def test_keyring_fails_without_gossip_encryption(address: str) -> None:
     result = run("keyring", "-list", address=address)
     assert (result.code, result.out) == (1, "==> Gathering installed encryption keys...\n")
-    assert result.err == (
-        "error: Unexpected response code: 500 (4 errors occurred:\n\t* WAN error: 1/1 nodes reported failure\n"
-        "\t* node1.dc1: Keyring is empty (encryption not enabled)\n\t* dc1 (LAN) error: 1/1 nodes reported failure\n"
-        "\t* node1: Keyring is empty (encryption not enabled)\n\n)\n"
-    )
+    assert result.err.startswith("Error! Gossip encryption is not enabled: ")
+    assert result.err.count("\n") == 1
+    for action in ("install", "use", "remove"):
+        assert run("keyring", f"-{action}={'A' * 22}==", address=address).err == result.err
 
 
 def test_acl_commands_fail_while_acls_are_disabled(address: str) -> None:

@@ -71,3 +71,9 @@ def test_failed_member_of_another_datacenter_prevents_the_rotation(two_datacente
 def test_rotation_that_cannot_start_names_the_next_step(two_datacenters: FakeAgent, reason: bytes, advice: str) -> None:
     two_datacenters.set_response(f"GET {PATH}", reason, 500)
     assert advice in run("keyring", "rotate", address=two_datacenters.address).err
+
+
+def test_members_without_a_key_are_named_if_others_have_one(fake_agent: FakeAgent) -> None:
+    causes = b"\t* dc1 (LAN) error: 1/3 nodes reported failure\n\t* a: Keyring is empty (encryption not enabled)\n\n"
+    fake_agent.set_response(f"GET {PATH}", b"2 errors occurred:\n" + causes, 500)
+    assert "a: Keyring is empty" in run("keyring", "-list", address=fake_agent.address).err

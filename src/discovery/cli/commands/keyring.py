@@ -1,8 +1,10 @@
 """`keygen` and `keyring`: gossip encryption keys."""
 
 import base64
+import re
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from discovery.cli import surplus_arguments
@@ -31,6 +33,10 @@ _PROGRESS_TEXTS: Final = {
 _REPAIR_MEMBERS: Final = (
     'Start any failed members or remove them with "force-leave", which loses their services and sessions. '
     'Then run "keyring rotate" again.'
+)
+_WITHOUT_ENCRYPTION: Final = re.compile(r"\(encryption not enabled\)$|error: (\d+)/\1 nodes reported failure$")
+_NO_ENCRYPTION: Final = (
+    'Error! Gossip encryption is not enabled: set "encrypt" at all agents to the same key, which "discovery keygen" creates.'
 )
 _START_ADVICE: Final = {
     "encryption not enabled": 'These agents have no key to replace. Their first key is "encrypt" in the configuration, '
@@ -124,12 +130,24 @@ def _run_action(args: Arguments) -> None:
     client = create_client(args)
     if not is_json(args):
         print(_PROGRESS_TEXTS[action])
-    with error_context("error"):
+    with error_context("error"), _explain_missing_encryption():
         if action.startswith("list"):
             _show_keys(args, client.get(_PATH, params).json(), "PrimaryKeys" if action == "list-primary" else "Keys")
         else:
             _change_keys(client, action, args.text(action), params)
             print_result(args, "", {"Action": action, "Key": args.text(action)})
+
+
+@contextmanager
+def _explain_missing_encryption() -> Iterator[None]:
+    """Replace the errors of all members by one sentence, if no member has a key. Raises `CommandError`."""
+    try:
+        yield
+    except RequestError as error:
+        causes = re.findall(r"(?m)^\t\* (.*)", error.problem)
+        if not causes or not all(_WITHOUT_ENCRYPTION.search(cause) for cause in causes) or "not enabled" not in error.problem:
+            raise
+        raise CommandError(_NO_ENCRYPTION) from None
 
 
 def _find_action(args: Arguments) -> str:
