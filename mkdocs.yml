@@ -60,6 +60,7 @@ nav:
           - services.md
           - checks.md
           - dns.md
+          - prepared-queries.md
           - grpc.md
           - external-services.md
           - panic-threshold.md
