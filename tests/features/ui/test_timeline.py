@@ -8,7 +8,7 @@ from urllib.parse import quote
 from playwright.sync_api import Route, expect
 
 from discovery.features.history.records import SECOND
-from tests.cluster.agents import Agent, run_agent
+from tests.cluster.agents import Agent, run_agent, until
 
 from .browser import Tab
 from .example import TIMEOUT_OUTPUT, instance, register
@@ -139,3 +139,19 @@ def test_agent_without_history_says_how_to_enable_it(tab: Tab, agent: Agent) -> 
     tab.open(agent, "dc1/services/consul")
     tab.expect_text('history { retention = "30d" }')
     expect(tab.page.get_by_role("slider")).to_have_count(0)
+
+
+def test_wait_for_the_first_check_is_no_problem(tab: Tab, agent: Agent, tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-server", "-bootstrap", "-ui", HISTORY) as server:
+        until(lambda: server.http("GET", "/v1/history/catalog?service=consul")["Rows"], "the start of the history")
+        server.http("PUT", "/v1/agent/service/register", {"Name": "api", "Check": {"TTL": "1h"}})
+        until(lambda: server.http("GET", "/v1/history/checks?service=api")["Rows"], "the row of the new check")
+        server.http("PUT", "/v1/agent/check/pass/service:api")
+        until(lambda: len(server.http("GET", "/v1/history/checks?service=api")["Rows"]) > 1, "the row of the first result")
+        tab.open(server, "dc1/services/api")
+        expect(tab.page.locator(".timeline-header")).to_contain_text("No problem was recorded.")
+        expect(tab.page.locator(".timeline-chart .starting")).to_have_count(1)
+        expect(tab.page.locator(".timeline-chart .critical")).to_have_count(0)
+        expect(tab.page.locator("dt:text('Weight of an instance') + dd")).to_have_text("1")
+        # The page would report the loss of its agent.
+        tab.open(agent, "settings")

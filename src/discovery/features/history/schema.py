@@ -147,8 +147,9 @@ class ObjectChange(Record, frozen=True):
 class HealthPeriod(Record, frozen=True):
     """Period in which an instance, or a node if `service_id` is empty, had a state. `end_time` is empty while it lasts.
 
-    `state` is `critical`, `warning`, `maintenance`, `deregistered`, or `registered` for the time from the first registration to
-    the end of the last. If `count` is above 1, the period combines that many short ones, and the state did not last throughout.
+    `state` is `critical`, `warning`, `maintenance`, `deregistered`, `starting` for the wait of a new instance for its first
+    check, or `registered` for the time from the first registration to the end of the last. If `count` is above 1, the period
+    combines that many short ones, and the state did not last throughout.
     """
 
     node: str

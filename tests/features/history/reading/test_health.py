@@ -107,3 +107,22 @@ async def test_search_needs_a_service_and_has_a_time_limit(monkeypatch: pytest.M
     with pytest.raises(InvalidRequest, match="cannot be read within"):
         await read(rig)
     await rig.add(CATALOG, registration(2, "n2"))
+
+
+@pytest.mark.parametrize(
+    ("fields", "end", "state"),
+    [
+        ({}, 210, "starting"),
+        ({}, 300, "critical"),
+        ({"state_index": 2}, 210, "critical"),
+        ({"output": "refused"}, 210, "critical"),
+        ({"action": "modified"}, 210, "critical"),
+        ({"check_id": "_service_maintenance:web-1"}, 210, "maintenance"),
+    ],
+)
+async def test_only_a_short_wait_for_the_first_result_is_a_start(fields: dict[str, Any], end: int, state: str) -> None:
+    rig = Rig()
+    first = replace(transition(200, "critical"), **{"action": "created", "state_index": 1, "output": ""} | fields)
+    await rig.add(CATALOG, registration(200))
+    await rig.add(CHECKS, first, replace(first, time=end * SECOND, action="modified", status="passing", state_index=3))
+    assert await read(rig) == {("n1", "web-1", "registered", 200, 0, 1), ("n1", "web-1", state, 200, end, 1)}

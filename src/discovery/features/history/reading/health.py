@@ -29,12 +29,19 @@ _STEPS_PER_CHECK: Final = 1_000_000
 """Instructions of SQLite between two looks at the clock, each of which waits for the interpreter's lock."""
 _ADVICE: Final = "Select a shorter one, or one instance."
 
+_MAX_START_SECONDS: Final = 60
+"""Longest wait for a first result that counts as a start. A longer one may be a critical result, which adds no row."""
+
+_IS_START: Final = f"""action = 'created' AND output = '' AND ended - time <= {_MAX_START_SECONDS * SECOND}
+    AND (+node_key, +service_id_key, +state_index) IN (SELECT node_key, service_id_key, created_index FROM registrations)"""
+"""SQL that is true for a check that came with its instance, and has waited for its first result."""
 _IN_PERIOD: Final = "ended >= :since AND time <= :until AND action != 'deleted'"
 # The plus signs make SQLite use the index of service and end.
 # The checks of an instance that has moved to this service have the former name until they are registered again.
 _STATEMENT: Final = f"""
 WITH registrations AS MATERIALIZED (
     SELECT node_key, service_id_key, node, service, service_id, time, ended,
+        iif(action = 'created', state_index, -1) AS created_index,
         lag(ended) OVER (PARTITION BY item ORDER BY id) AS previous_end
     FROM catalog
     WHERE service_key = :service AND {_IN_PERIOD} AND :node IN ('', +node_key) AND :service_id IN ('', +service_id_key)
@@ -44,8 +51,10 @@ WITH registrations AS MATERIALIZED (
     WHERE +action = 'deleted' AND service_id_key IN (SELECT service_id_key FROM registrations)
         AND +node_key IN (SELECT node_key FROM registrations)
 ), problems AS (
-    SELECT node, service, service_id, {CHECK_STATE} AS state, time, ended FROM checks
-    WHERE service_key IN names AND {_IN_PERIOD} AND state IS NOT NULL
+    SELECT node, service, service_id,
+        iif({CHECK_STATE} = 'critical' AND {_IS_START}, 'starting', {CHECK_STATE}) AS state, time, ended
+    FROM checks
+    WHERE service_key IN names AND {_IN_PERIOD} AND {CHECK_STATE} IS NOT NULL
         AND +node_key IN (SELECT node_key FROM registrations)
         AND (+service_id_key = '' OR (+node_key, +service_id_key) IN (SELECT node_key, service_id_key FROM registrations))
     UNION ALL

@@ -5,7 +5,7 @@ import { describeSegment, formatClock, formatDay, formatTime } from "./timeline-
 
 const HEIGHT = 28;
 /** Heights of the bars in pixels, in the order of drawing, so that no other state covers a critical one. */
-const BARS = { passing: 6, absent: HEIGHT, gap: HEIGHT, maintenance: 14, warning: 20, critical: HEIGHT };
+const BARS = { starting: 2, passing: 6, absent: HEIGHT, gap: HEIGHT, maintenance: 14, warning: 20, critical: HEIGHT };
 const MIN_BAR_WIDTH = 3;
 const LABEL_WIDTH = 110;
 const TICK_DISTANCE = 64;

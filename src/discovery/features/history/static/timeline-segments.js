@@ -4,7 +4,7 @@ import { PROBLEMS } from "../../ui/static/core/health.js";
 export const SECOND = 1_000_000;
 
 /**
- * Part of a timeline. `state` is that of a check, or `absent` without an instance, or `gap` if it is unknown.
+ * Part of a timeline. `state` is that of a check, `starting` before the first result, `absent` without an instance, or `gap`.
  * @typedef {object} Segment
  * @property {number} start
  * @property {number} end
@@ -75,6 +75,7 @@ const PRECEDENCE = [
   ["warning", "warning"],
   ["partly maintenance", "maintenance"],
   ["partly deregistered", "absent"],
+  ["starting", "starting"],
   ["registered", "passing"],
 ];
 
@@ -88,10 +89,12 @@ function evaluateInstance(countOpen) {
   return { state, isCombined: countOpen(name) === countOpen(`combined ${name}`) };
 }
 
+const REGISTERED_STATES = [...PROBLEMS, "passing", "starting"];
+
 function evaluateService(countOpen) {
-  const total = [...PROBLEMS, "passing"].reduce((sum, state) => sum + countOpen(state), 0);
+  const total = REGISTERED_STATES.reduce((sum, state) => sum + countOpen(state), 0);
   const isKnown = !countOpen("gap") || countOpen("recorded");
-  const state = isKnown ? ([...PROBLEMS, "passing"].find(countOpen) ?? "absent") : "gap";
+  const state = isKnown ? (REGISTERED_STATES.find(countOpen) ?? "absent") : "gap";
   const possible = countOpen(state);
   const certain = possible - countOpen(`combined ${state}`);
   return {

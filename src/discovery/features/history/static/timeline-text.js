@@ -23,6 +23,7 @@ function formatLength(length) {
   return count(Math.floor(length / SECOND / seconds), unit);
 }
 
+const hasInstance = ({ state, total }) => state !== "gap" && total > 0;
 const lengthOf = ({ start, end }) => end - start;
 const sum = (values) => values.reduce((total, value) => total + value, 0);
 const countTimes = (times) => ["once", "twice"][times - 1] ?? `${number(times)} times`;
@@ -76,7 +77,7 @@ function describeState(state, timeline) {
 function describeProblems(timeline) {
   const { episodes, isLive } = timeline;
   const worst = PROBLEMS.find((state) => episodes.some((episode) => episode.state === state));
-  if (!worst) return episodes.some(({ state }) => state === "passing") ? "No problem was recorded." : "No instance was recorded.";
+  if (!worst) return episodes.some(hasInstance) ? "No problem was recorded." : "No instance was recorded.";
   const present = episodes.at(-1);
   const isOther = isLive && isProblem(present) && present.state !== worst;
   return `${isOther ? `${describeState(present.state, timeline)} ` : ""}${describeState(worst, timeline)}`;
@@ -85,7 +86,7 @@ function describeProblems(timeline) {
 function describeLimits({ episodes, gaps: [{ end: start }], from }) {
   const gaps = episodes.filter(({ state }) => state === "gap");
   const missing = sum(gaps.map((gap) => Math.max(0, gap.end - Math.max(gap.start, start))));
-  const lastRegistered = episodes.at(-1).state === "absent" && episodes.findLast(({ state, total }) => state !== "gap" && total);
+  const lastRegistered = episodes.at(-1).state === "absent" && episodes.findLast(hasInstance);
   return [
     lastRegistered && `Registered until ${formatTime(lastRegistered.end)}.`,
     start > from && `Nothing is recorded before ${formatTime(start)}.`,
