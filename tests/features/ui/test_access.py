@@ -1,5 +1,6 @@
 """Login, missing permissions, and the page Access."""
 
+import re
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 
@@ -211,3 +212,23 @@ def test_long_policy_is_not_cut_on_phone(tab: Tab, protected: Agent) -> None:
     tab.open(protected, f"dc1/acls/policies/{policy['ID']}")
     tab.expect_text("# comment")
     assert tab.page.locator(".side > div").evaluate("element => element.scrollHeight <= element.clientHeight + 1")
+
+
+def test_token_list_shows_expiry_and_each_id_once(tab: Tab, protected: Agent) -> None:
+    token = protected.http("PUT", f"/v1/acl/token?token={_ROOT}", {"ExpirationTTL": "1h"})
+    tab.open(protected, "dc1/acls/tokens")
+    log_in(tab, _ROOT)
+    row = tab.page.get_by_role("listitem").filter(has_text=token["AccessorID"])
+    expect(row).to_contain_text(re.compile(r"expires \d+ \w+ \d{4}"))
+    assert row.inner_text().count(token["AccessorID"]) == 1
+
+
+@pytest.mark.parametrize("is_management", [True, False])
+def test_empty_list_names_a_rule_only_if_the_token_lacks_it(tab: Tab, protected: Agent, is_management: bool) -> None:
+    tab.open(protected, "dc1/intentions")
+    with tab.page.expect_response(
+        lambda response: '"intention","Segment":"","Access":"read"' in (response.request.post_data or "")
+    ):
+        log_in(tab, _ROOT if is_management else create_token(protected, "nodes", 'node_prefix "" { policy = "read" }'))
+    expect(tab.page.locator(".empty pre")).to_be_visible()
+    expect(tab.page.get_by_text("The token shows only what")).to_have_count(0 if is_management else 1)

@@ -4,6 +4,7 @@ import { clockTime, duration, number } from "../core/format.js";
 import { STATES } from "../core/health.js";
 import { agent, classes, html, Store, useEffect, useLayoutEffect, useRef, useState, useStore } from "../core/html.js";
 import { isIdle, navigate, route, setParams, useKeys } from "../core/router.js";
+import { rule, useMissingRule } from "./actions.js";
 import { Code, loadDialog } from "./dialog.js";
 
 const OUTLINES = { critical: "M0 0h11v11H0z", warning: "M5.5 .5 11.5 11H-.5z", maintenance: "M0 0h4v11H0zM7 0h4v11H7z" };
@@ -144,9 +145,14 @@ export function Lazy({ feature, module, props, isPart, isQuiet }) {
     <//>`;
 }
 
-/** Advice for a list without items. `needs` is the rule without which the list is always empty. */
+/**
+ * Advice for a list without items. `needs` is the rule without which the list is always empty, such as `key:read`.
+ * Without `text`, the caller knows that something is hidden.
+ */
 export function Empty({ text, command, needs }) {
-  const mayHide = needs && agent.hasAcls;
+  const canAsk = Boolean(text && needs && token.value && agent.canWrite);
+  const missing = useMissingRule(canAsk ? [rule(needs.split(":")[0], "", "read")] : []);
+  const mayHide = needs && agent.hasAcls && (!canAsk || Boolean(missing));
   const subject = token.value ? "The token shows" : "Without a token, you see";
   // Without a token, an empty list says nothing about what exists.
   const advice = !(mayHide && !token.value) && html`<p>${text}</p>${command && html`<${Code} text=${command} />`}`;

@@ -11,9 +11,9 @@ import { link } from "../core/router.js";
 import { editObject } from "../forms/access.js";
 
 const KINDS = { tokens: "token", policies: "policy", roles: "role" };
-/** @type {Intl.DateTimeFormatOptions} */
-const EXPIRY_FORMAT = { dateStyle: "medium", timeStyle: "long" };
 const TABS = Object.keys(KINDS).map((id) => ({ id, label: capitalize(id) }));
+
+const formatExpiry = (time, timeStyle) => new Date(time).toLocaleString("en-GB", { dateStyle: "medium", timeStyle });
 
 function toRow(object) {
   const key = object.AccessorID ?? object.ID;
@@ -21,6 +21,7 @@ function toRow(object) {
   return {
     key,
     name: object.Name || object.Description || key,
+    expiry: object.ExpirationTime && formatExpiry(object.ExpirationTime, "short"),
     remark: grants.join(", ") || (object.Name ? object.Description : ""),
     object,
   };
@@ -33,7 +34,7 @@ const listFacts = (object) => [
   ...listGrants(object).map(({ label, texts }) => [label, texts.length > 0 && texts.map((text) => html`<div>${text}</div>`)]),
   ["Auth method", object.AuthMethod],
   ["Datacenters", object.Local ? "Only this one" : object.Datacenters?.join(", ")],
-  ["Expires", object.ExpirationTime && new Date(object.ExpirationTime).toLocaleString("en-GB", EXPIRY_FORMAT)],
+  ["Expires", object.ExpirationTime && formatExpiry(object.ExpirationTime, "long")],
   ["Rules", object.Rules && html`<pre>${object.Rules}</pre>`],
 ];
 
@@ -59,10 +60,18 @@ function AccessView({ tab, id, rows, filter }) {
   const side = opened
     ? html`<${Details} kind=${kind} row=${opened} />`
     : html`<p class="quiet">Open a ${kind} to see it here.</p>`;
-  const renderRow = ({ key, name, remark }) => html`
+  const hasExpiry = rows.some((row) => row.expiry);
+  const headings = {
+    name: capitalize(kind),
+    grants: kind === "policy" ? "Description" : "Permissions",
+    ...(hasExpiry && { expiry: "Expires" }),
+    id: "ID",
+  };
+  const renderRow = ({ key, name, remark, expiry }) => html`
     <a class="name cut" href=${link("acls", tab, key) + location.search} aria-current=${key === id && "page"}>${name}</a>
     <span class="cut quiet">${remark}</span>
-    <code class="cut quiet">${key}</code>`;
+    ${hasExpiry && html`<span class="cut quiet">${expiry && html`<span class="hidden">expires </span>${expiry}`}</span>`}
+    <code class="cut quiet">${name !== key && key}</code>`;
   return html`
     <${Headline} title="Access" text="This datacenter has ${count(rows.length, kind, tab)}."
       actions=${html`<${Actions} actions=${[create]} needs=${[rule("acl")]} />`}>
@@ -72,8 +81,7 @@ function AccessView({ tab, id, rows, filter }) {
       <${Tabs} tabs=${TABS} current=${tab} href=${(other) => link("acls", other)}>
         <${FilterInput} label="Filter by name or policy" />
       <//>
-      <${List} items=${items} label=${tab} kind="plain" view=${filter} renderRow=${renderRow}
-        headings=${{ name: capitalize(kind), grants: kind === "policy" ? "Description" : "Permissions", id: "ID" }}>
+      <${List} items=${items} label=${tab} kind="plain" view=${filter} renderRow=${renderRow} headings=${headings}>
         <${Empty} text="There are no ${tab} to show." />
       <//>
     <//>`;

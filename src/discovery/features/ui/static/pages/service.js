@@ -95,9 +95,10 @@ function ClientFacts({ name, instances }) {
   const remote = route.value.datacenter === agent.datacenter ? "" : route.value.datacenter;
   const addresses = count(unique(served.map((instance) => instance.host)).length, "address", "addresses");
   const ports = listNames(unique(served.map(({ service }) => service.Port).filter(Boolean)));
-  const weights = instances.map(
-    ({ service: { Weights } }) => `${Weights?.Passing ?? 1} (${Weights?.Warning ?? 1} with a warning)`,
-  );
+  const weights = instances.map(({ service: { Weights } }) => {
+    const [passing, warning] = [Weights?.Passing ?? 1, Weights?.Warning ?? 1];
+    return passing === warning ? `${passing}` : `${passing} (changes to ${warning} if a check warns)`;
+  });
   const facts = [
     [
       "DNS",
