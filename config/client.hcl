@@ -38,7 +38,7 @@ telemetry {
 # Allow script checks, but only if they are defined in the files of this folder.
 enable_local_script_checks = true
 
-# Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, run:  discovery leave
+# Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, see "init -retire".
 leave_on_terminate = false
 
 dns_config {

@@ -117,7 +117,7 @@ class Comparison:
     def compare_servers(self, client: Client, hosts: Sequence[str]) -> None:
         """Report the servers of the cluster that are not in `hosts`, and the `hosts` that are not servers of the cluster."""
         reply = client.with_token(self.tokens["management"]).get("/v1/operator/raft/configuration", {"stale": True}).json()
-        names = {host: {host.partition(".")[0], *_resolve(host)} if not is_ip(host) else {host} for host in hosts}
+        names = {host: list_server_names(host) for host in hosts}
         found = set[str]()
         for server in reply["Servers"]:
             address = server["Address"].rpartition(":")[0].strip("[]")
@@ -149,6 +149,11 @@ def _advise_on_rights(name: str) -> str:
     policy, _, rules = INITIAL_POLICIES[name]
     line = " ".join(line for line in rules.splitlines() if not line.startswith("#"))
     return f"It needs this policy:\n{program_name()} acl policy update -name={policy} -rules='{line}'"
+
+
+def list_server_names(host: str) -> set[str]:
+    """Return the addresses and the node name by which the cluster may know the server of a folder."""
+    return {host} if is_ip(host) else {host.partition(".")[0], *_resolve(host)}
 
 
 def _resolve(host: str) -> Iterator[str]:

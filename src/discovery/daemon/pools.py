@@ -146,7 +146,8 @@ def _log_duplicate_id(member: Member, *, other_name: str, other_address: str) ->
     values = {"id": member.tags.get("id"), "node": member.name, "address": address, "other_node": other_name}
     if address == other_address:
         _limited_log.warning(
-            'agent was renamed, and cannot join while its former name is a member; run "force-leave -prune" with the former name',
+            "agent was renamed, and joins when gossip has given up its former name, usually within a minute; "
+            'then remove that name with "force-leave -prune"',
             **values,
         )
     else:

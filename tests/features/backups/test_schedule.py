@@ -84,7 +84,9 @@ def test_only_an_explicit_setting_lowers_the_number_of_backups(tmp_path: Path, r
         agent.flags = (*flags, configure(tmp_path, f'interval = "1s" {setting}'))
         agent.start()
         try:
-            until(lambda: len(set(tmp_path.glob("*.snap")) - before) >= 2, "a backup after the one that was followed by deletions")
+            until(
+                lambda: len(set(tmp_path.glob("*.snap")) - before) >= 2, "a backup after the one that was followed by deletions"
+            )
         finally:
             agent.kill()
         return sum(path.exists() for path in old)

@@ -73,6 +73,7 @@ from discovery.cli.recommended import (
     format_site,
     read_monitoring_files,
 )
+from discovery.cli.retirement import Datacenter, Retirement
 from discovery.cli.token_replacement import replace_tokens
 from discovery.cli.values import read_file
 from discovery.tasks import runtime
@@ -188,6 +189,8 @@ def _init(args: Arguments) -> None:
         _create_all_tokens(args, _require_record(args, former, "create-tokens"))
     elif args.texts("replace-token"):
         _replace_tokens(args, _require_record(args, former, "replace-token"))
+    elif "retire" in args.explicit:
+        _retire(args, _require_record(args, former, "retire", "dc"))
     else:
         _write_datacenter(args, former)
 
@@ -353,13 +356,14 @@ def _create_new_tokens(tokens: Sequence[HostToken], record: _Record | None) -> t
     return False, [f"==> These tokens do NOT exist yet, because {reason}:", "", *names, "", *steps]
 
 
-def _require_record(args: Arguments, record: _Record | None, flag: str) -> _Record:
+def _require_record(args: Arguments, record: _Record | None, flag: str, *allowed: str) -> _Record:
     """Return the record of the earlier runs, for a `flag` that applies to the whole directory.
 
     Raise `UsageError` if hosts or other options are given too, and `CommandError` if there is no record.
     """
-    if args.positional or set(args.explicit) - {flag, "format"}:
-        raise UsageError(f"-{flag} applies to all folders of this directory. Leave out the hosts and the other options")
+    if args.positional or set(args.explicit) - {flag, "format", *allowed}:
+        scope = "takes one machine" if flag == "retire" else "applies to all folders of this directory"
+        raise UsageError(f"-{flag} {scope}. Leave out the hosts and the other options")
     if record is None:
         raise CommandError(f"{RECORD_FILE} is missing. Run the command in the directory of `{program_name()} init`.")
     return record
@@ -381,6 +385,28 @@ def _replace_tokens(args: Arguments, record: _Record) -> None:
         lines += [f"      . {_OPERATOR + record.get_suffix(primary)}/env.sh"]
         lines += [f"      {program_name()} acl token delete -id={accessor}" for accessor in accessors]
     print_result(args, "\n".join(lines), {"Replaced": list(map(str, files)), "OldAccessors": accessors})
+
+
+def _retire(args: Arguments, record: _Record) -> None:
+    if len(args.texts("retire")) > 1:
+        raise UsageError("-retire takes one machine. Run the command once for each")
+    name, datacenters = args.texts("retire")[0].rstrip("/"), _find_datacenters(record)
+    chosen = args.text("dc") if "dc" in args.explicit else ""
+    folders = [folder for folder, datacenter in datacenters.items() if chosen in ("", datacenter)]
+    if name not in folders:
+        owners = [folder for folder in folders if read_setting(Path(folder, "secrets.hcl"), "node_name") == name.lower()]
+        if len(owners) > 1 and name:
+            raise CommandError(f"Several datacenters have a node {name}. Add -dc.")
+        name = owners[0] if owners and name else name
+    if not name or name in {SHARED_CLIENT + record.get_suffix(each) for each in datacenters.values()}:
+        raise CommandError("-retire needs the folder of one machine, or the node name of a machine that shares a folder")
+    datacenter = datacenters[name] if name in folders else chosen or record.get_primary()
+    servers = [host for host in list_hosts("server") if datacenters[host] == datacenter]
+    target = Datacenter(datacenter, _OPERATOR + record.get_suffix(datacenter), servers, record.tokens["management"])
+    retirement = Retirement(name, target, has_folder=name in folders)
+    with error_context("The retirement is not complete. Repeat the command when this is corrected"):
+        retirement.run()
+    print_result(args, retirement.describe(), {"Removed": retirement.removed, "SavedFolder": retirement.saved_folder})
 
 
 def _create_all_tokens(args: Arguments, record: _Record) -> None:
@@ -808,6 +834,7 @@ INIT: Final = Action(
             "Token to replace in the running cluster and in all files: management, agent, dns, metrics, or the folder of an "
             "agent for its own tokens. May be repeated.",
         ),
+        Flag("retire", FlagType.LIST, "Machine whose tokens, member, node and folder are removed: its folder or its node name."),
     ),
     "Each HOST is the IP address or DNS name of a server. The command writes folders to the current directory: one for each "
     "server, and one each for client agents, for you and for Prometheus. Run it again with more hosts to add them, or "

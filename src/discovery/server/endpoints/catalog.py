@@ -34,6 +34,7 @@ from discovery.model.records import (
     misuses_reserved_id,
 )
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
+from discovery.model.retired_nodes import name_retirement_policy
 from discovery.model.service_rules import GATEWAYS, find_default_port, find_mesh_mistakes, validate_mesh_service
 from discovery.model.support import find_service_gaps, refuse_added_protections
 from discovery.model.virtual_ips import without_virtual_ips
@@ -314,6 +315,8 @@ async def _correct_author(server: ServerContext, request: r.RegisterRequest | r.
 
 def _validate_register(store: StateStore, request: r.RegisterRequest, *, is_synced: bool = False) -> c.Register:
     """Return the command for a registration, with the defaults of its service and checks. Raises `InvalidRequest`."""
+    if request.id and (policy := store.acl.find_policy(name_retirement_policy(request.id))) is not None:
+        raise InvalidRequest(f"This node was retired. Stop its agent, or delete the ACL policy {policy.name} to admit it again.")
     if not request.node:
         raise InvalidRequest("Must provide node")
     if not request.address and not request.skip_node_update:

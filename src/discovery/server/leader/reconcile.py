@@ -15,6 +15,7 @@
 - A server that returns as a client, with its ID or its name, loses both.
 - A failed server that is removed from the Raft configuration loses only the service. Its node remains like that of a failed
   client, because programs there may still run, and rely on sessions with a TTL.
+- A member that was retired (`model/retired_nodes.py`) is not registered.
 - External nodes remain unchanged. `node_claims` decides which other nodes a member may change.
 
 Gossip may be wrong or forged. A server that still replies in Raft is never removed from the Raft configuration or the catalog,
@@ -46,6 +47,7 @@ from discovery.model.records import (
     Node,
     NodeService,
 )
+from discovery.model.retired_nodes import name_retirement_policy
 from discovery.model.server_members import (
     ALIVE,
     CAPABILITIES_TAG,
@@ -335,6 +337,14 @@ class Reconciler:
     # --- Catalog ---
 
     async def _register_alive(self, member: Member) -> None:
+        if (policy := self._store.acl.find_policy(name_retirement_policy(id_of(member)))) is not None:
+            self._limited_log.warning(
+                "member was retired, and is not registered; stop its agent, or delete the ACL policy to admit it again",
+                member=member.name,
+                address=member.address,
+                policy=policy.name,
+            )
+            return
         original = self._find_original(member)
         if original is not None:
             self._limited_log.error(
