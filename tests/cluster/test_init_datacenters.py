@@ -93,7 +93,8 @@ def test_later_run_follows_the_cluster_or_names_the_difference(tmp_path: Path, s
     ):
         accessor = call(server, "GET", "acl/token/self", token=secret)[1]["AccessorID"]
         assert call(server, "DELETE", f"acl/token/{accessor}", token=management)[0] == 200
-    result = init(tmp_path, "-overwrite", first, spare)
+    # The fixture has changed the paths in server.hcl.
+    result = init(tmp_path, "-overwrite", "-discard-edits", first, spare)
     assert result["NotCompared"] == []
     expected = ("token management", "token dns", "Prometheus gets 403", "Agent of node", "gossip key", f"{spare} is not a server")
     for text, difference in zip(expected, result["ClusterDifferences"], strict=True):

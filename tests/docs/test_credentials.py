@@ -92,6 +92,20 @@ RESULTS = {
 """Commands that check the result of a section, by its heading."""
 OUTAGE = """kill -STOP $shop_pid; wait_for_shop '"critical"'; kill -CONT $shop_pid; wait_for_shop '"passing"'"""
 """The agent can report these changes only if the application has registered again with its new token."""
+EDITS = r"""
+for host in $servers; do
+  sed -i '/^#\(history\|performance\)/s/#//' $host/site.hcl
+  configure $host
+  ssh root@$host 'echo "node_meta { edited = \"here\" }" >>/etc/discovery/site.hcl'
+done
+"""
+"""Edits in the operator's file, in the working folder and on the machines."""
+EDITS_IN_EFFECT = """
+for host in $servers; do
+  https operator $host agent/self -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" | jq -e '.Meta.edited == "here"'
+  ssh root@$host grep ^history /etc/discovery/site.hcl
+done
+"""
 SLOW_MACHINES = """
 for host in $servers; do ssh root@$host 'echo "performance { raft_multiplier = 5 }" >/etc/discovery/slow.hcl'; done
 """
@@ -104,8 +118,8 @@ def test_each_credential_is_replaced_while_an_application_works(tmp_path: Path) 
     del sections[RECOVERY_SECTION]
     assert RESULTS.keys() <= sections.keys()
     start = read_sections(CLUSTER_PAGE)["Secure and start"]
-    steps = [f"repository={shlex.quote(str(ROOT))}", SERVERS, SLOW_MACHINES, start, APPLICATION, HELPERS]
+    steps = [f"repository={shlex.quote(str(ROOT))}", SERVERS, SLOW_MACHINES, start, EDITS, APPLICATION, HELPERS]
     steps += [f"{commands}expect_progress\n{RESULTS.get(heading, '')}" for heading, commands in sections.items()]
     with network(5) as hosts:
-        commands = add_programs_to_path("\n".join([*steps, OUTAGE]))
+        commands = add_programs_to_path("\n".join([*steps, EDITS_IN_EFFECT, OUTAGE]))
         run_commands(prepare_machines(tmp_path / "machines", hosts) + commands, tmp_path, timeout_seconds=800)

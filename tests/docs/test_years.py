@@ -277,7 +277,7 @@ def provide_program_with_offset(work: Path) -> None:
 def test_cluster_passes_all_deadlines_of_twelve_years(tmp_path: Path) -> None:
     provide_program_with_offset(tmp_path / "work")
     start = read_sections(CLUSTER_PAGE)["Secure and start"]
-    few_backups = "sed -i '/retain/s/.*/backup { retain = 5 }/' */site.hcl"
+    few_backups = "for host in $servers; do echo 'backup { retain = 5 }' >>$host/site.hcl; done"
     start = start.replace("init $servers", f"init -history-prefix=config/ $servers; {few_backups}")
     steps = [SERVERS, SLOW_MACHINES, HELPERS, SET_UP, start, read_procedures(), APPLICATION]
     steps += [FIRST_MONTHS, YEARS, BACKUPS, OUTAGES]

@@ -10,7 +10,6 @@ had. A comparison with the new content alone would not work, because that differ
 import difflib
 import hashlib
 import itertools
-import json
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -44,6 +43,15 @@ _ADVICE: Final = {
 }
 
 
+class _Checksums(msgspec.Struct, frozen=True):
+    """Content of `checksums.json`."""
+
+    files: dict[str, str] = {}
+    """Result of `compute_checksum` for each file of `init`, by its path."""
+    replaced: list[str] = []
+    """`SHA256 PATH` for each version of a file that `init` has replaced. `copy.sh` recognizes unedited copies by it."""
+
+
 def list_settings(data: bytes) -> list[str]:
     """Return the lines of a file without comment lines, empty lines and indentation."""
     lines = (line.strip() for line in data.decode(errors="replace").split("\n"))
@@ -55,25 +63,32 @@ def compute_checksum(data: bytes) -> str:
     return hashlib.sha256("\n".join(list_settings(data)).encode()).hexdigest()
 
 
-def read_checksums() -> dict[str, str]:
-    """Return the recorded checksum of each file by its path. Raises `CommandError`."""
+def _read() -> _Checksums:
     if not Path(CHECKSUM_FILE).exists():
-        return {}
+        return _Checksums()
     try:
-        return msgspec.json.decode(read_file(CHECKSUM_FILE, "Error reading the checksums"), type=dict[str, str])
+        return msgspec.json.decode(read_file(CHECKSUM_FILE, "Error reading the checksums"), type=_Checksums)
     except msgspec.DecodeError as error:
         raise CommandError(f"{CHECKSUM_FILE} is damaged: {error}. Restore it from your copy, or delete it.") from None
 
 
-def record_checksums(files: Files) -> None:
-    """Record that `init` has written `files`, and forget the files that no longer exist. Raises `CommandError`."""
-    former = read_checksums()
-    checksums = {name: checksum for name, checksum in former.items() if Path(name).exists()}
+def read_checksums() -> dict[str, str]:
+    """Return the recorded checksum of each file by its path. Raises `CommandError`."""
+    return _read().files
+
+
+def record_checksums(files: Files, outgoing: Iterable[Path] = ()) -> None:
+    """Record that `init` has written `files`, and that it is about to replace `outgoing`. Raises `CommandError`."""
+    former = _read()
+    checksums = {name: checksum for name, checksum in former.files.items() if Path(name).exists()}
     checksums |= {str(path): compute_checksum(data) for path, data in files.items()}
-    data = json.dumps(checksums, indent=2, sort_keys=True).encode() + b"\n"
+    versions = (f"{hashlib.sha256(read_file(str(path), 'Error comparing')).hexdigest()} {path}" for path in outgoing)
+    replaced = [line for line in dict.fromkeys([*former.replaced, *versions]) if Path(line.partition(" ")[2]).exists()]
+    current = _Checksums(checksums, replaced)
+    data = msgspec.json.format(msgspec.json.encode(current)) + b"\n"
     if not Path(CHECKSUM_FILE).exists():
         write_new_files({Path(CHECKSUM_FILE): data})
-    elif checksums != former:
+    elif current != former:
         replace_file(Path(CHECKSUM_FILE), data)
 
 

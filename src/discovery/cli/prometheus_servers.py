@@ -46,6 +46,6 @@ def replace_servers(text: str, old: Sequence[str], new: Sequence[str]) -> str:
 def describe_remaining_steps(text: str, old: Sequence[str], new: Sequence[str]) -> list[str]:
     """Return what the operator must change by hand in a result of `replace_servers`, because a list has another layout."""
     counts = {address: len(re.findall(rf"(?<![\w.-]){re.escape(address)}\b", text)) for address in (*old, *new)}
-    usual = min((counts[address] for address in old), default=0) or min((counts[one] for one in old if one in new), default=0)
+    usual = min((counts[one] for one in old if one in new), default=0)
     steps = [f"remove {address}" for address in old if address not in new and counts[address]]
     return steps + [f"add {address}" for address in new if counts[address] < max(1, usual)]

@@ -126,7 +126,7 @@ dns_config {
 _SITE: Final = """\
 # This file is yours: "discovery init" creates it once, and keeps your settings.
 # The agent reads it after {role}.hcl and secrets.hcl. A value here replaces theirs, and a list is added to theirs.
-# To use a suggestion, remove the "#" before it, and restart the agent.
+# To use a suggestion, remove the "#" before it, and restart the agent. Write each block, such as backup, only once.
 
 # Address for other agents, if the machine has several private addresses.
 #bind_addr = "{{{{ GetInterfaceIP `eth0` }}}}"
@@ -135,9 +135,6 @@ _SITE_BY_ROLE: Final = {
     "server": """
 # Command that copies each backup elsewhere, so that it remains if all machines are lost.
 #backup { args = ["sh", "-c", "scp $DISCOVERY_BACKUP_FILE backups.example.com:"] }
-
-# Number of hourly backups to keep.
-#backup { retain = 168 }
 
 # Prefixes of the keys whose earlier values are recorded, for "discovery kv rollback".
 #history { kv_prefixes = ["config/"] }

@@ -73,6 +73,7 @@ def _rewrite_files(secrets: Mapping[str, str]) -> list[Path]:
             changed[path] = data
             if checksums.get(str(path)) == compute_checksum(former):
                 unedited[path] = data
+    record_checksums({}, changed)
     for path, data in changed.items():
         replace_file(path, data)
     record_checksums(unedited)

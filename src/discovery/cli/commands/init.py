@@ -47,6 +47,7 @@ from discovery.cli.cluster_files import (
     write_new_files,
 )
 from discovery.cli.cluster_tokens import HostToken, create_missing, create_operator_client, read_token
+from discovery.cli.copy_script import COPY_SCRIPT
 from discovery.cli.endpoint import SERVERS_VARIABLE
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
@@ -197,6 +198,8 @@ def _init(args: Arguments) -> None:
 
 def _write_datacenter(args: Arguments, former: _Record | None) -> None:
     """Write the folders of one datacenter, create the tokens of its new folders, and print the result."""
+    if args.flag("discard-edits") and not args.flag("overwrite"):
+        raise UsageError("-discard-edits has no effect without -overwrite. Add that option")
     datacenters = _find_datacenters(former)
     cluster, clients = _parse_arguments(args, former, datacenters)
     _check_directory(cluster, list(clients))
@@ -219,6 +222,9 @@ def _write_datacenter(args: Arguments, former: _Record | None) -> None:
     if former:
         report += _describe_comparison(comparison)
     print_result(args, _describe(cluster, changes, report), result)
+    recorded = former.history_prefixes.get(cluster.datacenter, ()) if former else ()
+    if dropped := [prefix or "/" for prefix in recorded if prefix not in cluster.history_prefixes]:
+        changes.steps.append(f"-history-prefix replaces the earlier list. To go on recording {' '.join(dropped)}, name it too.")
     if args.flag("promote"):
         changes.steps.append(
             f"{cluster.datacenter} keeps the tokens, policies and intentions that it has last copied. After the promotion,"
@@ -601,6 +607,7 @@ def _format_settings(cluster: Cluster, clients: Mapping[str, str], record: _Reco
         files |= _format_agent_file(cluster, host, role)
         files |= {Path(host, "resolver", name): text.encode() for name, text in format_resolver_files(cluster).items()}
     files[Path(_OPERATOR + cluster.suffix, "env.sh")] = (_format_environment(cluster) + _SITE_SCRIPT).encode()
+    files[Path(_OPERATOR + cluster.suffix, "copy.sh")] = COPY_SCRIPT.encode()
     for name, data in read_monitoring_files().items():
         notice = f"{NOTICE} Your rules belong in site-alerts.yml.\n" if name.endswith(".yml") else ""
         files[Path(_PROMETHEUS + cluster.suffix, name)] = notice.encode() + data
@@ -665,7 +672,7 @@ def _write_files(
     write_new_files(new)
     if overwrites and edits:
         steps.append(f"The edited files were saved: {' '.join(map(str, save_copies(edits)))}")
-    record_checksums(unedited | {path: data for path, data in new.items() if path in settings})
+    record_checksums(unedited | {path: data for path, data in new.items() if path in settings}, replaced)
     for path, data in ((stored if former else {}) | replaced).items():
         replace_file(path, data)
     record_checksums({path: data for path, data in replaced.items() if path in settings})
@@ -732,7 +739,8 @@ def _reproduce_secrets(former: _Record) -> Files:
     files: Files = {}
     for role in ("server", "client"):
         for host in list_hosts(role):
-            node = read_setting(Path(host, "secrets.hcl"), "node_name") if role == "client" else ""
+            is_named = role == "client" and host.partition("_")[0] != SHARED_CLIENT
+            node = read_setting(Path(host, "secrets.hcl"), "node_name") if is_named else ""
             files |= _format_secret_file(host, role, node, former)
     for datacenter in set(_find_datacenters(former).values()):
         files |= _format_token_files(former, former.get_suffix(datacenter))
@@ -788,12 +796,14 @@ def _describe(cluster: Cluster, changes: _Changes, report: Sequence[str]) -> str
     if changed:
         width = max(map(len, changed)) + 1
         lines += [f"      {f'{one}/':<{width}}  ->  {targets.get(one, f'{one}, {cluster.config_dir}')}" for one in changed] + [""]
+        script = f"sh {_OPERATOR}{cluster.suffix}/copy.sh FOLDER root@HOST DIRECTORY"
+        lines += [f"    This command keeps the edits that were made on a machine:  {script}", ""]
     if changes.kept:
         lines += ["==> These files differ from what the command would write. To replace them, add -overwrite:", ""]
         lines += [f"      {path}" for path in changes.kept] + [""]
     is_writable = Path(cluster.backup_dir).is_relative_to(Path(_DEFAULTS.backup_dir).parent)
     # The steps would hide the report. But they have the line for the unit, which a changed -backup-dir may need.
-    if is_writable and all(path.name == SITE_FILE for path in changes.created):
+    if is_writable and all(path.name in (SITE_FILE, "copy.sh") for path in changes.created):
         return "\n".join([*lines, *report]).rstrip()
     steps = _NEXT_STEPS.format(
         program=program_name(),
