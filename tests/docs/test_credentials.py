@@ -106,6 +106,30 @@ for host in $servers; do
   ssh root@$host grep ^history /etc/discovery/site.hcl
 done
 """
+LEAK_SECTION = "After a leak"
+THEFT = r"""
+clients=10.77.0.5
+discovery init -client=app1=$clients $servers
+install_agent $clients
+configure $clients
+ssh root@$clients systemctl start discovery
+until discovery catalog nodes | grep app1; do sleep 1; done
+discovery acl policy create -name=shop -rules='key_prefix "shop/" { policy = "write" } session_prefix "" { policy = "write" }'
+discovery acl token create -service-identity=shop -policy-name=shop -format=json | jq -r .SecretID >leaked.token
+steal() { ssh root@$clients curl -fsSX PUT -H "'X-Consul-Token: $(<leaked.token)'" "localhost:8500/v1/$1" "${@:2}"; }
+ssh root@$clients discovery services register -token="$(<leaked.token)" -name=shop -id=evil -address=192.0.2.6 -port=80
+steal "kv/shop/leader?acquire=$(steal session/create | jq -r .ID)"
+until discovery history objects -kind=session | grep created; do sleep 1; done
+until discovery history service shop | grep evil; do sleep 1; done
+"""
+REMOVAL = r"""
+discovery history all -accessor="$leaked" | tee report
+grep 'instance evil on app1: created at .*; shop at 192.0.2.6:80' report
+grep 'session .*; on app1, locks shop/leader' report
+eval "$(grep -E '^    (discovery|PUT) ' report | sed 's/^    PUT/request PUT/')"
+discovery history all -accessor="$leaked" | tee report
+grep 'Nothing that the history attributes to the token still exists' report
+"""
 SLOW_MACHINES = """
 for host in $servers; do ssh root@$host 'echo "performance { raft_multiplier = 5 }" >/etc/discovery/slow.hcl'; done
 """
@@ -115,7 +139,7 @@ for host in $servers; do ssh root@$host 'echo "performance { raft_multiplier = 5
 def test_each_credential_is_replaced_while_an_application_works(tmp_path: Path) -> None:
     provide_program(tmp_path / "work")
     sections = read_sections(CREDENTIALS_PAGE)
-    del sections[RECOVERY_SECTION]
+    del sections[RECOVERY_SECTION], sections[LEAK_SECTION]
     assert RESULTS.keys() <= sections.keys()
     start = read_sections(CLUSTER_PAGE)["Secure and start"]
     steps = [f"repository={shlex.quote(str(ROOT))}", SERVERS, SLOW_MACHINES, start, EDITS, APPLICATION, HELPERS]
@@ -123,3 +147,11 @@ def test_each_credential_is_replaced_while_an_application_works(tmp_path: Path) 
     with network(5) as hosts:
         commands = add_programs_to_path("\n".join([*steps, EDITS_IN_EFFECT, OUTAGE]))
         run_commands(prepare_machines(tmp_path / "machines", hosts) + commands, tmp_path, timeout_seconds=800)
+
+
+def test_what_a_leaked_token_has_created_is_listed_and_removed(tmp_path: Path) -> None:
+    provide_program(tmp_path / "work")
+    start = read_sections(CLUSTER_PAGE)["Secure and start"]
+    steps = [SERVERS, SLOW_MACHINES, start, THEFT, read_sections(CREDENTIALS_PAGE)[LEAK_SECTION], REMOVAL]
+    with network(5) as hosts:
+        run_commands(prepare_machines(tmp_path / "machines", hosts) + add_programs_to_path("\n".join(steps)), tmp_path)

@@ -27,7 +27,7 @@ from tests.support.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "d7816d521010669127579ca5cd948899141f840acafd6812fb98de32497ee301"
+BLOCKS = "1a25c265785b24a6ec29d7a16152c31f6edac782a244f131655dd0ef03edd9d3"
 SNAPSHOT = "562cf59e2c76a4b721bb1f2015e2ec4029bb560029bbd6026374e06e3eb262e8"
 SNAPSHOT_AFTER_RESTORE = "8d5736d366aaeba548903c3b1b67292ab083f20b8e78ef5a3e72a6b3a9813abb"
 

@@ -27,7 +27,7 @@ def describe_remains(client: Client) -> str:
         " agent.\nIn acl.tokens.initial_management, it works again after a rollback to 0.3.0. Older backups still contain it,"
         " so their restore revives it."
     )
-    if older := _list_older_servers(client):
+    if older := list_older_servers(client, _OLDER_RELEASES):
         text += (
             "\nWarning: the revocation is not complete, because these servers run Consul or an older release:"
             f" {', '.join(older)}.\nRemove the secret from acl.tokens.initial_management on all servers and restart them. Then"
@@ -72,8 +72,8 @@ def _wait_for_deletion(client: Client, datacenter: str, accessor: str, deadline:
         time.sleep(_POLL_SECONDS)
 
 
-def _list_older_servers(client: Client) -> list[str]:
-    """Return the servers that run Consul or an older release, and so may create a deleted token again.
+def list_older_servers(client: Client, releases: tuple[str, ...]) -> list[str]:
+    """Return the servers that run Consul, or a release that begins with one of `releases`.
 
     Servers of other datacenters are included only if the queried agent is itself a server.
     """
@@ -84,6 +84,6 @@ def _list_older_servers(client: Client) -> list[str]:
         {
             name.removesuffix(f".{tags.get('dc')}")
             for name, tags in servers
-            if tags.get("role") == "consul" and (RELEASE_TAG not in tags or tags[RELEASE_TAG].startswith(_OLDER_RELEASES))
+            if tags.get("role") == "consul" and (RELEASE_TAG not in tags or tags[RELEASE_TAG].startswith(releases))
         }
     )

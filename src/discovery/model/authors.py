@@ -20,6 +20,10 @@ COMMAND_PREFIX: Final = "command:"
 An agent uses it when a command that it received through the servers has turned maintenance mode on or off. The server then
 records the author of that command as the author of the change.
 """
+SESSION_KIND: Final = "session"
+QUERY_KIND: Final = "query"
+UNNAMED_QUERY_KIND: Final = "unnamed-query"
+"""Kinds under which the change feed records sessions and prepared queries."""
 
 
 class Author(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -41,6 +45,16 @@ def build_author(accessor: str, description: str, received_by: str, datacenter: 
     """
     agent = received_by.removesuffix(f".{datacenter}")[:MAX_TEXT_LENGTH]
     return Author(accessor, description[:MAX_TEXT_LENGTH], agent) if accessor or agent else None
+
+
+def shorten_id(secret_id: str) -> str:
+    """Return the first 48 bits of the ID of a session or of a query without a name. They identify it, but give no access."""
+    return secret_id[:13]
+
+
+def name_query(query_id: str, name: str, *, is_template: bool) -> tuple[str, str]:
+    """Return the kind and the name under which the change feed records a prepared query."""
+    return (QUERY_KIND, name) if name or is_template else (UNNAMED_QUERY_KIND, shorten_id(query_id))
 
 
 def name_receiver(node: str, datacenter: str) -> str:

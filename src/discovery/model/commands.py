@@ -78,6 +78,7 @@ class Txn(msgspec.Struct, array_like=True, tag=5, frozen=True):
 
 class PreparedQueryChange(msgspec.Struct, array_like=True, tag=6, frozen=True):
     request: PreparedQueryRequest
+    author: Author | None = None
 
 
 class CoordinateBatch(msgspec.Struct, array_like=True, tag=9, frozen=True):

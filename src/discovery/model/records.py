@@ -48,6 +48,11 @@ def is_reserved(check_id: str) -> bool:
     return folded in _NODE_CHECK_IDS or folded.startswith((SERVICE_MAINTENANCE_PREFIX, LOST_CHECK_PREFIX))
 
 
+def is_maintenance(check_id: str) -> bool:
+    """Return whether a check stands for the maintenance mode of a node or an instance."""
+    return check_id == NODE_MAINTENANCE or check_id.startswith(SERVICE_MAINTENANCE_PREFIX)
+
+
 def misuses_reserved_id(check_id: str, service_id: str) -> bool:
     """Return whether a check uses a reserved ID, such as `serfHealth`, differently than agents do.
 

@@ -25,7 +25,8 @@ of one kind do not displace the rare changes of another:
 - `transitions` has catalog changes with the old and the new row. A check that only changes its output is not included.
 - `health` has the latest status changes of each check, so that neither registrations nor a flapping check displace them.
 - `versions` (`key_versions.py`) has the latest versions of keys with their content.
-- Changes of config entries, intentions and ACL objects (*named objects*) are stored with their names, but without content.
+- Changes of config entries, intentions, ACL objects, sessions and prepared queries (*named objects*) are stored with their names,
+  but without content.
 """
 
 from bisect import bisect_right
@@ -111,11 +112,11 @@ class Transition(msgspec.Struct, frozen=True, gc=False):
     old: _Row
     new: _Row
     author: Author | None = None
-    """Token and agent that made the change. It is set only for changes of checks."""
+    """Token and agent that made the change."""
 
 
 class ObjectChange(msgspec.Struct, frozen=True, gc=False):
-    """Creation, update or deletion of a config entry, an intention or an ACL object. It has the name, but not the content."""
+    """Creation, update or deletion of a named object. It has the name, but not the content."""
 
     index: int
     time: str
@@ -206,7 +207,7 @@ class ChangeFeed:
         self._records.extend(zip(indexes[start:], keys[start:], strict=True))
 
     def add_objects(self, index: int, journal: Sequence[tuple[Any, Any, Any]], author: Author | None) -> Steps[bool]:
-        """Record which config entries, intentions and ACL objects the command at `index` has changed.
+        """Record which named objects the command at `index` has changed.
 
         Return whether the command has written to any table with such objects.
         """
@@ -230,7 +231,7 @@ class ChangeFeed:
         return bool(seen)
 
     def list_objects_after(self, index: int) -> list[ObjectChange] | None:
-        """Return the changes of config entries, intentions and ACL objects after `index`, oldest first.
+        """Return the changes of named objects after `index`, oldest first.
 
         Return None if the feed has already dropped some of these changes.
         """
@@ -269,14 +270,14 @@ class ChangeFeed:
                     node = former_nodes.get(key[0])
                 self._add(ChangeRecord(index, (SERVICE, *key), _service_names(old, new), destination_ids=_destinations(old, new)))
                 if node and (old or new):
-                    self._add_transition(Transition(index, time, node.node, old, new))
+                    self._add_transition(Transition(index, time, node.node, old, new, author))
             elif table is catalog.checks:
                 self._add_check(index, time, key, old, catalog, author)
             elif table is catalog.nodes:
                 node = table.rows.get(key)
                 self._add(ChangeRecord(index, (NODE, key), former_node=old.node if old else ""))
                 if old or node:
-                    self._add_transition(Transition(index, time, (node or old).node, old, node))
+                    self._add_transition(Transition(index, time, (node or old).node, old, node, author))
 
     def _add_check(
         self, index: int, time: str, key: Key, old: HealthCheck | None, catalog: Catalog, author: Author | None

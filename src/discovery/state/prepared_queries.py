@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.model.authors import name_query
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
@@ -13,7 +14,7 @@ from discovery.model.requests import PreparedQueryRequest
 from discovery.state.lookup import error_context
 
 from .lookup import is_uuid, require_uuid
-from .tables import Changes, Index, Steps, Table, Topics
+from .tables import Changes, Index, NamedObject, Steps, Table, Topics
 from .templates import is_template, render, validate_template
 
 QUERIES: Final = ("prepared-queries",)
@@ -31,6 +32,12 @@ def _template_prefix_of(_id: str, query: PreparedQuery) -> list[str]:
     return [fold(query.name)] if is_template(query) else []
 
 
+def _list_objects(query_id: str, query: PreparedQuery) -> list[tuple[NamedObject, object]]:
+    """Name a query for the change feed. A new name is a deletion and a creation, because a token may read only one name."""
+    kind, name = name_query(query_id, query.name, is_template=is_template(query))
+    return [(NamedObject(kind, (query_id, name), name), query)]
+
+
 class PreparedQueries:
     """Prepared queries by id. A query may be bound to one of `sessions`, and is deleted with it."""
 
@@ -39,6 +46,7 @@ class PreparedQueries:
         self._templates_by_prefix = Index(_template_prefix_of)
         self._by_session: Index[str, str, PreparedQuery] = Index(lambda _id, query: [query.session] if query.session else [])
         self.table: Table[str, PreparedQuery] = Table(changes, self._by_name, self._templates_by_prefix, self._by_session)
+        self.table.list_objects = _list_objects
         self._changes = changes
         self._topics = topics
         self._sessions = sessions

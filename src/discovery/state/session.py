@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from discovery.model.authors import SESSION_KIND, shorten_id
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
@@ -18,7 +19,7 @@ from discovery.model.requests import SessionRequest
 
 from .chunks import Chunks, sort_in_chunks
 from .lookup import require_uuid
-from .tables import Changes, Index, Steps, Table, Topics
+from .tables import Changes, Index, NamedObject, Steps, Table, Topics
 
 SESSIONS: Final = ("sessions",)
 
@@ -74,6 +75,7 @@ class SessionTable(Table[str, Session]):
         self.by_check = Index(_checks_of)
         self.with_ttl = Index(_with_ttl)
         super().__init__(changes, self.by_node, self.by_check, self.with_ttl)
+        self.list_objects = lambda key, row: [(NamedObject(SESSION_KIND, key, shorten_id(key)), row)]
 
 
 class Sessions:

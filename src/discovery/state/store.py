@@ -87,8 +87,8 @@ _MAX_COMPRESSED_ROW_BYTES: Final = 128 << 20
 _MAX_CHECKS: Final = 100
 """Maximum number of checks in a registration that is compared with the catalog, which cannot pause."""
 _NO_TOPICS: Final = ()
-_WITHOUT_OBJECTS: Final = frozenset({c.Register, c.RegisterMany, c.Deregister, c.Txn, c.CoordinateBatch, c.SessionChange})
-"""Frequent commands that cannot change config entries, intentions or ACL objects.
+_WITHOUT_OBJECTS: Final = frozenset({c.Register, c.RegisterMany, c.Deregister, c.Txn, c.CoordinateBatch})
+"""Frequent commands that change no named objects, unless they end a session.
 
 After one of these commands, the change feed need not search the journal for changes to such objects.
 """
@@ -274,6 +274,7 @@ class StateStore:
                 else:
                     keys_in_feed = self._add_keys_to_feed(keys_in_feed)
                     changes.begin(self.index)
+                    session_count = len(self.sessions.table.rows)
                     changes.time, changes.author = getattr(command, "time", ""), getattr(command, "author", None)
                     result = (self._handlers.get(type(command)) or self._add_handler(type(command)))(command)
                     if isinstance(result, Generator):
@@ -286,9 +287,8 @@ class StateStore:
                     # A command may raise its own index.
                     self.index = max(self.index, changes.index)
                     yield from feed.add_rows(self.index, changes.time, changes.journal, self.catalog, changes.author)
-                    if type(command) not in _WITHOUT_OBJECTS and (
-                        yield from feed.add_objects(self.index, changes.journal, changes.author)
-                    ):
+                    has_objects = type(command) not in _WITHOUT_OBJECTS or len(self.sessions.table.rows) != session_count
+                    if has_objects and (yield from feed.add_objects(self.index, changes.journal, changes.author)):
                         changes.topics.append(OBJECTS)
                     if len(changes.journal) > LONG_LIST:
                         yield from changes.release_journal()

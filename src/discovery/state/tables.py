@@ -37,7 +37,7 @@ _UNDO_STEP_MASK: Final = 0xFF
 
 
 class NamedObject(NamedTuple):
-    """Identity of a config entry, an intention or an ACL object in the change feed.
+    """Identity of a config entry, an intention, an ACL object, a session or a prepared query in the change feed.
 
     `id` is unique within `kind`. For an intention, `name` is the destination service and `source` is the source service.
     """

@@ -1,6 +1,7 @@
 """Authors of changes, as the recorders of followers and client agents see them."""
 
 import json
+import shlex
 import urllib.request
 from collections.abc import Iterator
 from functools import partial
@@ -10,7 +11,7 @@ from typing import Any, Final
 import pytest
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
-from tests.cli.programs import run_in_process
+from tests.cli.programs import Result, run_in_process
 from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, run_agent, running, until
 from tests.cluster.test_acl_datacenters import MANAGEMENT
 from tests.cluster.test_mesh_datacenters import create_servers
@@ -138,7 +139,7 @@ def test_maintenance_names_who_has_switched_it(cluster: Cluster) -> None:
     forged = {"ReceivedBy": "other", "SwitchedBy": bob.token["SecretID"]}
     node = {"Node": "far", "Address": "10.0.0.1", "Checks": [{"CheckID": "_node_maintenance"}, {"CheckID": "plain"}]}
     ann.send(server, "PUT", "catalog/register", node | forged)
-    expect(recorders, "checks?node=far", ("CheckID",), [("_node_maintenance", ann.at("s1")), ("plain", None)])
+    expect(recorders, "checks?node=far", ("CheckID",), [("_node_maintenance", ann.at("s1")), ("plain", ann.at("s1"))])
     assert read(server, "checks?node=far&maintenance", "CheckID") == [("_node_maintenance", ann.at("s1"))]
     for path in server.data_dir.rglob("history.db*"):
         assert ann.token["SecretID"].encode() not in path.read_bytes()
@@ -180,12 +181,129 @@ def test_objects_have_rows_without_content(cluster: Cluster) -> None:
         assert line.split()[1:4] == [ann.token["AccessorID"], "(ann)", "c1"]
 
 
+def report(agent: Agent, accessor: str, *flags: str, token: str = MANAGEMENT) -> Result:
+    arguments = ("history", "all", f"-accessor={accessor}", f"-token={token}", *flags)
+    return run_in_process(*arguments, address=f"{agent.address}:{HTTP_PORT}")
+
+
+def list_remaining(agent: Agent, accessor: str) -> dict[str, dict[str, str]]:
+    return {each["Item"]: each for each in json.loads(report(agent, accessor, "-format=json").out)["Remaining"]}
+
+
+def test_leaked_token_is_traced_after_its_deletion_and_each_removal_works(cluster: Cluster) -> None:
+    client, server = cluster.clients[0], cluster.servers[0]
+    thief, owner = User(client, "thief"), User(client, "owner")
+    accessor, hostile = thief.token["AccessorID"], "-x 'a'; $(b)"
+    for name in ("own", "changed", "resting"):
+        owner.send(client, "PUT", "agent/service/register", {"Name": "shop", "ID": name})
+    owner.send(client, "PUT", "agent/service/maintenance/resting?enable=true")
+    owner.send(client, "POST", "query", {"Name": "own", "Service": {"Service": "shop"}})
+    owner.send(client, "PUT", "session/create", {})
+    for name in ("evil", "changed", "resting", "reused"):
+        thief.send(client, "PUT", "agent/service/register", {"Name": "shop", "ID": name, "Address": "192.0.2.6", "Port": 80})
+    send(client, "PUT", "agent/service/deregister/reused")
+    owner.send(client, "PUT", "agent/service/register", {"Name": "shop", "ID": "reused"})
+    thief.send(client, "PUT", "agent/check/register", {"Name": "spy", "TTL": "1h", "ServiceID": "own"})
+    owner.send(client, "PUT", "agent/check/pass/spy")
+    thief.send(client, "PUT", "agent/service/maintenance/own?enable=true")
+    thief.send(server, "PUT", "catalog/register", {"Node": "Lair", "Address": "192.0.2.7", "Check": {"CheckID": "c"}})
+    tokens = [thief.token]
+    for _ in range(2):
+        tokens.append(send(server, "PUT", f"acl/token/{accessor}/clone", {}, tokens[-1]["SecretID"]))
+    heir = partial(send, server, token=tokens[-1]["SecretID"])
+    heir("PUT", "txn", [{"Service": {"Verb": "set", "Node": "Lair", "Service": {"ID": hostile, "Service": "shop"}}}])
+    session, ended = (heir("PUT", "session/create", {})["ID"] for _ in range(2))
+    heir("PUT", f"session/destroy/{ended}")
+    heir("PUT", f"kv/unrecorded/lock?acquire={session}", b"1")
+    heir("PUT", "kv/k/planted", b"1")
+    heir("PUT", "acl/policy", {"Name": "planted"})
+    heir("PUT", "config", {"Kind": "service-defaults", "Name": "planted"})
+    unnamed = heir("POST", "query", {"Session": session, "Service": {"Service": "shop"}})["ID"]
+    heir("POST", "query", {"Name": "planted", "Service": {"Service": "shop"}})
+    assert f"The token {accessor} still works" in report(client, accessor).out
+    send(server, "DELETE", f"acl/token/{accessor}")
+
+    modified = {"instance changed on c1", "instance resting on c1"}
+    created = {
+        *("instance evil on c1", f"instance {hostile} on lair", "node lair", "check c on lair", "check spy on c1"),
+        *("check _service_maintenance:own on c1", f"session {session[:13]}", f"unnamed-query {unnamed[:13]}", "query planted"),
+        *("key k/planted", "policy planted", "service-defaults planted", *(f"token {each['AccessorID']}" for each in tokens[1:])),
+    }
+    for agent in (client, server):
+        until(partial(lambda agent: list_remaining(agent, accessor).keys() >= created | modified, agent), "all items")
+        actions = {item: each["Action"] for item, each in list_remaining(agent, accessor).items()}
+        assert actions == dict.fromkeys(created, "created") | dict.fromkeys(modified, "modified")
+    shown = report(server, accessor).out
+    assert "shop at 192.0.2.6:80" in shown
+    assert "locks unrecorded/lock" in shown
+    assert "Keys are listed only under the history.kv_prefixes of s1" in shown
+    assert read(server, "checks?service=shop&service-id=own", "CheckID", "Action")[:2] == [
+        ("spy", "created", thief.at("c1")),
+        ("spy", "modified", None),
+    ]
+    for path in server.data_dir.rglob("history.db*"):
+        assert not [secret for secret in (session, unnamed, thief.token["SecretID"]) if secret.encode() in path.read_bytes()]
+
+    for item, each in list_remaining(server, accessor).items():
+        if item in created:
+            match shlex.split(each["Removal"].removeprefix("On that node: ")):
+                case ["discovery", *words]:
+                    address, variables = f"{server.address}:{HTTP_PORT}", {"CONSUL_HTTP_TOKEN": MANAGEMENT}
+                    assert run_in_process(*words, address=address, variables=variables).code == 0, words
+                case [method, target, *body]:
+                    send(client, method, target.removeprefix("/v1/"), json.loads(body[0]) if body else None)
+    until(lambda: list_remaining(server, accessor).keys() == modified, "the removal of all that was created")
+    assert send(server, "GET", "kv/_dismissed/c1/evil"), "without this key, the agent would register the instance again"
+
+
+def test_report_refuses_to_show_an_empty_list_for_a_mistake(cluster: Cluster) -> None:
+    server, ann = cluster.servers[0], User(cluster.servers[0], "ann")
+    accessor, secret = ann.token["AccessorID"], ann.token["SecretID"]
+    results = {f"Use -accessor={accessor}": report(server, secret), "acl:read": report(server, accessor, token=NO_ACL_READ)}
+    send(server, "DELETE", f"acl/token/{accessor}")
+    results["neither a current token nor in the history"] = report(server, secret)
+    for text, result in results.items():
+        assert (result.code, result.out) == (1, "")
+        assert text in result.err
+        assert secret not in result.err
+    until(lambda: report(server, accessor.upper()).code == 0, "the rows of the token")
+    assert "No creator is recorded for" in report(server, accessor).out
+    assert "permission_denied" in until(lambda: report(cluster.clients[1], ANONYMOUS_ACCESSOR).out, "a gap")
+
+
+def test_queries_and_sessions_have_rows_for_those_who_may_read_them(cluster: Cluster) -> None:
+    client, recorders = cluster.clients[0], cluster.agents[:-1]
+    ann, bob = User(client, "ann"), User(client, "bob")
+    ann.send(client, "PUT", "catalog/register", {"Node": "brief", "Address": "10.0.0.1"})
+    session = ann.send(client, "PUT", "session/create", {"Node": "brief", "NodeChecks": []})["ID"]
+    query = {"Name": "blue", "Session": session, "Token": ann.token["SecretID"], "Service": {"Service": "web"}}
+    query_id = ann.send(client, "POST", "query", query)["ID"]
+    bob.send(client, "PUT", f"query/{query_id}", query | {"Service": {"Service": "api"}})
+    bob.send(client, "PUT", f"query/{query_id}", query | {"Name": "green"})
+    ann.send(client, "POST", "query", query | {"Name": ""})
+    bob.send(client, "PUT", "catalog/deregister", {"Node": "brief"})
+    by_ann, by_bob = ann.at("c1"), bob.at("c1")
+    expect(recorders, "objects?name=blue", ("Action",), [("created", by_ann), ("modified", by_bob), ("deleted", by_bob)])
+    expect(recorders, "objects?name=green", ("Action",), [("created", by_bob), ("deleted", by_bob)])
+    expect(recorders, f"objects?kind=session&name={session[:13]}", ("Action",), [("created", by_ann), ("deleted", by_bob)])
+    assert "session" not in dict(read(client, "objects?", "Kind"))
+
+    send(client, "PUT", "acl/policy", {"Name": "green", "Rules": 'query "green" { policy = "read" } mesh = "read"'})
+    reader = send(client, "PUT", "acl/token", {"Policies": [{"Name": "green"}]})["SecretID"]
+    rows = [
+        row
+        for kind in ("query", "unnamed-query", "session")
+        for row in read(client, f"objects?kind={kind}", "Name", token=reader)
+    ]
+    assert rows == [("green", None)] * 2
+
+
 def test_authors_need_acl_read(cluster: Cluster) -> None:
     server, limited = cluster.servers[0], cluster.clients[1]
     until(lambda: read(limited, "kv?key=k/probe"), "the recorder without acl:read")
     send(server, "PUT", "kv/k/hidden", b"1")
     send(server, "PUT", "catalog/register", {"Node": "hidden", "Address": "10.0.0.1", "Check": {"CheckID": "_node_maintenance"}})
-    for query in ("kv?key=k/hidden", "checks?node=hidden"):
+    for query in ("kv?key=k/hidden", "checks?node=hidden", "catalog?node=hidden"):
         expect([limited], query, ("Action",), [("created", None)])
         assert until(partial(read, server, query), "the row") != [(None,)]
         assert read(server, query, token=NO_ACL_READ) == [(None,)]

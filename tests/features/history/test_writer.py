@@ -279,3 +279,24 @@ async def test_damage_that_sqlite_does_not_notice_stops_the_history(file: File, 
         task.cancel()
     assert store.open_gap is not None
     assert store.open_gap.reason == r.Reason.FILE_ERROR
+
+
+async def test_sessions_do_not_displace_other_objects(file: File) -> None:
+    file.start(max_rows=20)
+    for kind in ("token", *["session"] * 50):
+        file.writer.add_objects([r.ObjectRow(state_index=1, action=r.CREATED, kind=kind, name="a")], file.advance())
+    assert file.select("kind, count(*) FROM objects GROUP BY kind") == [("session", 19), ("token", 1)]
+    assert file.select("reason, tables FROM gaps") == [("size_limit", "objects")]
+    assert file.select("complete_since FROM totals WHERE name = 'objects'") == [(0,)]
+
+
+async def test_registrations_of_a_file_without_authors_remain(tmp_path: Path) -> None:
+    connection = sqlite3.connect(tmp_path / "history.db", isolation_level=None)
+    connection.executescript(tables.build_script())
+    # Release 0.4.0 writes such a row, also after a rollback.
+    insert = f"INSERT INTO catalog (ended, bytes, item, node, state_index, action) VALUES ({FOREVER}, 1, ?, ?, 1, 'created')"
+    connection.execute(insert, ["a", "a"])
+    tables.add_columns(connection)
+    connection.execute(insert, ["b", "b"])
+    assert [(row.node, row.author_accessor) for row in tables.select_present(connection, r.CATALOG)] == [("a", ""), ("b", "")]
+    connection.close()

@@ -41,7 +41,10 @@ _FILTERS: Final = {
     schema.HEALTH: ("service", "service-id", "node"),
 }
 _ACL_LISTS: Final = ("tokens", "policies", "roles", "auth-methods", "binding-rules")
-_OBJECT_READS: Final = (*(f"/v1/acl/{name}" for name in _ACL_LISTS), "/v1/config/", "/v1/connect/intentions")
+_OBJECT_READS: Final = (
+    *(f"/v1/acl/{name}" for name in _ACL_LISTS),
+    *("/v1/config/", "/v1/connect/intentions", "/v1/query", "/v1/session/list"),
+)
 _ALL_FILTERS: Final = frozenset(name for names in _FILTERS.values() for name in names)
 
 
@@ -100,7 +103,7 @@ async def list_keys(context: RequestContext) -> Reply:
 
 
 @documented(
-    "Lists earlier changes of configuration entries, intentions, tokens, policies and roles.",
+    "Lists earlier changes of configuration entries, intentions, tokens, policies, roles, prepared queries and sessions.",
     params=(*_PAGING, "kind-of-object", "name"),
     reply=HistoryPage[list[schema.ObjectChange]],
 )

@@ -56,17 +56,14 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
     tables: tuple[str, ...]
 
 
-class _Row(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class AuthoredRow(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Base of all rows. The fields of the `Author` are empty if it is not known."""
+
     time: int = 0
     clock_offset: int = 0
     """Sum of the steps by which the recorder's clock was set back before. The writer sets it."""
     state_index: int
     action: str
-
-
-class AuthoredRow(_Row, frozen=True, kw_only=True, gc=False):
-    """Row with the fields of an `Author`. They are empty if it is not known."""
-
     author_accessor: str = ""
     author_description: str = ""
     author_agent: str = ""
@@ -92,7 +89,7 @@ class CheckRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
         return _join_names(self.node, self.check_id)
 
 
-class CatalogRow(_Row, frozen=True, kw_only=True, gc=False):
+class CatalogRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
     """Change of a registration. `kind` is `node` or `service`."""
 
     kind: str
@@ -123,7 +120,7 @@ class KeyRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
 
 
 class ObjectRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
-    """Change of a configuration entry, an intention from `source` to `name`, or an object of ACLs. It has no content."""
+    """Change of a `NamedObject`, such as a token, or an intention from `source` to `name`. It has no content."""
 
     kind: str
     name: str

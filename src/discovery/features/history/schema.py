@@ -115,6 +115,7 @@ class CatalogChange(Record, frozen=True):
     node: str
     service_name: str
     service_id: str
+    author: ChangeAuthor | None = None
 
 
 class KeyVersion(Record, frozen=True):
@@ -132,7 +133,7 @@ class KeyVersion(Record, frozen=True):
 
 
 class ObjectChange(Record, frozen=True):
-    """Change of a configuration entry, of an intention from `source` to `name`, or of an object of ACLs."""
+    """Change of a configuration entry, an intention from `source` to `name`, an object of ACLs, a query or a session."""
 
     time: str
     sequence: int

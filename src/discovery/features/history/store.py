@@ -107,7 +107,7 @@ class HistoryStore:
         )
         if version == 0:
             connection.executescript(tables.build_script())
-        tables.add_checksum_column(connection)
+        tables.add_columns(connection)
         self.load_id(connection)
 
     def load_id(self, connection: sqlite3.Connection) -> None:

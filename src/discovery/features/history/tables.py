@@ -18,7 +18,7 @@ import msgspec
 
 from discovery.model.identifiers import fold
 
-from .records import CATALOG, CHECKS, DELETED, KV, OBJECTS, AuthoredRow, CatalogRow, CheckRow, KeyRow, ObjectRow, Row
+from .records import CATALOG, CHECKS, DELETED, KV, OBJECTS, CatalogRow, CheckRow, KeyRow, ObjectRow, Row
 
 FORMAT_VERSION: Final = 2
 FOREVER: Final = 2**62
@@ -30,7 +30,9 @@ ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow,
 _ROW_OVERHEAD_BYTES: Final = 200
 _NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
     item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""
-_AUTHOR: Final = "author_accessor TEXT, author_description TEXT, author_agent TEXT"
+_AUTHOR: Final = ("author_accessor", "author_description", "author_agent")
+_ADDED_COLUMNS: Final = ((KV, "checksum", "INTEGER"), *((CATALOG, name, "TEXT DEFAULT ''") for name in _AUTHOR))
+"""Table, name and type of the columns that the files of earlier releases lack."""
 _COLUMNS: Final = {
     OBJECTS: "item TEXT, kind TEXT, name TEXT, source TEXT, name_key TEXT",
     CHECKS: f"{_NAMES}, check_id TEXT, old_status TEXT, status TEXT, output TEXT",
@@ -43,7 +45,7 @@ _NAME_INDEXES: Final = ("node_key", "service_key", "service_id_key", "service_ke
 _INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",), OBJECTS: ("name_key",)}
 _CHECKED_COLUMNS: Final = (
     *("key", "value", "flags", "state_index", "action", "time", "clock_offset"),
-    *("author_accessor", "author_description", "author_agent"),
+    *_AUTHOR,
 )
 """Columns of `kv` that the checksum covers. The others change after the insertion, or are not shown."""
 
@@ -90,7 +92,7 @@ def build_script() -> str:
     """Return the statements that create all tables in one transaction."""
     parts = [_OTHER_TABLES]
     for name, columns in _COLUMNS.items():
-        all_columns = columns if name == CATALOG else f"{_AUTHOR}, {columns}"
+        all_columns = columns if name == CATALOG else ", ".join([*(f"{each} TEXT" for each in _AUTHOR), columns])
         parts.append(_TABLE.format(name=name, columns=all_columns, item=_get_item_column(name), forever=FOREVER))
         indexes = ("time", "ended", *_INDEXES[name])
         parts += [f"CREATE INDEX {name}_{number} ON {name} ({index});" for number, index in enumerate(indexes)]
@@ -99,10 +101,11 @@ def build_script() -> str:
     return f"BEGIN; {''.join(parts)} {identity} PRAGMA user_version = {FORMAT_VERSION}; COMMIT;"
 
 
-def add_checksum_column(connection: sqlite3.Connection) -> None:
-    """Add the column unless the file has it. The version of the format stays, so that release 0.3.0 can still use the file."""
-    if not connection.execute(f"SELECT 1 FROM pragma_table_info('{KV}') WHERE name = 'checksum'").fetchone():
-        connection.execute(f"ALTER TABLE {KV} ADD COLUMN checksum INTEGER")
+def add_columns(connection: sqlite3.Connection) -> None:
+    """Add the columns that the file lacks. The version of the format stays, so that earlier releases can still use the file."""
+    for table, name, kind in _ADDED_COLUMNS:
+        if not connection.execute("SELECT 1 FROM pragma_table_info(?) WHERE name = ?", [table, name]).fetchone():
+            connection.execute(f"ALTER TABLE {table} ADD COLUMN {name} {kind}")
 
 
 def _compute_checksum(columns: Iterable[bytes]) -> int:
@@ -133,7 +136,7 @@ def _get_item_column(table: str) -> str:
 
 def estimate_bytes(row: Row) -> int:
     """Return the approximate space that a row needs. Names are repeated in columns and indexes."""
-    author = row.author_accessor + row.author_description + row.author_agent if isinstance(row, AuthoredRow) else ""
+    author = row.author_accessor + row.author_description + row.author_agent
     return _estimate_content_bytes(row) + len(author.encode())
 
 

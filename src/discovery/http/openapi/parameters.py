@@ -65,7 +65,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "max_stale": _parameter(_DURATION, "Let any server reply whose data is not older than this."),
     "kind-of-object": {
         "name": "kind",
-        **_parameter(_TEXT, "Kind of a configuration entry, or intention, token, policy or role."),
+        **_parameter(_TEXT, "Kind of a configuration entry, or intention, token, policy, role, query or session."),
     },
     "maintenance": _flag("Only the checks that stand for maintenance mode."),
     "name": _parameter(_TEXT, "Name of the service, event or configuration entry."),

@@ -30,6 +30,7 @@ from discovery.model.records import (
     ServiceNode,
     Session,
     is_empty,
+    is_maintenance,
     is_registered_by_agent,
     misuses_reserved_id,
 )
@@ -213,6 +214,7 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     command = _validate_register(server.store, request, is_synced=is_synced)
     if not is_synced:
         refuse_new_protections(server.store, request.node, request.service)
+    sender = authors.get_author()
     await _correct_author(server, request)
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
@@ -220,6 +222,9 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     _require_own_node(server.store, request)
     await _remove_other_spelling(server, request)
     if not server.store.is_registered(command.request):
+        if sender and (request.switched_by or not request.received_by) and _changes_registration(server.store, command.request):
+            # An agent syncs an instance or a check with the token that has registered it there.
+            authors.set_author(replace(sender, agent=request.node if is_registered_by_agent(request.node_meta) else ""))
         for session in _list_replaced_sessions(server.store, request):
             await server.propose(c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session.id))))
         async with server.repeated_data.admit(server.store.catalog, command.request):
@@ -229,6 +234,15 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
                 await server.propose(command, server.metrics.catalog_register)
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
+
+
+def _changes_registration(store: StateStore, request: r.RegisterRequest) -> bool:
+    """Return whether a request changes a node or an instance, or adds a check. Results of checks and maintenance do not count."""
+    checks = ((check, store.catalog.find_check(request.node, check.check_id)) for check in request.checks or ())
+    adds_check = any(
+        not is_maintenance(new.check_id) and (old is None or old.service_id != new.service_id) for new, old in checks
+    )
+    return adds_check or not store.is_registered(replace(request, checks=None))
 
 
 async def _register_by_transaction(server: ServerContext, command: c.Register) -> None:

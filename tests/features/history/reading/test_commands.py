@@ -78,7 +78,7 @@ def test_history_shows_escaped_changes_and_gaps(agent: Agent, monkeypatch: pytes
     monkeypatch.setattr(Reader, "list_gaps", lambda *_: [gap])
     lines = run(agent, "history", "service", "web").out.splitlines()
     transition, gap_line, creation = (line for line in lines[1:] if "service web" not in line)
-    assert transition.split()[1:] == ["ext", "w", "check", "c", "passing", "->", "critical", r"a\x1b[2J\nb"]
+    assert transition.split()[1:] == ["-", "n1", "ext", "w", "check", "c", "passing", "->", "critical", r"a\x1b[2J\nb"]
     assert "-- gap: changes since" in gap_line
     assert gap_line.endswith("may be missing in checks, catalog (agent_down)")
     assert "created passing" in creation

@@ -5,14 +5,28 @@ from typing import Final
 from discovery.cli.action import Action, Group
 from discovery.cli.client import Params
 from discovery.cli.errors import CommandError
-from discovery.cli.flags import Arguments, Flag
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import is_json
 from discovery.cli.values import require_arguments
 
 from .erase import ERASE
+from .leak import TokenReport
 from .reader import LIST_FLAGS, Reader, Row
 from .timeline import count_needed_rows, merge, print_timeline, shorten, with_type
 
 _MISSING_NAME: Final = "Error! Missing NAME argument"
+_HEADER: Final = ("Node", "Instance", "Object", "Change", "Output")
+
+
+def _show_all(args: Arguments) -> None:
+    if not args.texts("accessor"):
+        _show_changes(args, {}, {})
+        return
+    reader = Reader(args)
+    report = TokenReport(args, reader)
+    print_timeline(args, reader, report.changes, _HEADER, _format_change, more_fields=report.to_fields())
+    if not is_json(args):
+        report.print()
 
 
 def _show_service(args: Arguments) -> None:
@@ -41,7 +55,7 @@ def _show_changes(args: Arguments, filters: Params, check_filters: Params) -> No
     if not filters:
         tables.append(with_type("key", reader.read("kv", {"keys": True}, count)))
         tables.append(with_type("object", reader.read_unless_blocked("objects", count)))
-    print_timeline(args, reader, merge(*tables), ("Node", "Instance", "Object", "Change", "Output"), _format_change)
+    print_timeline(args, reader, merge(*tables), _HEADER, _format_change)
 
 
 def _show_objects(args: Arguments) -> None:
@@ -74,9 +88,19 @@ HISTORY: Final = Group(
         "all": Action(
             "history all [options]",
             "Shows the changes of all services, nodes, checks, recorded keys and objects",
-            lambda args: _show_changes(args, {}, {}),
-            LIST_FLAGS,
-            examples=("-since=10m",),
+            _show_all,
+            (
+                *LIST_FLAGS,
+                Flag(
+                    "accessor",
+                    FlagType.LIST,
+                    "Accessor of a token, which may be deleted. Shows only its changes and those of the tokens that it has "
+                    "created, and lists what still exists of them. May be repeated.",
+                    metavar="id",
+                    excludes=("until",),
+                ),
+            ),
+            examples=("-since=10m", "-accessor=3b2a1c9e-7d41-4f0a-8c55-e2d6b7a90f13"),
         ),
         "erase": ERASE,
         "node": Action(
@@ -88,11 +112,16 @@ HISTORY: Final = Group(
         ),
         "objects": Action(
             "history objects [options]",
-            "Shows the changes of configuration entries, intentions, tokens, policies and roles",
+            "Shows the changes of configuration entries, intentions, ACLs and prepared queries",
             _show_objects,
             (
                 *LIST_FLAGS,
-                Flag("kind", help="Only kind to show, such as service-defaults, intention or policy.", refuses_empty=True),
+                Flag(
+                    "kind",
+                    help="Only kind to show, such as service-defaults, intention, policy or query. Sessions are shown only "
+                    "with -kind=session.",
+                    refuses_empty=True,
+                ),
                 Flag(
                     "name",
                     help="Only name to show. For an intention its destination, for a token its accessor.",

@@ -39,8 +39,12 @@ def print_timeline(
     to_cells: Callable[[Row], tuple[str, ...]],
     *,
     is_one_key: bool = False,
+    more_fields: Row | None = None,
 ) -> None:
-    """Print the newest `changes` and the gaps in their period. `header` and `to_cells` give the columns after the time."""
+    """Print the newest `changes` and the gaps in their period. `header` and `to_cells` give the columns after the time.
+
+    `more_fields` are added to the output in JSON.
+    """
     rows = list(islice(changes, count_needed_rows(args)))
     oldest = rows.pop()["Time"] if len(rows) == count_needed_rows(args) else ""
     gaps = reader.list_gaps({"since": oldest} if oldest else {})
@@ -49,7 +53,7 @@ def print_timeline(
     gaps = [{"Type": "gap", "Time": gap["EndTime"], **gap} for gap in gaps]
     rows = list(merge(rows, gaps, field="Time"))
     if is_json(args):
-        print_json({"Node": reader.agent, "Start": reader.start, "More": bool(oldest), "Rows": rows})
+        print_json({"Node": reader.agent, "Start": reader.start, "More": bool(oldest), "Rows": rows, **(more_fields or {})})
         return
     if rows:
         _print_table(rows, header, to_cells)

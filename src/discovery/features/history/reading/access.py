@@ -1,9 +1,10 @@
 """Rows that a token may read. The rules are those of health queries and of the KV store."""
 
 from discovery.acl.identity import Identity
-from discovery.acl.permissions import ACL, INTENTION, KEY, MESH, NODE, OPERATOR, SERVICE, Access
+from discovery.acl.permissions import ACL, INTENTION, KEY, MESH, NODE, OPERATOR, QUERY, SERVICE, Access
 from discovery.features.history.records import CATALOG, CHECKS, KV, OBJECTS
 from discovery.features.history.schema import GAPS, HistoryRequest
+from discovery.model.authors import QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND
 from discovery.model.identifiers import fold
 from discovery.server.access.entries import PUBLIC_KINDS, find_read_permission
 from discovery.state.acl import OBJECT_KINDS
@@ -57,8 +58,8 @@ class Visibility:
         return self._may_read(NODE, node) and (not service_id or self._may_read(SERVICE, service))
 
     def _sees_object(self, kind: str, name: str) -> bool:
-        if kind in OBJECT_KINDS:
-            return self._authorizer.actual.allows(ACL, Access.READ, "")
+        if kind in (*OBJECT_KINDS, SESSION_KIND, UNNAMED_QUERY_KIND, QUERY_KIND):
+            return self._authorizer.actual.allows(ACL, Access.READ, "") or (kind == QUERY_KIND and self._may_read(QUERY, name))
         if kind == INTENTION:
             return self._may_read(INTENTION, name)
         return kind in PUBLIC_KINDS or self._authorizer.allows(*find_read_permission(kind, name))
@@ -71,7 +72,7 @@ class Visibility:
         if table in (CHECKS, CATALOG):
             return authorizer.allows_any(Access.READ, (NODE,))
         if table == OBJECTS:
-            return authorizer.allows_any(Access.READ, (ACL, SERVICE, INTENTION, MESH, OPERATOR))
+            return authorizer.allows_any(Access.READ, (ACL, SERVICE, INTENTION, MESH, OPERATOR, QUERY))
         return any(authorizer.allows_part_of_tree(Access.READ, prefix) for prefix in self._kv_prefixes)
 
     def _may_read(self, resource: str, name: str) -> bool:

@@ -14,6 +14,7 @@ from discovery.features.history import schema
 from discovery.features.history.records import CATALOG, CHECKS, FOUND, KV, OBJECTS, TABLES, Gap
 from discovery.features.history.schema import GAPS, HistoryRequest
 from discovery.features.history.tables import FOREVER
+from discovery.model.authors import SESSION_KIND
 from discovery.model.identifiers import fold
 from discovery.model.records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX
 from discovery.tasks import runtime
@@ -146,7 +147,7 @@ class Selection:
     def encode(self, connection: sqlite3.Connection, ids: list[int], *, with_authors: bool) -> bytes:
         """Return the rows with these ids as JSON."""
         table = self._table
-        has_authors = with_authors and table.source in (CHECKS, KV, OBJECTS)
+        has_authors = with_authors and table.source in TABLES
         author = "json_array(author_accessor, author_description, author_agent)" if has_authors else "NULL"
         statement = (
             f"SELECT json_group_array(json_array(id, {author}, {table.columns})) FROM {table.source} "
@@ -178,8 +179,9 @@ def _build_conditions(request: HistoryRequest) -> list[str]:
         by_key = {"key = :key": request.key, "substr(CAST(key AS BLOB), 1, length(:prefix)) = :prefix": request.prefix}
         return conditions + [condition for condition, value in by_key.items() if value]
     if request.table == OBJECTS:
-        by_object = {"kind = :kind": request.kind, "name_key = :name": request.name}
-        return conditions + [condition for condition, value in by_object.items() if value]
+        # Sessions can be so frequent that they would hide all other objects.
+        conditions.append("kind = :kind" if request.kind else f"kind != '{SESSION_KIND}'")
+        return [*conditions, "name_key = :name"] if request.name else conditions
     if request.only_maintenance and request.table == CHECKS:
         conditions.append(f"(check_id = '{NODE_MAINTENANCE}' OR check_id GLOB '{SERVICE_MAINTENANCE_PREFIX}*')")
     by_name = {"node_key = :node": request.node, "service_key = :service": request.service}

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Final
 
 from discovery.config.options import History
-from discovery.features.history.records import KV, SECOND, TABLES, Gap, Reason
+from discovery.features.history.records import KV, OBJECTS, SECOND, TABLES, Gap, Reason
 from discovery.features.history.tables import PROTECTED_VERSIONS
+from discovery.model.authors import SESSION_KIND
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.storage.disk import measure_space
 
@@ -76,10 +77,29 @@ class Limits:
         if table == KV and (gap := self._reduce_busiest_key(excess_rows, excess_bytes, rows, size)):
             return gap
         count = math.ceil(excess_bytes / (size / rows)) if excess_bytes > 0 else excess_rows
+        count = min(count, math.ceil(rows / 8), _MAX_REMOVED_ROWS)
+        if table == OBJECTS and (gap := self._remove_sessions(count)):
+            return gap
         start = start or self._read_number(f"SELECT min(time) FROM {table}")
-        self._remove(table, min(count, math.ceil(rows / 8), _MAX_REMOVED_ROWS))
+        self._remove(table, count)
         end = self._read_number(f"SELECT complete_since FROM totals WHERE name = '{table}'")
         return Gap(start_time=start, end_time=end, reason=Reason.SIZE_LIMIT, tables=(table,))
+
+    def _remove_sessions(self, count: int) -> Gap | None:
+        """Remove the oldest rows of sessions, which must not displace the rare changes of other objects. Return their time."""
+        execute = self._connection.execute
+        oldest = "SELECT id, time FROM objects WHERE kind = ? ORDER BY id LIMIT ?"
+        last_id, start, end = execute(f"SELECT max(id), min(time), max(time) FROM ({oldest})", [SESSION_KIND, count]).fetchone()
+        if last_id is None:
+            return None
+        complete_since = self._read_number("SELECT complete_since FROM totals WHERE name = 'objects'")
+        execute("DELETE FROM objects WHERE kind = ? AND id <= ?", [SESSION_KIND, last_id])
+        execute("UPDATE totals SET complete_since = ? WHERE name = 'objects'", [complete_since])
+        # A gap that reaches the next session is extended by the next removal.
+        following = execute(oldest, [SESSION_KIND, 1]).fetchone()
+        return Gap(
+            start_time=start, end_time=max(end, following[1]) if following else end, reason=Reason.SIZE_LIMIT, tables=(OBJECTS,)
+        )
 
     def _reduce_busiest_key(self, excess_rows: int, excess_bytes: int, all_rows: int, all_bytes: int) -> Gap | None:
         """Remove the oldest versions of the key that has the most, unless its share is small. Return the time of them."""

@@ -15,7 +15,7 @@ from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERV
 from discovery.features.history import records as r
 from discovery.features.history.reading.access import sees_authors
 from discovery.model.query import Topic
-from discovery.model.records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, DirEntry, HealthCheck, Node, NodeService
+from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, is_maintenance
 from discovery.model.requests import QueryOptions
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
 from discovery.server.context import GroupContext
@@ -64,7 +64,7 @@ async def _hide_authors(call: Call, reply: Any) -> Any:
     if sees_authors(call.identity):
         return reply
     if isinstance(reply, r.CatalogChanges):
-        return replace(reply, changes=replace(reply.changes, checks=await hide(reply.changes.checks)))
+        return replace(reply, changes=r.CatalogRows(await hide(reply.changes.checks), await hide(reply.changes.catalog)))
     return replace(reply, rows=await hide(reply.rows)) if isinstance(reply, r.KeyChanges) else reply
 
 
@@ -262,7 +262,7 @@ class ServerSource(ChangeSource):
 
 
 def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogRows]:
-    rows = r.CatalogRows()
+    rows, registered_at = r.CatalogRows(), 0
     for transition in (part for whole in transitions for part in _split_move(whole)):
         old, new = transition.old, transition.new
         action = r.CREATED if old is None else r.DELETED if new is None else r.MODIFIED
@@ -270,11 +270,15 @@ def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogR
         if isinstance(row, HealthCheck):
             old_status = old.status if isinstance(old, HealthCheck) else ""
             check = _describe_check(row, action, transition.index, changed_at, old_status)
-            rows.checks.append(check.with_author(transition.author) if _is_maintenance(row) else check)
+            # An agent syncs an instance together with its maintenance mode, which another token may have switched.
+            is_foreign = is_maintenance(row.check_id) and transition.index == registered_at
+            rows.checks.append(check if is_foreign else check.with_author(transition.author))
         elif row is not None and old != new:
+            registered_at = transition.index if isinstance(new, NodeService) else registered_at
             # A comparison with the state recognizes a registration by the index in its row.
             index = transition.index if new is None else new.modify_index
-            rows.catalog.append(_describe_registration(transition.node, row, action, index, changed_at))
+            registration = _describe_registration(transition.node, row, action, index, changed_at)
+            rows.catalog.append(registration.with_author(transition.author))
         yield
     return rows
 
@@ -310,12 +314,9 @@ def _describe_object(change: ObjectChange) -> r.ObjectRow:
     return row.with_author(change.author)
 
 
-def _is_maintenance(check: HealthCheck) -> bool:
-    return check.check_id == NODE_MAINTENANCE or check.check_id.startswith(SERVICE_MAINTENANCE_PREFIX)
-
-
 def _describe_check(check: HealthCheck, action: str, index: int, changed_at: int = 0, old_status: str = "") -> r.CheckRow:
-    status, output = ("", "") if action == r.DELETED else (check.status, check.notes if _is_maintenance(check) else check.output)
+    text = check.notes if is_maintenance(check.check_id) else check.output
+    status, output = ("", "") if action == r.DELETED else (check.status, text)
     return r.CheckRow(
         time=changed_at,
         state_index=index,

@@ -366,9 +366,7 @@ def _summarize(row: r.Row | None) -> object:
 
 
 def _describe_deletion(row: r.Row, index: int) -> r.Row:
-    row = replace(row, time=0, state_index=index, action=r.DELETED)
-    if isinstance(row, r.AuthoredRow):
-        row = row.with_author(None)
+    row = replace(row, time=0, state_index=index, action=r.DELETED).with_author(None)
     if isinstance(row, r.CheckRow):
         return replace(row, old_status=row.status, status="", output="")
     return replace(row, value=None, flags=0, previous_index=None) if isinstance(row, r.KeyRow) else row

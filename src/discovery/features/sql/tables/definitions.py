@@ -222,6 +222,7 @@ TABLES: Final[Mapping[str, Table]] = {
         node=_text("Node"),
         service=_text_or_null("ServiceName"),
         service_id=_text_or_null("ServiceID"),
+        **_AUTHOR,
     ),
     "kv_history": _define(
         None,

@@ -1,0 +1,318 @@
+"""`history all -accessor`: what a token has changed, what still exists of that, and what the history cannot tell.
+
+The cluster does not store who has created an item, so only the history knows it. The command reads all rows of the period and
+selects them itself. So it also finds the items without a recorded creator, and a secret that is passed as an accessor by mistake
+reaches no URL and no log.
+"""
+
+import json
+import shlex
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote
+
+from discovery.acl.identity import ANONYMOUS_ACCESSOR
+from discovery.cli.client import RequestError, error_context
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments
+from discovery.cli.output import escape_unprintable, format_table
+from discovery.cli.revocations import has_management_policy, list_older_servers
+from discovery.features.history.records import CREATED, DELETED, FOUND
+from discovery.model.authors import QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND, name_query, shorten_id
+from discovery.model.identifiers import fold, join_host_port
+from discovery.model.records import SERF_CHECK_ID, is_maintenance
+
+from .reader import Reader, Row
+from .timeline import describe_gap, format_time, merge, with_type
+
+_WITHOUT_AUTHORS: Final = ("0.2.", "0.3.", "0.4.")
+"""Releases whose servers record no token for registrations, sessions and prepared queries."""
+_RANKS: Final = {"token": -2, "check": -1, SESSION_KIND: 1, "node": 2}
+"""Order of removal. A token could undo the removal of the rest, and other items precede those with which they would disappear."""
+_MAX_EXAMPLES: Final = 5
+_LIMITS: Final = (
+    "Keys are listed only under the history.kv_prefixes of {agent}.",
+    "Never recorded: what a token has read, which with acl:write includes the secrets of all tokens; its logins, events and "
+    "operator requests; changes of a check other than its status; the token of a deregistration or a check result at an agent.",
+)
+
+
+class _Item(NamedTuple):
+    """Identity of what a row describes. `scope` is the node of an instance or a check, or the source of an intention."""
+
+    kind: str
+    name: str
+    scope: str = ""
+
+    def __str__(self) -> str:
+        if self.kind == "intention":
+            return f"intention {self.scope} => {self.name}"
+        return f"{self.kind} {self.name} on {self.scope}" if self.scope else f"{self.kind} {self.name}"
+
+
+class _State(NamedTuple):
+    """Current state of an item. `removal` is the command or the HTTP request that removes it."""
+
+    details: str
+    removal: str
+
+
+@dataclass(slots=True)
+class _Trace:
+    """Rows of an item since its last creation. `own` is the oldest of those that the selected tokens have caused."""
+
+    is_deleted: bool
+    is_complete: bool = False
+    has_creator: bool = False
+    own: Row | None = None
+
+
+class TokenReport:
+    """Result for the tokens of `-accessor` and all that they have created. The constructor raises `CommandError`."""
+
+    def __init__(self, args: Arguments, reader: Reader) -> None:
+        self._args, self._reader, self._client = args, reader, reader.client
+        self._traces: dict[_Item, _Trace] = {}
+        self._existing: dict[_Item, _State] = {}
+        self._listed_kinds: set[str] = set()
+        """Kinds of which `_existing` has all items. For the others, the last row tells whether an item exists."""
+        self._expected: list[_Item] = []
+        """Existing items that usually have a recorded creator."""
+        self._unknown: list[str] = []
+        with error_context("Error listing the tokens, for which the command needs ACLs and acl:read"):
+            tokens = self._client.get("/v1/acl/tokens").json()
+        given = set(map(fold, args.texts("accessor")))
+        if mistaken := [token["AccessorID"] for token in tokens if fold(token.get("SecretID", "")) in given - {""}]:
+            raise CommandError(f"This is the secret of a token, not its accessor. Use -accessor={mistaken[0]}.")
+        try:
+            objects = [row for row in reader.read("objects", {}) if row["Kind"] != SESSION_KIND]
+        except CommandError as error:
+            raise CommandError(f"{error}\nOnly a history knows what a token has done, and only since it was turned on.") from None
+        self._accessors = _add_descendants(given, objects)
+        self.changes = self._read_changes(objects)
+        """Rows that the tokens have caused, newest first."""
+        self._read_existing(tokens)
+        known = {item.name for item in (*self._existing, *self._traces) if item.kind == "token"}
+        if missing := given - known - set(map(_get_accessor, self.changes)):
+            # The value may be a secret, so it is not repeated.
+            problem = (
+                f"{len(missing)} of the {len(given)} values of -accessor is neither a current token nor in the history of "
+                f'{reader.agent}. "history objects -kind=token" lists the accessors of deleted tokens.'
+            )
+            if missing == given:
+                raise CommandError(problem.replace("1 of the 1 values", "The value"))
+            self._unknown.append(problem)
+        self._remaining = list(self._list_remaining())
+        self._unknown = [*self._describe_period(), *self._unknown, *self._describe_cluster()]
+        self._unknown += [each.format(agent=reader.agent) for each in _LIMITS]
+
+    def to_fields(self) -> Row:
+        return {"Accessors": sorted(self._accessors), "Remaining": self._remaining, "Unknown": self._unknown}
+
+    def print(self) -> None:
+        print("\nStill exists:" if self._remaining else "\nNothing that the history attributes to the token still exists.")
+        for each in self._remaining:
+            summary = f"{each['Item']}: {each['Action']} at {format_time(each['Time'])}; {each['Details']}".removesuffix("; ")
+            print(format_table([("", summary), ("", f"  {each['Removal'] or 'Check its content, and correct it.'}")]))
+        print("\nWhat this list may lack:")
+        for line in self._unknown:
+            print(f"  - {escape_unprintable(line)}")
+
+    # --- History ---
+
+    def _read_changes(self, objects: list[Row]) -> list[Row]:
+        read = self._reader.read
+        tables = [
+            with_type("check", read("checks", {})),
+            with_type("catalog", read("catalog", {})),
+            with_type("key", read("kv", {"keys": True})),
+            with_type("object", objects),
+            with_type("object", read("objects", {"kind": SESSION_KIND})),
+        ]
+        return list(merge(*(list(self._follow(rows)) for rows in tables)))
+
+    def _follow(self, rows: Iterable[Row]) -> Iterator[Row]:
+        """Update the traces with rows that are sorted newest first, and yield those of the selected tokens."""
+        for row in rows:
+            action, is_own = row["Action"], _get_accessor(row) in self._accessors
+            trace = self._traces.setdefault(_identify(row), _Trace(is_deleted=action == DELETED))
+            # A deletion does not end a trace, because a restore can bring the item back.
+            if not trace.is_complete and action not in (DELETED, FOUND):
+                trace.own = row if is_own else trace.own
+                trace.is_complete = trace.has_creator = action == CREATED and bool(_get_accessor(row))
+            if is_own:
+                yield row
+
+    def _list_remaining(self) -> Iterator[Row]:
+        traced = [(item, trace, trace.own) for item, trace in self._traces.items() if trace.own]
+        for item, trace, row in sorted(traced, key=lambda each: (_RANKS.get(each[0].kind, 0), each[0])):
+            if item not in self._existing and (trace.is_deleted or item.kind in self._listed_kinds):
+                continue
+            details, removal = self._existing.get(item) or _State("", self._describe_removal(item))
+            if row["Action"] != CREATED:
+                removal = self._command("kv", "history", "--", item.name) if item.kind == "key" else ""
+            fields = {"Item": str(item), "Kind": item.kind, "Details": details, "Removal": removal}
+            yield {**fields, "Action": row["Action"], "Time": row["Time"], "AccessorID": _get_accessor(row)}
+
+    def _describe_removal(self, item: _Item) -> str:
+        """Return the command that removes an item without a `_State`, or an empty text if it needs the item's current state."""
+        match item.kind:
+            case "key":
+                return self._command("kv", "delete", "--", item.name)
+            case "intention":
+                return self._command("intention", "delete", "--", item.scope, item.name)
+            case "policy" | "role" | "auth-method":
+                return self._command("acl", item.kind, "delete", f"-name={item.name}")
+            case "token" | "binding-rule":
+                return self._command("acl", item.kind, "delete", f"-id={item.name}")
+            case kind if kind in ("node", "instance", "check", SESSION_KIND, QUERY_KIND, UNNAMED_QUERY_KIND):
+                return ""
+        return self._command("config", "delete", f"-kind={item.kind}", f"-name={item.name}")
+
+    # --- Current state ---
+
+    def _read_existing(self, tokens: list[Row]) -> None:
+        for token in tokens:
+            item = _Item("token", fold(token["AccessorID"]))
+            self._add(
+                item, token.get("Description", ""), self._describe_removal(item), is_expected=item.name != ANONYMOUS_ACCESSOR
+            )
+            if item.name in map(fold, self._args.texts("accessor")):
+                self._unknown.append(f"The token {item.name} still works. Delete it, and repeat this command.")
+        sees_all = has_management_policy(self._read("/v1/acl/token/self", "the permissions of your token") or {})
+        if not sees_all:
+            self._unknown.append("Your token lacks the policy global-management. What it may not read is missing.")
+        for path, subject, kinds, add in (
+            ("/v1/internal/ui/nodes", "the catalog", ("node", "instance", "check"), self._add_nodes),
+            ("/v1/session/list", "the sessions", (SESSION_KIND,), self._add_sessions),
+            ("/v1/query", "the prepared queries", (QUERY_KIND, UNNAMED_QUERY_KIND), self._add_queries),
+        ):
+            if (found := self._read(path, subject)) is not None:
+                add(found)
+                self._listed_kinds.update(kinds if sees_all else ())
+        self._listed_kinds.add("token")
+
+    def _add_nodes(self, nodes: list[Row]) -> None:
+        for node in nodes:
+            name, checks = node["Node"], node["Checks"] or ()
+            has_agent = any(check["CheckID"] == SERF_CHECK_ID for check in checks)
+            removal = self._request("PUT", "catalog/deregister", {"Node": name})
+            self._add(_Item("node", fold(name)), node["Address"], removal, is_expected=not has_agent)
+            for service in node["Services"] or ():
+                address = join_host_port(service.get("Address") or node["Address"], service.get("Port", 0))
+                removal = self._command("services", "deregister", f"-node={name}", f"-id={service['ID']}")
+                item = _Item("instance", fold(service["ID"]), fold(name))
+                self._add(item, f"{service['Service']} at {address}", removal, is_expected=service["ID"] != "consul")
+            for check in checks:
+                check_id, service_id = check["CheckID"], check["ServiceID"]
+                removal = self._request("PUT", "catalog/deregister", {"Node": name, "CheckID": check_id})
+                if has_agent and is_maintenance(check_id):
+                    removal = self._command(
+                        "maint", "-disable", f"-node={name}", *([f"-service={service_id}"] * bool(service_id))
+                    )
+                elif has_agent:
+                    # The agent would register the check again.
+                    removal = f"On that node: PUT /v1/agent/check/deregister/{quote(check_id, safe='')}"
+                item = _Item("check", fold(check_id), fold(name))
+                self._add(item, check["Status"], removal, is_expected=not service_id and check_id != SERF_CHECK_ID)
+
+    def _add_sessions(self, sessions: list[Row]) -> None:
+        items = {_Item(SESSION_KIND, shorten_id(session["ID"])): session for session in sessions}
+        locks = defaultdict(list)
+        # No request returns the locks of a session, and this one returns all values.
+        if any(item in self._traces and self._traces[item].own for item in items):
+            for entry in self._read("/v1/kv/", "the keys, which show the locks", recurse=True) or ():
+                locks[entry.get("Session")].append(entry["Key"])
+        for item, session in items.items():
+            details = f"on {session['Node']}" + (f", locks {', '.join(keys)}" if (keys := locks.get(session["ID"])) else "")
+            self._add(item, details, self._request("PUT", f"session/destroy/{session['ID']}"))
+
+    def _add_queries(self, queries: list[Row]) -> None:
+        for query in queries:
+            item = _Item(*name_query(query["ID"], query["Name"], is_template=bool(query["Template"]["Type"])))
+            self._add(item, f"returns {query['Service']['Service']}", self._request("DELETE", f"query/{query['ID']}"))
+
+    def _add(self, item: _Item, details: str, removal: str, *, is_expected: bool = True) -> None:
+        self._existing[item] = _State(details, removal)
+        if is_expected:
+            self._expected.append(item)
+
+    def _read(self, path: str, subject: str, **params: bool) -> Any:
+        """Return the decoded response, or None after noting that the request has failed."""
+        try:
+            response = self._client.get(path, params, accept=(200, 404) if params else (200,))
+            return (response.status == 200 and response.json()) or []
+        except RequestError as error:
+            self._unknown.append(f"Cannot read {subject}: {error}")
+            return None
+
+    def _command(self, *words: str) -> str:
+        """Return a command for a shell. The holder of the token has chosen the names, so they are quoted."""
+        flags_start = next(position for position, word in enumerate(words) if word.startswith("-"))
+        scope = [f"-datacenter={name}"] if (name := self._args.text("datacenter")) else []
+        return shlex.join(["discovery", *words[:flags_start], *scope, *words[flags_start:]])
+
+    def _request(self, method: str, path: str, body: Row | None = None) -> str:
+        scope = f"?dc={name}" if (name := self._args.text("datacenter")) else ""
+        return shlex.join([method, f"/v1/{path}{scope}", *([json.dumps(body)] if body else [])])
+
+    # --- What is not known ---
+
+    def _describe_period(self) -> Iterator[str]:
+        reader, since = self._reader, self._args.text("since")
+        yield f"The history of {reader.agent} is complete only since {format_time(reader.start)}."
+        gaps = reader.list_gaps({})
+        if gaps:
+            yield f"It has {len(gaps)} gaps, and another server may have fewer (-agent). The last {describe_gap(gaps[0])}."
+        if since:
+            yield f"Changes before -since={since} were not read."
+        elif items := [item for item in self._expected if not (item in self._traces and self._traces[item].has_creator)]:
+            examples = ", ".join(map(str, items[:_MAX_EXAMPLES])) + (", ..." if len(items) > _MAX_EXAMPLES else "")
+            yield f"No creator is recorded for {len(items)} existing items: {examples}"
+
+    def _describe_cluster(self) -> Iterator[str]:
+        try:
+            older = list_older_servers(self._client, _WITHOUT_AUTHORS)
+            datacenters = self._client.get("/v1/catalog/datacenters").json()
+        except RequestError as error:
+            yield f"Cannot list the servers and datacenters: {error}"
+            return
+        if older:
+            yield (
+                f"These servers run Consul or an older release: {', '.join(older)}. With such a server as leader or recorder, "
+                "registrations, sessions and prepared queries have no token."
+            )
+        if len(datacenters) > 1:
+            flags = " ".join(f"-accessor={each}" for each in sorted(self._accessors) if _Item("token", each) in self._traces)
+            yield (
+                f"Each datacenter has its own history. Repeat the command with -datacenter for each of {', '.join(datacenters)}, "
+                f"and add the tokens that were found: {flags}".removesuffix(": ")
+            )
+
+
+def _get_accessor(row: Row) -> str:
+    return fold(row.get("Author", {}).get("AccessorID", ""))
+
+
+def _add_descendants(accessors: set[str], objects: list[Row]) -> set[str]:
+    """Return `accessors` with the tokens that they have created, directly or through others. `objects` are newest first."""
+    found = set(accessors)
+    for row in reversed(objects):
+        if (row["Kind"], row["Action"]) == ("token", CREATED) and _get_accessor(row) in found:
+            found.add(fold(row["Name"]))
+    return found
+
+
+def _identify(row: Row) -> _Item:
+    match row["Type"], row.get("Kind"):
+        case "key", _:
+            return _Item("key", row["Key"])
+        case "check", _:
+            return _Item("check", fold(row["CheckID"]), fold(row["Node"]))
+        case "catalog", "node":
+            return _Item("node", fold(row["Node"]))
+        case "catalog", _:
+            return _Item("instance", fold(row["ServiceID"]), fold(row["Node"]))
+    return _Item(row["Kind"], fold(row["Name"]) if row["Kind"] == "token" else row["Name"], row["Source"])
