@@ -196,8 +196,10 @@ def test_suggested_command_ends_the_maintenance(site: Site, path: str) -> None:
 
 
 def test_status_suggests_the_name_for_an_id_a_dns_name_or_a_typing_error(site: Site) -> None:
-    for name in ("one", f"v1.{site.name}.service.consul", f"{site.name}x"):
-        assert f'try "discovery status {site.name}".' in site.run("status", name).out
+    for name in ("one", f"v1.{site.name}x.service.consul", f"{site.name}x"):
+        out = site.run("status", name).out
+        assert f'try "discovery status {site.name}".' in out
+        assert "repeat this command on the machine of the service" in out
 
 
 def test_status_lists_instances_that_are_left_out_and_follows_the_panic_threshold(site: Site) -> None:

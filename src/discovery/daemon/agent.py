@@ -287,7 +287,7 @@ class Agent:
             write_audit_event=self._open_audit_log(),
             report_slow=self._slow_requests.report,
         )
-        self._dns = DnsServer(
+        self.dns = DnsServer(
             LookupDelegate(self.mode, self._slow_requests.report),
             settings.dns_options(options, self.tokens),
             self.rng,
@@ -481,8 +481,8 @@ class Agent:
     async def _start_listeners(self) -> None:
         dns_addresses = settings.dns_addresses(self.options)
         with opening(f"DNS on {_format_addresses(dns_addresses)}"):
-            await self._dns.start(bind_all(dns_addresses, reuse_port=self.options.dns_config.reuse_port))
-        self._cleanup.push_async_callback(self._dns.stop)
+            await self.dns.start(bind_all(dns_addresses, reuse_port=self.options.dns_config.reuse_port))
+        self._cleanup.push_async_callback(self.dns.stop)
         self._cleanup.push_async_callback(self._features.stop)
         await self._features.start(self)
         quota = ClientQuota(open_files.get_limit() // 8, self.options.limits.grpc_max_conns_per_client)
@@ -627,7 +627,7 @@ class Agent:
         """Replace one of this agent's own tokens. Then sync with the catalog, in case the old token lacked a permission."""
         self._tokens.set(slot, secret)
         self._hide_tokens()
-        self._dns.reconfigure(settings.dns_options(self.options, self.tokens))
+        self.dns.reconfigure(settings.dns_options(self.options, self.tokens))
         self.syncer.request_full_sync(stagger=False)
 
     def list_tokens_from_api(self) -> list[str]:
@@ -709,7 +709,7 @@ class Agent:
         self.metrics.set_filter(options.telemetry.prefix_filter, default=options.telemetry.filter_default)
         self.http.reconfigure(settings.http_options(options, self._schema.features))
         self._tokens.configure(settings.token_slots(options))
-        self._dns.reconfigure(settings.dns_options(options, self.tokens))
+        self.dns.reconfigure(settings.dns_options(options, self.tokens))
         self.syncer.set_identity(settings.node_identity(options, self.node_id))
         self.mode.reconfigure(options)
 

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from discovery import __version__
+from discovery.dns.server import DnsServer
 from discovery.membership.pool import MemberStatus, UnknownMember
 from discovery.model import methods
 from discovery.model.agent import MemberInfo, UserEvent
@@ -49,6 +50,11 @@ class Control:
 
     def debug_config(self) -> Mapping[str, object]:
         return build_debug_config(self._agent.options, self.node_id)
+
+    @property
+    def dns(self) -> DnsServer:
+        """DNS server, for features. `AgentControl` lacks it, because the HTTP API may not import its type."""
+        return self._agent.dns
 
     def node_meta(self) -> Mapping[str, str]:
         return node_identity(self._agent.options, self.node_id).meta

@@ -20,6 +20,7 @@ from typing import Protocol
 
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.options import Options
+from discovery.dns.server import DnsServer
 from discovery.http.server import HttpServer
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
@@ -60,6 +61,7 @@ class AgentContext(Protocol):
     syncer: Syncer
     events: UserEvents
     http: HttpServer
+    dns: DnsServer
     certificates: Certificates
     tokens: TokenSlots
     access: AccessOptions

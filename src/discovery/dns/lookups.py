@@ -158,6 +158,12 @@ class LookupResult(msgspec.Struct, frozen=True):
     valid_seconds: float = 0.0
     is_forwarded: bool = False
     """Whether the query may also be forwarded to the recursors, as for a reverse name that the catalog does not have."""
+    endpoints: Sequence[Endpoint] = ()
+    """Instances in `datacenter` from which the records were built. Only `status` reads this field and the next ones."""
+    datacenter: str = ""
+    is_stale: bool = False
+    """Whether the records come from an earlier reply, because the catalog cannot be read."""
+    error: DiscoveryError | None = None
 
 
 class _WatchPair(msgspec.Struct, frozen=True):
@@ -221,7 +227,7 @@ class Resolver:
                 return result
         except DiscoveryError as error:
             _limited_log.warning("DNS lookup failed", name=format_name(query.name), error=error)
-            return LookupResult(LOOKUP_FAILED)
+            return LookupResult(LOOKUP_FAILED, error=error)
 
     async def _look_up(self, query: Query, lookup: Lookup, search: _Search) -> LookupResult:
         """Return the records of the queried name without following aliases, or a negative response with an SOA record."""
@@ -335,21 +341,13 @@ class Resolver:
             return LookupResult(NO_DATA if exists else NOT_FOUND, watch, valid_seconds)
         ttl = self._options.service_ttl_seconds(lookup.service)
         view = self._view(query, lookup.datacenter)
-        record_set, has_resolved = await self._resolve_instances(query, instances, view, ttl, search, shuffled=True)
-        return LookupResult(record_set, None if has_resolved else watch, valid_seconds)
+        result, has_resolved = await self._resolve_instances(query, instances, view, ttl, search, shuffled=True)
+        return replace(result, watch=None if has_resolved else watch, valid_seconds=valid_seconds)
 
     async def _read_instances(
         self, lookup: ServiceLookup, search: _Search
     ) -> tuple[Sequence[CheckServiceNode], Watch | None, float]:
-        request = ServiceSpecificRequest(
-            service_name=lookup.service,
-            service_tag=lookup.tag,
-            service_tags=[lookup.tag] if lookup.tag else None,
-            tag_filter=bool(lookup.tag),
-            connect=lookup.connect,
-            ingress=lookup.ingress,
-            **self._query_options(lookup.datacenter),
-        )
+        request = build_instances_request(lookup, **self._query_options(lookup.datacenter))
         reply, watch, valid_seconds = await self._read(methods.HEALTH_SERVICE_NODES, request)
         search.budget.count_instances(len(reply.nodes or ()))
         return reply.nodes or (), watch, valid_seconds
@@ -384,8 +382,8 @@ class Resolver:
             self._metrics.health_service_panic.of(reply.service).inc()
         view = self._view(query, reply.datacenter or lookup.datacenter)
         ttl = self._prepared_query_ttl(reply)
-        record_set, _ = await self._resolve_instances(query, reply.nodes, view, ttl, search, shuffled=False)
-        return LookupResult(replace(record_set, subnet_scoped=True))
+        result, _ = await self._resolve_instances(query, reply.nodes, view, ttl, search, shuffled=False)
+        return replace(result, record_set=replace(result.record_set, subnet_scoped=True))
 
     async def _has_query_below(self, lookup: PreparedQueryLookup) -> bool:
         """Return whether a prepared query may exist whose DNS name lies below the queried name.
@@ -422,7 +420,7 @@ class Resolver:
         search: _Search,
         *,
         shuffled: bool,
-    ) -> tuple[RecordSet, bool]:
+    ) -> tuple[LookupResult, bool]:
         """Return the records for `instances`, and whether host names were resolved for them.
 
         If so, the response must not be cached, because no watch reports a change of those names.
@@ -437,7 +435,8 @@ class Resolver:
             found = await self._merge_addresses(query, hosts, search)
             records = {record.data: replace(record, name=query.name, ttl=min(ttl, record.ttl)) for record in found}
             addresses = [RecordGroup((record,)) for record in records.values()]
-            return build_service_records(query, (), addresses, self._options, shuffled=shuffled), bool(hosts)
+            record_set = build_service_records(query, (), addresses, self._options, shuffled=shuffled)
+            return LookupResult(record_set, endpoints=candidates, datacenter=view.datacenter), bool(hosts)
         resolved_hosts: ResolvedHosts = {}
         if query.type == SRV and (hosts := self._select_hosts(endpoints)):
             results = await asyncio.gather(*(self._resolve_host(host, search) for host in hosts))
@@ -446,7 +445,7 @@ class Resolver:
         async for selected in in_batches(endpoints):
             groups += build_service_groups(query, selected, view, self._options, ttl=ttl, resolved_hosts=resolved_hosts)
         record_set = build_service_records(query, endpoints, groups, self._options, shuffled=shuffled)
-        return record_set, bool(resolved_hosts)
+        return LookupResult(record_set, endpoints=candidates, datacenter=view.datacenter), bool(resolved_hosts)
 
     # --- Zones and datacenters ---------------------------------------------------------------------------------------
 
@@ -529,7 +528,7 @@ class Resolver:
         if record_set.allow_partial:
             response.answer = self._limit_own_ttl(response.answer, alias.ttl)
         response.answer += [record for group in metadata for record in group.records]
-        return LookupResult(_with_response(record_set, response))
+        return replace(result, record_set=_with_response(record_set, response), watch=None)
 
     def _limit_own_ttl(self, records: Sequence[Record], ttl: int) -> list[Record]:
         """Limit the TTL of the records in the agent's zones. Those from recursors do not depend on the health of a service."""
@@ -622,6 +621,19 @@ class Resolver:
             pass
         # A client that does not ask for recursion is a resolver, and needs only the alias.
         return _create_response((), SERVFAIL if query.flags & RD else NOERROR)
+
+
+def build_instances_request(lookup: ServiceLookup, **options: Any) -> ServiceSpecificRequest:
+    """Return the request for all instances that `lookup` selects, whatever their health. See `QueryOptions` for `options`."""
+    return ServiceSpecificRequest(
+        service_name=lookup.service,
+        service_tag=lookup.tag,
+        service_tags=[lookup.tag] if lookup.tag else None,
+        tag_filter=bool(lookup.tag),
+        connect=lookup.connect,
+        ingress=lookup.ingress,
+        **options,
+    )
 
 
 def _create_response(answer: Iterable[Record], rcode: int = NOERROR, authority: Iterable[Record] = ()) -> Response:

@@ -123,8 +123,10 @@ class ServeStaleResolver:
             cancel_task(fresh)
 
     async def _resolve_stale(self, query: Query, lookup: Lookup, budget: Budget) -> LookupResult | None:
-        record_set = (await self._stale_resolver.resolve(query, lookup, budget)).record_set
-        return LookupResult(self._with_short_ttl(record_set)) if record_set.rcode == NOERROR else None
+        result = await self._stale_resolver.resolve(query, lookup, budget)
+        if result.record_set.rcode != NOERROR:
+            return None
+        return msgspec.structs.replace(result, record_set=self._with_short_ttl(result.record_set), watch=None, is_stale=True)
 
     def _with_short_ttl(self, record_set: RecordSet) -> RecordSet:
         if self._ttl is None:
@@ -272,6 +274,30 @@ class DnsServer:
         return ResponseCache(
             self._delegate.holds_lease, max_entries=options.max_cached_responses, max_bytes=options.max_cached_bytes
         )
+
+    # --- Interface for `status NAME` ---------------------------------------------------------------------------------
+
+    @property
+    def options(self) -> DnsOptions:
+        return self._config.options
+
+    @property
+    def zones(self) -> Zones:
+        return self._config.zones
+
+    async def look_up(self, query: Query, *, token: str | None = None) -> LookupResult:
+        """Return the result of a query from this machine, without forwarding it to the recursors.
+
+        With a `token`, return the result that DNS would have with that token. Such a lookup neither uses nor fills the caches.
+        """
+        if self._identities.enabled:
+            await self._update_permissions()
+        config = self._config
+        resolver = config.resolver
+        if token is not None:
+            options = msgspec.structs.replace(config.options, token=token)
+            resolver = self._create_resolver(self._delegate, options, config.zones, config.recursors)
+        return await resolver.resolve(query, classify(query.name, config.zones), Budget("127.0.0.1", config.options))
 
     # --- Interface for the listeners ---------------------------------------------------------------------------------
 

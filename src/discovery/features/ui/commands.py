@@ -1,6 +1,6 @@
 """`status`: the first page of the web interface in a terminal. The servers rate the services, even if no agent serves pages.
 
-With a name, it prints the agent's explanation of why that service is or is not in DNS.
+With a name, it prints the agent's explanation of why that service or DNS name is or is not in DNS.
 """
 
 import json
@@ -78,13 +78,28 @@ def _read_dns_report(client: Client, name: str) -> _Json:
         reason = "The agent must be a release of discovery after 0.3." if is_old else _describe_failure(error)
         return {"Status": _UNKNOWN, "Summary": f"It is unknown whether {name} is in DNS. {reason}"}
     if reply["Returned"]:
-        instances = f"{reply['Returned']} of {_count(reply['Instances'], 'instance', 'instances')}"
-        return {"Status": _WELL, "Summary": f"{name} is in DNS as {reply['DNSName']}, with {instances}.", **reply}
+        return {"Status": _WELL, "Summary": _describe_presence(name, reply), **reply}
     first = reply["Obstacles"][0]
-    summary = f"{name} is not in DNS, because {first['Reason']}: {first['NextStep']}."
+    reason, step = first["Reason"], first["NextStep"]
+    if "Answers" not in reply and "." in name:
+        reason = "Before release 0.5, an agent examines only the name of a service, without tag and domain."
+        return {"Status": _UNKNOWN, "Summary": f"It is unknown whether {name} is in DNS. {reason}"}
+    if first["Cause"] == "forwarded":
+        return {"Status": _UNKNOWN, "Summary": f"It is unknown whether {name} is in DNS, because {reason}: {step}.", **reply}
+    summary = f"{name} is not in DNS, because {reason}: {step}."
+    if first["Cause"] in ("tag", "port"):
+        summary = f"{name} is not in DNS. {reason[0].upper()}{reason[1:]}. {step[0].upper()}{step[1:]}."
     if reply["IsPartial"]:
         return {"Status": _UNKNOWN, "Summary": f"As far as your token may see, {summary}", **reply}
     return {"Status": DOWN, "Summary": summary, **reply}
+
+
+def _describe_presence(name: str, reply: _Json) -> str:
+    start = f"{name} is in DNS" if name == reply["DNSName"] else f"{name} is in DNS as {reply['DNSName']}"
+    if answers := reply.get("Answers"):
+        return f"{start}, and leads to {_format_names(answers)}."
+    source = f" of {reply['Source']}" if reply.get("Source") else ""
+    return f"{start}, with {reply['Returned']} of {_count(reply['Instances'], 'instance', 'instances')}{source}."
 
 
 def _format_dns_report(report: _Json) -> str:
@@ -310,7 +325,7 @@ STATUS: Final = Action(
     "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is "
     "down or a proxy refuses all traffic, 3 if a service is degraded or a node or server is unhealthy, and otherwise 0. It is 1 "
     "if the state is unknown: after an error, without a leader, or if the token may not read all services and nodes. "
-    "With the NAME of a service, the command says why that service is not in the DNS of the agent, and what to do. The exit "
+    "NAME is a service or any DNS name. The command then says why it is not in the DNS of the agent, and what to do. The exit "
     "code is then 0 if it is in DNS, 2 if it is not, and 1 if that is unknown.",
-    examples=("", "web"),
+    examples=("", "web", "green.web.service.consul"),
 )

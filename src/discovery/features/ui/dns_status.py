@@ -1,31 +1,52 @@
-"""Explanation of why a service is or is not in the DNS of this agent, for `status NAME`.
+"""Explanation of why a name is or is not in the DNS of this agent, for `status NAME`.
 
-Each instance goes through the steps of a lookup, and gets the first `Cause` that stops it. If no instance passes, the one that
-came furthest is the closest to working, so the summary names its cause.
+The DNS server itself parses the name and looks it up, and only that result decides whether the name is in DNS. This module
+explains the result: each instance that the lookup has left out gets the first `Cause` that stops it. If no instance passes, the
+one that came furthest is the closest to working, so the summary names its cause.
 
-The agent reads the catalog with the caller's token and with its token for DNS. The second read only removes instances from the
-first one. So nothing in the reply depends on an instance that the caller may not read, not even the remark that some may be
-hidden: that follows from the rules of the token alone.
+The reply has only what the caller's token may read. An instance that is hidden from the caller looks like a missing one, even if
+DNS returns it. The remark that some may be hidden follows from the rules of the token alone.
 """
 
+import asyncio
 import difflib
+import heapq
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from discovery.acl.identity import is_lasting_refusal
-from discovery.acl.permissions import NODE, SERVICE, Access
-from discovery.dns.addresses import BOTH, select_node_address, select_service_address
-from discovery.dns.answers import filter_healthy
+from msgspec.structs import replace
+
+from discovery.acl.authorizer import Authorizer
+from discovery.acl.identity import is_lasting_refusal, is_refusal
+from discovery.acl.instances import may_hide_instances
+from discovery.acl.permissions import ACL, NODE, SERVICE, Access
+from discovery.daemon.control import Control
+from discovery.dns.addresses import format_address, select_named_port
+from discovery.dns.answers import DatacenterView, Endpoint, filter_healthy, find_endpoints
+from discovery.dns.lookups import LookupResult, build_instances_request
+from discovery.dns.names import (
+    Lookup,
+    NodeLookup,
+    OutOfZone,
+    PreparedQueryLookup,
+    ReverseLookup,
+    ServiceLookup,
+    VirtualLookup,
+    classify,
+)
+from discovery.dns.server import DnsServer
+from discovery.dns.wire import AAAA, CNAME, NOERROR, PTR, RD, A, Query, format_name, get_target
 from discovery.http.endpoints.access import readable
 from discovery.http.request.context import RequestContext
 from discovery.model import methods
-from discovery.model.dns_name import explain_dotted_name, explain_service_name
-from discovery.model.errors import DiscoveryError
+from discovery.model.dns_name import Name, explain_dotted_name, explain_service_name, parse_name
+from discovery.model.error_kinds import ErrorKind
+from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, lacks_path
 from discovery.model.identifiers import fold
-from discovery.model.panic_threshold import apply_panic_threshold
 from discovery.model.records import (
+    CONSUL_SERVICE,
     CRITICAL,
     MAINTENANCE,
     PASSING,
@@ -33,9 +54,11 @@ from discovery.model.records import (
     SERF_CHECK_ID,
     CheckServiceNode,
     HealthCheck,
+    PreparedQuery,
     Record,
 )
-from discovery.model.requests import ServiceSpecificRequest
+from discovery.model.requests import PreparedQueryExecuteRequest
+from discovery.state import query_selection
 from discovery.tasks import in_batches
 
 from .reads.checks import find_state, shorten_output
@@ -49,7 +72,12 @@ _RUN_DOCTOR: Final = 'run "discovery doctor" on its machine'
 class Cause(StrEnum):
     """Step at which a lookup loses an instance, in the order of the steps."""
 
+    FORWARDED = "forwarded"
+    DATACENTER = "datacenter"
     NOT_REGISTERED = "not-registered"
+    TAG = "tag"
+    PORT = "port"
+    QUERY = "query"
     NOT_SYNCED = "not-synced"
     NODE_FAILED = "node-failed"
     NODE_CHECK = "node-check"
@@ -59,7 +87,9 @@ class Cause(StrEnum):
     SERVICE_MAINTENANCE = "service-maintenance"
     NAME = "name"
     ADDRESS = "address"
+    ALIAS = "alias"
     DNS_TOKEN = "dns-token"
+    OUTDATED = "outdated"
     DNS_OFF = "dns-off"
 
 
@@ -74,10 +104,18 @@ class Obstacle(Record, frozen=True):
     next_step: str
 
 
+_DNS_OFF: Final = Obstacle(Cause.DNS_OFF, "this agent does not serve DNS", "set ports.dns and restart it, or ask another agent")
+_OUTDATED: Final = Obstacle(
+    Cause.OUTDATED, "the lookup has failed or had other data than the catalog", "repeat this command, and read the agent's log"
+)
+
+
 class DnsStatus(Record, frozen=True):
     """Numbers of the instances that the token may read, and of those in DNS, with the first obstacles of the others.
 
-    `is_partial`: the token may not read all nodes. `not_examined` has complete sentences.
+    `is_partial`: the token may not read all that the name could mean. `not_examined` has complete sentences. A name without
+    instances, such as that of a node, has its addresses or target names in `answers`, and these are counted instead. `source`
+    names the service and the datacenter that a prepared query has chosen.
     """
 
     dns_name: str
@@ -86,6 +124,18 @@ class DnsStatus(Record, frozen=True):
     obstacles: list[Obstacle]
     is_partial: bool
     not_examined: list[str]
+    answers: list[str]
+    source: str
+
+
+class _Findings(NamedTuple):
+    """Result of an examination. `hosts` has the host name of each returned instance, or an empty name for an IP address."""
+
+    obstacles: Sequence[Obstacle] = ()
+    hosts: Sequence[Name] = ()
+    instances: int = 0
+    answers: Sequence[str] = ()
+    source: str = ""
 
 
 class _DnsView(NamedTuple):
@@ -99,110 +149,339 @@ def _identify(instance: CheckServiceNode) -> tuple[str, str]:
     return fold(instance.node.node), fold(instance.service.id)
 
 
-class Examination:
-    """Examination of one service, whose name the caller may read."""
+async def examine(context: RequestContext, text: str) -> DnsStatus:
+    """Examine a DNS name, or else the service with this name. Raise `DiscoveryError` if the catalog cannot be read."""
+    agent = context.api.agent
+    assert isinstance(agent, Control)
+    identity, zones = await context.identify(), agent.dns.zones
+    # A single label is always a service, because `consul` is both a service and the usual domain.
+    name = _parse(text) if "." in text else ()
+    lookup = classify(name, zones) if name else OutOfZone()
+    if isinstance(lookup, OutOfZone):
+        identity.require(SERVICE, Access.READ, text)
+        datacenter = "" if context.datacenter == agent.datacenter else context.datacenter
+        lookup = ServiceLookup(text, datacenter=datacenter)
+        text = ".".join(filter(None, (text, "service", datacenter, format_name(zones.primary))))
+        name = () if "." in lookup.service else _parse(text)
+    elif context.params.get("dc") not in ("", _get_datacenter(lookup) or agent.datacenter):
+        raise InvalidRequest(f"The name {text} is not in the datacenter {context.datacenter}. Put the datacenter into the name")
+    return await _Examination(context, identity.authorizer, agent.dns, name, lookup).run(text)
 
-    def __init__(self, context: RequestContext, name: str) -> None:
+
+def _parse(text: str) -> Name:
+    """Parse a DNS name. Return an empty name if it is invalid."""
+    try:
+        return parse_name(text)
+    except ValueError:
+        return ()
+
+
+def _get_datacenter(lookup: Lookup) -> str:
+    return getattr(lookup, "datacenter", "")
+
+
+class _Examination:
+    """Examination of `name`, which means `lookup`. The name is empty for a service that DNS cannot express."""
+
+    def __init__(self, context: RequestContext, authorizer: Authorizer, dns: DnsServer, name: Name, lookup: Lookup) -> None:
         self._context = context
         self._api = context.api
+        self._authorizer = authorizer
+        self._dns = dns
         self._name = name
-        self._config = context.api.agent.debug_config()
-        self._is_local = context.datacenter == context.api.agent.datacenter
+        self._lookup = lookup
+        self._datacenter = _get_datacenter(lookup) or context.api.agent.datacenter
+        """Datacenter whose instances are examined. The failover of a prepared query changes it."""
         self._has_leader = True
+        self._is_stale = False
+        self._is_partial = False
+        self._reads_all = authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ)
 
-    async def run(self) -> DnsStatus:
-        """Raise `DiscoveryError` if the catalog cannot be read."""
-        authorizer = (await self._context.identify()).authorizer
-        visible = await self._read_instances(self._context.token)
-        view = await self._read_dns_view()
-        if not view.instances.issuperset(map(_identify, visible)):
-            # An instance that was deregistered between the reads is not hidden from DNS.
-            current = set(map(_identify, await self._read_instances(self._context.token)))
-            visible = [each for each in visible if _identify(each) in current]
-        served = [each for each in visible if _identify(each) in view.instances]
-        healthy = filter_healthy(served, only_passing=self._config["DNSOnlyPassing"])
-        selected = set(map(_identify, apply_panic_threshold(served, healthy).instances))
+    @property
+    def _is_local(self) -> bool:
+        return self._datacenter == self._api.agent.datacenter
 
-        sees_own_node = authorizer.allows(NODE, Access.READ, self._api.agent.node_name)
-        obstacles = await self._find_unsynced(visible) if sees_own_node and self._is_local else []
-        instances = len(visible) + len(obstacles)
-        returned: list[CheckServiceNode] = []
-        async for batch in in_batches(visible):
-            for instance in batch:
-                obstacle = None if _identify(instance) in selected else self._examine_checks(instance)
-                if obstacle := obstacle or self._examine_lookup(instance, view):
-                    obstacles.append(obstacle)
-                else:
-                    returned.append(instance)
-        obstacles.sort(key=lambda each: -_STEPS[each.cause])
-        is_partial = not authorizer.allows_all(NODE, Access.READ)
-        datacenter = "" if self._is_local else f".{self._context.datacenter}"
+    async def run(self, dns_name: str) -> DnsStatus:
+        results = await self._look_up()
+        self._is_stale = any(each.is_stale for each in results)
+        try:
+            if isinstance(self._lookup, ServiceLookup | PreparedQueryLookup):
+                found = await self._examine_instances(self._lookup, results)
+            else:
+                found = await self._examine_records(results)
+        except DiscoveryError as error:
+            if not lacks_path(error):
+                raise
+            reason = f"the servers know no datacenter {self._datacenter}"
+            found = _Findings([Obstacle(Cause.DATACENTER, reason, 'compare it with "discovery catalog datacenters"')])
+            self._is_partial = False
+        if found.hosts and not self._dns.addresses:
+            found = _Findings([*found.obstacles, *[_DNS_OFF] * len(found.hosts)], instances=found.instances)
+        obstacles = sorted(found.obstacles, key=lambda each: -_STEPS[each.cause])[:_MAX_LISTED]
+        # The target of an alias may be any service or node.
+        self._is_partial |= not self._reads_all and any(each.cause is Cause.ALIAS for each in obstacles)
         return DnsStatus(
-            dns_name=f"{self._name}.service{datacenter}.{self._config['DNSDomain'].strip('.')}",
-            instances=instances,
-            returned=len(returned),
-            obstacles=obstacles[:_MAX_LISTED] if instances else [await self._explain_absence()],
-            is_partial=is_partial,
-            not_examined=list(self._list_limits(returned, is_partial=is_partial)),
+            dns_name=dns_name,
+            instances=found.instances,
+            returned=len(found.hosts),
+            obstacles=obstacles,
+            is_partial=self._is_partial,
+            not_examined=list(self._list_limits(found.hosts)),
+            answers=list(found.answers),
+            source=found.source,
         )
 
     # --- Reads ---
 
-    async def _read_instances(self, token: str) -> Sequence[CheckServiceNode]:
-        is_stale = self._config["DNSAllowStale"] or self._config["DNSUseCache"]
-        request = ServiceSpecificRequest(
-            service_name=self._name, datacenter=self._context.datacenter, token=token, allow_stale=is_stale
-        )
+    async def _look_up(self, token: str | None = None) -> list[LookupResult]:
+        """Return the results of DNS for each type of record that the name can have. Without `token`, they are the real ones."""
+        types = (PTR,) if isinstance(self._lookup, ReverseLookup) else (A, AAAA) if self._name else ()
+        lookups = (self._dns.look_up(Query(0, RD, self._name, each), token=token) for each in types)
+        return await self._context.wait_for_servers(asyncio.gather(*lookups))
+
+    async def _read_instances(self, lookup: ServiceLookup, token: str) -> Sequence[CheckServiceNode]:
+        is_stale = self._dns.options.allows_stale_reads
+        request = build_instances_request(lookup, datacenter=self._datacenter, token=token, allow_stale=is_stale)
         reply = await self._context.call(methods.HEALTH_SERVICE_NODES, request)
         self._has_leader = reply.known_leader
-        return reply.nodes or ()
+        if not lookup.port_name:
+            return reply.nodes or ()
+        return [each async for batch in in_batches(reply.nodes or ()) for each in select_named_port(batch, lookup.port_name)]
 
-    async def _read_dns_view(self) -> _DnsView:
+    def _may_hide(self, lookup: ServiceLookup) -> bool:
+        hides_service = may_hide_instances(self._authorizer, build_instances_request(lookup))
+        return hides_service or not self._authorizer.allows_all(NODE, Access.READ)
+
+    async def _read_dns_view(self, lookup: ServiceLookup) -> _DnsView:
         try:
-            return _DnsView(set(map(_identify, await self._read_instances(self._api.access.tokens.dns_token))))
+            return _DnsView(set(map(_identify, await self._read_instances(lookup, self._dns.options.token))))
         except DiscoveryError as error:
             if not is_lasting_refusal(error):
                 raise
-            return _DnsView(set(), is_refused=True)
+            return _DnsView(set(), _is_unknown_token(error))
+
+    def _knows_rules(self, datacenter: str) -> bool:
+        """Return whether the token's rules at this agent show what it may read there. A policy can be limited to datacenters."""
+        return datacenter == self._api.agent.datacenter or self._authorizer.allows(ACL, Access.WRITE, "")
+
+    # --- Names with instances ---
+
+    async def _examine_instances(self, lookup: ServiceLookup | PreparedQueryLookup, results: Sequence[LookupResult]) -> _Findings:
+        answered = [each for each in results if _list_answers([each])]
+        datacenter = answered[0].datacenter if answered else ""
+        served: dict[tuple[str, str], Endpoint] = {}
+        for result in answered:
+            async for batch in in_batches(result.endpoints):
+                served |= {_identify(each.instance): each for each in batch if _is_usable(each.host)}
+        if not self._is_stale:
+            try:
+                if isinstance(lookup, ServiceLookup):
+                    return await self._examine_service(lookup, served)
+                return await self._examine_query(lookup, served, datacenter)
+            except DiscoveryError as error:
+                if is_refusal(error) or not served:
+                    raise
+        # DNS still answers from its caches, so only the rules of the token can decide what the caller may see.
+        self._is_stale, self._is_partial = True, not self._authorizer.allows_all(NODE, Access.READ)
+        hosts = [each.host for each in served.values() if self._knows_rules(datacenter) and self._may_read(each.instance)]
+        if not hosts:
+            raise DiscoveryError('The catalog cannot be read. Run "discovery doctor" on the machine of the agent')
+        return _Findings(hosts=hosts, instances=len(hosts))
+
+    def _may_read(self, instance: CheckServiceNode) -> bool:
+        needs = [(NODE, instance.node.node), (SERVICE, instance.service.service)]
+        needs += [(SERVICE, self._lookup.service)] if isinstance(self._lookup, ServiceLookup) else []
+        return all(self._authorizer.allows(resource, Access.READ, name) for resource, name in needs)
+
+    async def _examine_service(self, lookup: ServiceLookup, served: dict[tuple[str, str], Endpoint]) -> _Findings:
+        self._is_partial = self._may_hide(lookup)
+        visible = await self._read_instances(lookup, self._context.token)
+        found = await self._compare(lookup, visible, served)
+        unsynced = await self._find_unsynced(lookup, visible)
+        if not visible and not unsynced:
+            return _Findings([await self._explain_absence(lookup)])
+        return found._replace(obstacles=[*unsynced, *found.obstacles], instances=found.instances + len(unsynced))
+
+    async def _examine_query(
+        self, lookup: PreparedQueryLookup, served: dict[tuple[str, str], Endpoint], served_from: str
+    ) -> _Findings:
+        token, is_stale = self._context.token, self._dns.options.allows_stale_reads
+        request = PreparedQueryExecuteRequest(
+            query_id_or_name=lookup.query, datacenter=self._datacenter, token=token, allow_stale=is_stale
+        )
+        try:
+            query = await self._read_query(request)
+        except NotFound:
+            reason = f"no prepared query or template matches {lookup.query}"
+            return _Findings([Obstacle(Cause.NOT_REGISTERED, reason, "compare the name with the list at /v1/query")])
+        except DiscoveryError as error:
+            if error.status != InvalidRequest.status:
+                raise
+            step = "look the template up by a name that it matches"
+            return _Findings([Obstacle(Cause.QUERY, f"the servers refuse it ({error.text})", step)])
+        try:
+            own = await self._context.call(methods.PREPARED_QUERY_EXECUTE, request)
+        except DiscoveryError as error:
+            if not _is_unknown_token(error):
+                raise
+            reason = "the token in the prepared query is unknown, deleted or expired"
+            return _Findings([Obstacle(Cause.DNS_TOKEN, reason, "update the query with another Token, or with none")])
+        if not own.service:
+            return _Findings([Obstacle(Cause.QUERY, "its template gives an empty service name", "correct the template")])
+        service = ServiceLookup(own.service, connect=query is not None and query.service.connect)
+        # With its own token, DNS may fail over to another datacenter than the caller does.
+        for datacenter in dict.fromkeys(filter(None, (served_from, own.datacenter or self._datacenter))):
+            self._datacenter, self._is_partial = datacenter, self._may_hide(service)
+            known = served if datacenter == served_from else {}
+            visible = {_identify(each): each for each in own.nodes or () if datacenter == own.datacenter}
+            if self._authorizer.allows(SERVICE, Access.READ, own.service):
+                async for batch in in_batches(await self._read_instances(service, token)):
+                    matching = query_selection.filter_matching(batch, query.service) if query else ()
+                    visible |= {_identify(each): each for each in (*matching, *(e for e in batch if _identify(e) in known))}
+            found = await self._compare(service, list(visible.values()), known, query)
+            if found.hosts:
+                return found._replace(source=f"{own.service} in {datacenter}")
+        if found.obstacles:
+            return found
+        reason = f"the prepared query finds no {'' if query else 'healthy '}instance of {own.service}{_describe_filters(query)}"
+        step = f'run "discovery status {shlex.quote(own.service)}", or correct the query'
+        return _Findings([Obstacle(Cause.QUERY, reason, step)])
+
+    async def _read_query(self, request: PreparedQueryExecuteRequest) -> PreparedQuery | None:
+        """Return a prepared query with its template filled in, or None if the caller may only execute it. Raises `NotFound`."""
+        try:
+            return (await self._context.call(methods.PREPARED_QUERY_EXPLAIN, request)).query
+        except DiscoveryError as error:
+            if error.kind is not ErrorKind.PERMISSION_DENIED:
+                raise
+            return None
+
+    async def _compare(
+        self,
+        lookup: ServiceLookup,
+        visible: Sequence[CheckServiceNode],
+        served: dict[tuple[str, str], Endpoint],
+        query: PreparedQuery | None = None,
+    ) -> _Findings:
+        """Return which of the `visible` instances DNS has served, and an obstacle for each other one."""
+        hosts = [served[key].host for key in map(_identify, visible) if key in served]
+        # Whether an alias resolves must not reveal a service that is hidden from the caller.
+        is_hidden = bool(hosts) and all(hosts) and not self._reads_all
+        if is_hidden and not _list_answers(await self._look_up(self._context.token)):
+            hosts, served = [], {}
+        obstacles: list[Obstacle] = []
+        view = await self._read_dns_view(lookup) if len(hosts) < len(visible) else _DnsView(set())
+        if not hosts and lookup is self._lookup and not view.instances.issuperset(map(_identify, visible)):
+            # An instance that was deregistered between the reads is not hidden from DNS.
+            current = set(map(_identify, await self._read_instances(lookup, self._context.token)))
+            view.instances.update(key for key in map(_identify, visible) if key not in current)
+        async for batch in in_batches(visible):
+            obstacles += [
+                self._examine_checks(each, query) or self._examine_lookup(lookup, each, view, query)
+                for each in batch
+                if _identify(each) not in served
+            ]
+        return _Findings(obstacles, hosts, len(visible))
+
+    # --- Other names ---
+
+    async def _examine_records(self, results: Sequence[LookupResult]) -> _Findings:
+        lookup, real = self._lookup, _list_answers(results)
+        if isinstance(lookup, VirtualLookup):
+            self._is_partial = not self._authorizer.allows(SERVICE, Access.READ, lookup.service)
+        elif isinstance(lookup, NodeLookup):
+            self._is_partial = not self._authorizer.allows_all(NODE, Access.READ)
+        else:
+            self._is_partial = isinstance(lookup, ReverseLookup) and not self._reads_all
+        sees_result = real and self._reads_all and self._knows_rules(self._datacenter)
+        own = results if sees_result else await self._look_up(self._context.token)
+        visible = _list_answers(own)
+        if answers := [each for each in real if each in visible]:
+            hosts = [_parse(each) if _find_alias(results) else () for each in answers]
+            return _Findings(hosts=hosts, instances=len(answers), answers=answers)
+        if error := next((each.error for each in own if each.error), None):
+            raise error
+        if not self._is_local:
+            # DNS does not distinguish an unknown datacenter from an unknown name, but this read does.
+            request = build_instances_request(
+                ServiceLookup(CONSUL_SERVICE), datacenter=self._datacenter, token=self._context.token, allow_stale=True
+            )
+            await self._context.call(methods.HEALTH_SERVICE_NODES, request)
+        if isinstance(lookup, ReverseLookup) and self._dns.options.recursors:
+            reason = "this agent finds no name for the address, and asks its recursors"
+            return _Findings([Obstacle(Cause.FORWARDED, reason, "look it up with dig")])
+        if visible:
+            errors = [each.error for each in results if each.error]
+            is_refused = any(map(_is_unknown_token, errors))
+            if not self._api.identities.enabled or not all(map(is_lasting_refusal, errors)):
+                return _Findings([_OUTDATED])
+            return _Findings([self._explain_token("it", "all nodes and services", is_refused=is_refused)])
+        if alias := _find_alias(own):
+            return _Findings([_explain_host(alias, "the node")])
+        return _Findings([_explain_missing_record(lookup, self._dns.zones.find(self._name))])
 
     # --- Steps ---
 
-    async def _explain_absence(self) -> Obstacle:
-        """Return the obstacle of a name without instances. Often the name is an ID, a DNS name or misspelled."""
-        folded = fold(self._name)
+    async def _explain_absence(self, lookup: ServiceLookup) -> Obstacle:
+        """Return the obstacle of a lookup without instances. Often the name is an ID or misspelled."""
+        if lookup.connect or lookup.ingress:
+            kind = "proxy or native instance" if lookup.connect else "ingress gateway"
+            step = 'compare the name with "discovery catalog services", and check the registrations of the mesh'
+            return Obstacle(Cause.NOT_REGISTERED, f"no {kind} is registered for {lookup.service}", step)
+        whole = replace(lookup, tag="", port_name="")
+        if whole != lookup and (others := await self._read_instances(whole, self._context.token)):
+            return await _explain_selector(lookup, others)
+        if whole != lookup and (unsynced := await self._find_unsynced(whole, ())):
+            return unsynced[0]
+        folded = fold(lookup.service)
         local = await readable(self._context, SERVICE, self._api.services.services().values(), lambda each: each.service)
         similar = [each.service for each in local if fold(each.id) == folded != fold(each.service)]
-        if ".service." in folded:
-            similar.append(folded.partition(".service.")[0].rpartition(".")[2])
         if not similar and len(folded) <= _MAX_COMPARED_CHARACTERS:
             names = {each.service for each in local if fold(each.service) != folded}
             similar = difflib.get_close_matches(folded, [each for each in names if len(each) <= _MAX_COMPARED_CHARACTERS], n=1)
+        cause, reason = Cause.NOT_REGISTERED, "no instance with this name is registered"
+        step = 'compare the name with "discovery catalog services", and repeat this command on the machine of the service'
+        if "." in folded:
+            reason = f'it is not a valid name in the domain "{format_name(self._dns.zones.primary)}", and {reason}'
+            if self._dns.options.recursors and _parse(folded):
+                cause, reason = Cause.FORWARDED, f"{reason}, so this agent asks its recursors"
+        elif lookup.tag or lookup.port_name:
+            reason = f"no instance of {lookup.service} is registered"
         if similar:
-            step = f'try "discovery status {shlex.quote(similar[0])}"'
-        else:
-            step = 'compare the name with "discovery catalog services", and repeat this command on the machine of the service'
-        return Obstacle(Cause.NOT_REGISTERED, "no instance with this name is registered", step)
+            step += f'. If you meant a similar name, try "discovery status {shlex.quote(similar[0])}"'
+        return Obstacle(cause, reason, step)
 
-    async def _find_unsynced(self, instances: Sequence[CheckServiceNode]) -> list[Obstacle]:
-        known, node, name = set(map(_identify, instances)), fold(self._api.agent.node_name), fold(self._name)
+    async def _find_unsynced(self, lookup: ServiceLookup, instances: Sequence[CheckServiceNode]) -> list[Obstacle]:
+        node = self._api.agent.node_name
+        is_plain = lookup == ServiceLookup(lookup.service, lookup.tag, lookup.datacenter)
+        if not (is_plain and self._is_local and self._authorizer.allows(NODE, Access.READ, node)):
+            return []
+        known, name = set(map(_identify, instances)), fold(lookup.service)
         local = [each for each in self._api.services.services().values() if fold(each.service) == name]
         return [
-            self._create_unsynced(each.id, "it")
+            self._create_unsynced(each.id, f"it with the tag {lookup.tag}" if lookup.tag else "it")
             for each in await readable(self._context, SERVICE, local, lambda each: each.service)
-            if (node, fold(each.id)) not in known
+            if (fold(node), fold(each.id)) not in known and (not lookup.tag or lookup.tag in map(fold, each.tags))
         ]
+
+    def _examine_checks(self, instance: CheckServiceNode, query: PreparedQuery | None) -> Obstacle | None:
+        def is_accepted(check: HealthCheck) -> bool:
+            alone = [replace(instance, checks=[check])]
+            if isinstance(self._lookup, ServiceLookup):
+                return bool(filter_healthy(alone, only_passing=self._dns.options.only_passing))
+            # Without the definition, only instances that the query has accepted are examined.
+            return query is None or bool(query_selection.filter_healthy(alone, query.service))
+
+        option = "OnlyPassing of the prepared query" if query else "dns_config.only_passing"
+        obstacles = (self._explain_check(instance, each, option) for each in instance.checks if not is_accepted(each))
+        return min(obstacles, key=lambda each: _STEPS[each.cause], default=None)
 
     def _create_unsynced(self, service_id: str, missing: str) -> Obstacle:
         reason = f"{service_id} is registered at the agent {self._api.agent.node_name}, but the servers do not have {missing}"
         step = "register it with a valid token that has service:write, or " if self._api.identities.enabled else ""
         return Obstacle(Cause.NOT_SYNCED, reason, step + _RUN_DOCTOR)
 
-    def _examine_checks(self, instance: CheckServiceNode) -> Obstacle | None:
-        only_passing = self._config["DNSOnlyPassing"]
-        failing = [each for each in instance.checks if each.status == CRITICAL or (only_passing and each.status != PASSING)]
-        return min((self._explain_check(instance, each) for each in failing), key=lambda each: _STEPS[each.cause], default=None)
-
-    def _explain_check(self, instance: CheckServiceNode, check: HealthCheck) -> Obstacle:
+    def _explain_check(self, instance: CheckServiceNode, check: HealthCheck, option: str) -> Obstacle:
         node, service_id = instance.node.node, instance.service.id
         if check.check_id == SERF_CHECK_ID:
             step = f"start its agent, or {_RUN_DOCTOR}"
@@ -220,58 +499,145 @@ class Examination:
         if find_state(check) == MAINTENANCE:
             words = ["discovery", "maint", "-disable", f"-node={node}"]
             words += [f"-service={service_id}"] if check.service_id else []
-            words += [] if self._is_local else [f"-datacenter={self._context.datacenter}"]
+            words += [] if self._is_local else [f"-datacenter={self._datacenter}"]
             cause = Cause.SERVICE_MAINTENANCE if check.service_id else Cause.NODE_MAINTENANCE
             return Obstacle(cause, f"{subject} is in maintenance{detail}", f'end it with "{shlex.join(words)}"')
         named = f'the check "{check.check_id}" of {subject}'
         if check.status != CRITICAL:
-            reason = f"{named} has a warning{detail} and dns_config.only_passing is set"
+            reason = f"{named} has a warning{detail} and {option} is set"
             return Obstacle(Cause.ONLY_PASSING, reason, "remove the cause of the warning, or turn that option off")
         step = "let the program send its heartbeats" if check.type == "ttl" else "repair what it tests, or correct its definition"
         return Obstacle(Cause.SERVICE_CHECK if check.service_id else Cause.NODE_CHECK, f"{named} is critical{detail}", step)
 
-    def _examine_lookup(self, instance: CheckServiceNode, view: _DnsView) -> Obstacle | None:
+    def _examine_lookup(
+        self, lookup: ServiceLookup, instance: CheckServiceNode, view: _DnsView, query: PreparedQuery | None
+    ) -> Obstacle:
+        """Return why DNS has left out a healthy instance."""
         node, service = instance.node.node, instance.service
-        if reason := explain_service_name(self._name):
+        subject = f"{service.id} on {node}"
+        if not self._name:
+            reason = explain_service_name(lookup.service) or "it is too long with the domain"
             step = "register it under a name of up to 63 letters, digits and hyphens"
             return Obstacle(Cause.NAME, f"DNS cannot express its name ({reason})", step)
-        if (host := _find_host_name(instance)) and explain_dotted_name(host.removesuffix(".")):
-            reason = f'the address "{host}" of {service.id} on {node} is neither an IP address nor a host name'
-            return Obstacle(Cause.ADDRESS, reason, "register it with an address that has no scheme and no port")
-        if _identify(instance) not in view.instances:
-            return self._explain_token(instance, is_refused=view.is_refused)
-        if self._config["DNSPort"] <= 0:
-            return Obstacle(Cause.DNS_OFF, "this agent does not serve DNS", "set ports.dns and restart it, or ask another agent")
-        return None
+        where = DatacenterView((), self._datacenter, self._dns.options.translate_wan_addrs and not self._is_local)
+        hosts = [each.host for kind in (A, AAAA) for each in find_endpoints(Query(0, RD, self._name, kind), [instance], where)]
+        if not any(map(_is_usable, hosts)):
+            return _explain_address(format_name(hosts[0]) if hosts else service.address or instance.node.address, subject)
+        has_own_token = query is not None and bool(query.token)
+        if view.is_refused or not (has_own_token or _identify(instance) in view.instances):
+            needed = f'service "{service.service}" and node "{node}"'
+            return self._explain_token(subject, needed, is_refused=view.is_refused)
+        if all(hosts):
+            return _explain_host(hosts[0], subject)
+        if has_own_token:
+            step = "give that token the permission, or update the query with another Token"
+            return Obstacle(Cause.DNS_TOKEN, f"the token in the prepared query may not read {subject}", step)
+        return _OUTDATED
 
-    def _explain_token(self, instance: CheckServiceNode, *, is_refused: bool) -> Obstacle:
+    def _explain_token(self, subject: str, needed: str, *, is_refused: bool) -> Obstacle:
         tokens = self._api.access.tokens
-        needed = f'"read" for service "{instance.service.service}" and node "{instance.node.node}"'
         step = "set acl.tokens.dns to a token that may read all services and nodes, and reload the agent"
         token = f"this agent's token for DNS (acl.tokens.{'dns' if tokens.dns else 'default'})"
         if not tokens.dns_token:
             return Obstacle(Cause.DNS_TOKEN, "this agent has no token for DNS", step)
         if is_refused:
             return Obstacle(Cause.DNS_TOKEN, f"{token} is unknown, deleted or expired", step)
-        reason = f"{token} may not read {instance.service.id} on {instance.node.node}"
-        return Obstacle(Cause.DNS_TOKEN, reason, f"give that token {needed}" if tokens.dns else step)
+        step = f'give that token "read" for {needed}' if tokens.dns else step
+        return Obstacle(Cause.DNS_TOKEN, f"{token} may not read {subject}", step)
 
-    def _list_limits(self, returned: Sequence[CheckServiceNode], *, is_partial: bool) -> Iterator[str]:
-        if not self._has_leader:
+    def _list_limits(self, hosts: Sequence[Name]) -> Iterator[str]:
+        if self._is_stale:
+            yield 'Recent changes, because DNS answers from earlier data while no server replies. Run "discovery doctor".'
+        elif not self._has_leader:
             yield 'Recent changes, because the cluster has no leader. Run "discovery doctor" on a server.'
-        if is_partial:
+        if self._is_partial and not self._authorizer.allows_all(NODE, Access.READ):
             yield 'Instances on nodes that your token may not read. Use one with "read" for node_prefix "".'
-        if returned and all(hosts := [_find_host_name(each) for each in returned]):
-            yield f'Whether "{hosts[0]}" resolves. DNS returns this address as an alias.'
-        if returned:
+        elif self._is_partial:
+            yield 'Services that your token may not read. Use one with "read" for service_prefix "".'
+        if hosts and all(hosts) and not (self._dns.options.recursors or self._dns.zones.find(hosts[0])):
+            yield f'Whether "{format_name(hosts[0])}" resolves. DNS returns this address as an alias.'
+        if hosts and (reason := explain_dotted_name(format_name(self._name))):
+            yield f"Whether your programs accept this name: {reason}."
+        if hosts:
             yield "The DNS of other agents, and the resolver of your machine."
         else:
             yield "Registrations that other agents have not sent to the servers."
 
 
-def _find_host_name(instance: CheckServiceNode) -> str:
-    """Return the address that DNS uses for an instance, or an empty text if that is an IP address."""
-    text, address = select_service_address(instance.service, BOTH, use_wan=False)
-    if not text:
-        text, address = select_node_address(instance.node, BOTH, use_wan=False)
-    return "" if address else text
+def _is_unknown_token(error: DiscoveryError) -> bool:
+    return is_lasting_refusal(error) and error.kind is not ErrorKind.PERMISSION_DENIED
+
+
+def _is_usable(host: Name) -> bool:
+    """Return whether a client can use an address, which is an IP address if `host` is empty. DNS also returns `10.0.0.5:80`."""
+    return not host or not explain_dotted_name(format_name(host))
+
+
+def _list_answers(results: Iterable[LookupResult]) -> list[str]:
+    """Return the addresses and names to which lookups lead directly. An alias counts unless it is known not to resolve."""
+    answers = []
+    for record_set in (each.record_set for each in results):
+        if record_set.rcode != NOERROR or record_set.authority:
+            continue
+        for records in (group.records for group in record_set.groups if group.records):
+            if records[-1].type != CNAME or _is_usable(get_target(records[-1])):
+                value = records[0].data[0]
+                answers.append(format_address(value) if isinstance(value, bytes) else format_name(value))
+    return list(dict.fromkeys(answers))
+
+
+def _find_alias(results: Iterable[LookupResult]) -> Name:
+    """Return the target of the first alias in the results, or an empty name."""
+    records = (record for each in results for group in each.record_set.groups for record in group.records)
+    return next((get_target(record) for record in records if record.type == CNAME), ())
+
+
+def _explain_address(address: str, subject: str) -> Obstacle:
+    reason = f'the address "{address}" of {subject} is neither an IP address nor a host name'
+    return Obstacle(Cause.ADDRESS, reason, "register it with an address that has no scheme and no port")
+
+
+def _explain_host(host: Name, subject: str) -> Obstacle:
+    if not _is_usable(host):
+        return _explain_address(format_name(host), subject)
+    reason = f'the address "{format_name(host)}" of {subject} does not resolve'
+    return Obstacle(Cause.ALIAS, reason, "correct the address, or examine that name")
+
+
+def _explain_missing_record(lookup: Lookup, zone: Name) -> Obstacle:
+    match lookup:
+        case NodeLookup():
+            reason, step = f"no node {lookup.node} with an address is registered", 'compare it with "discovery catalog nodes"'
+        case VirtualLookup():
+            reason = f"{lookup.service} has no virtual IP"
+            step = "use the name of a service of the mesh, in the datacenter of this agent"
+        case ReverseLookup():
+            reason, step = "no node or service has this address", 'compare it with "discovery catalog nodes"'
+        case _:
+            forms = " or ".join(f"{each}.{format_name(zone)}" for each in ("[TAG.]NAME.service", "NAME.node", "NAME.query"))
+            return Obstacle(Cause.NAME, "it names no service, node, prepared query or address", f"use a name such as {forms}")
+    return Obstacle(Cause.NOT_REGISTERED, reason, step)
+
+
+async def _explain_selector(lookup: ServiceLookup, instances: Sequence[CheckServiceNode]) -> Obstacle:
+    """Return the obstacle of a tag or a named port that none of the `instances` has."""
+    cause, names = Cause.TAG if lookup.tag else Cause.PORT, set[str]()
+    async for batch in in_batches(instances):
+        for service in (each.service for each in batch):
+            names.update(service.tags if lookup.tag else (port.name for port in service.ports or ()))
+    listed = ", ".join(each[:_MAX_OUTPUT_CHARACTERS] for each in heapq.nsmallest(_MAX_LISTED, names))
+    listed += f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    step = f"the {cause}s are: {listed}" if names else f"the instances have no {'tags' if lookup.tag else 'named ports'}"
+    return Obstacle(cause, f"no instance has the {cause} {lookup.tag or lookup.port_name}", step)
+
+
+def _describe_filters(query: PreparedQuery | None) -> str:
+    """Return the end of a sentence with the conditions of a prepared query, such as ` with the tag green`."""
+    if query is None:
+        return ""
+    wanted = query.service
+    parts = [f"without the tag {tag.lstrip('!')}" if tag.startswith("!") else f"with the tag {tag}" for tag in wanted.tags or ()]
+    for kind, meta in (("node", wanted.node_meta), ("service", wanted.service_meta)):
+        parts += [f"with the {kind} metadata {key}={value}" for key, value in (meta or {}).items()]
+    parts += ["in the mesh"] if wanted.connect else []
+    return " " + " and ".join(parts[:_MAX_LISTED]) if parts else ""

@@ -10,7 +10,7 @@ from discovery.features.ui.schema import (
     KVS_LOCKS,
     KVS_SEARCH,
 )
-from discovery.http.endpoints.access import anyone, on_service_name, server_decides
+from discovery.http.endpoints.access import anyone, handler_decides, server_decides
 from discovery.http.endpoints.event_stream import parse_change_filters
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
 from discovery.http.request.context import RequestContext
@@ -22,7 +22,7 @@ from discovery.model.records import Record
 from discovery.model.requests import QueryOptions
 
 from . import schema as ui
-from .dns_status import DnsStatus, Examination
+from .dns_status import DnsStatus, examine
 from .serving import serve
 
 _DEFAULT_LIMIT: Final = 100
@@ -150,9 +150,9 @@ async def list_servers(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(ui.INTERNAL_SERVER_REPORTS, request))
 
 
-@documented("Explains why a service is or is not in the DNS of the agent.", subpath="{service}", params=COMMON, reply=DnsStatus)
+@documented("Explains why a name is or is not in the DNS of the agent.", subpath="{name}", params=COMMON, reply=DnsStatus)
 async def read_dns_status(context: RequestContext) -> Reply:
-    return context.json_reply(await Examination(context, context.require_subpath("Missing service name")).run())
+    return context.json_reply(await examine(context, context.require_subpath("Missing service name")))
 
 
 def _parse_limit(context: RequestContext) -> int:
@@ -177,8 +177,8 @@ ROUTES: Final = without_namespaces(
     Route(
         "/v1/internal/ui/dns-status/",
         {"GET": read_dns_status},
-        on_service_name,
-        originals=("/v1/health/service/", "/v1/agent/services", "/v1/agent/checks"),
+        handler_decides,
+        originals=("/v1/health/service/", "/v1/agent/services", "/v1/agent/checks", "/v1/catalog/node/", "/v1/query/"),
     ),
     Route("/v1/internal/ui/kv-search", {"GET": search_keys}, server_decides, originals=("/v1/kv/",)),
     Route(

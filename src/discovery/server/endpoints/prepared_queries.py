@@ -22,13 +22,14 @@ from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
-from discovery.model.records import CheckServiceNode, NodeService, PreparedQuery, QueryService
+from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService
 from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
 from discovery.server.context import ServerContext
 from discovery.server.execution.datacenters import ForwardToDatacenter
 from discovery.state.chunks import join_result
-from discovery.state.lookup import has_meta, require_uuid
+from discovery.state.lookup import require_uuid
+from discovery.state.query_selection import filter_healthy, filter_matching
 from discovery.state.store import StateStore
 from discovery.state.templates import is_template, require_render_limits, validate_template_syntax
 from discovery.tasks import runtime
@@ -77,7 +78,7 @@ class PreparedQueryExecutor:
         The caller must still set the response's index and its information about the leader.
         """
         matching, is_filtered = await self._find_instances(query, request)
-        healthy = _filter_healthy(matching, query.service)
+        healthy = filter_healthy(matching, query.service)
         nodes, is_panic = apply_panic_threshold(matching, healthy)
         selection = Selection(self._sort(nodes, query.service.near, request), is_panic)
         local = self._response(query, selection, request.limit, is_filtered=is_filtered)
@@ -90,7 +91,7 @@ class PreparedQueryExecutor:
         """
         query = request.query
         matching, is_filtered = await self._find_instances(query, request)
-        selection = apply_panic_threshold(matching, _filter_healthy(matching, query.service))
+        selection = apply_panic_threshold(matching, filter_healthy(matching, query.service))
         return self._response(query, selection, request.limit, is_filtered=is_filtered)
 
     def _response(
@@ -122,7 +123,7 @@ class PreparedQueryExecutor:
         nodes = self._store.catalog_reads.check_service_nodes(
             wanted.service, tags=[], connect=connect, ingress=False, meta=wanted.node_meta
         ).value
-        matching, is_filtered = _filter_matching(nodes, wanted), False
+        matching, is_filtered = filter_matching(nodes, wanted), False
         if self._guard is not None:
             # Templates and remote queries let the caller choose these, so they are guesses like those of a direct query.
             selector = r.ServiceSpecificRequest(
@@ -194,7 +195,7 @@ class PreparedQueryExecutor:
                 )
                 continue
             is_filtered |= response.results_filtered_by_acls
-            if response.nodes and (not response.is_panic or _filter_healthy(response.nodes, query.service)):
+            if response.nodes and (not response.is_panic or filter_healthy(response.nodes, query.service)):
                 return replace(response, failovers=tried, results_filtered_by_acls=is_filtered)
             if not fallback.nodes:
                 fallback = response
@@ -221,32 +222,6 @@ def _remote_request(
     return r.PreparedQueryExecuteRemoteRequest(
         query=query, limit=request.limit, connect=request.connect, **options | {"datacenter": datacenter}
     )
-
-
-def _filter_healthy(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:
-    ignored = set(map(fold, wanted.ignore_check_ids or ()))
-    return [node for node in nodes if _is_healthy(node, wanted, ignored)]
-
-
-def _is_healthy(node: CheckServiceNode, wanted: QueryService, ignored: set[str]) -> bool:
-    for check in node.checks:
-        if ignored and fold(check.check_id) in ignored:
-            continue
-        if check.status == "critical" or (wanted.only_passing and check.status != "passing"):
-            return False
-    return True
-
-
-def _filter_matching(nodes: Sequence[CheckServiceNode], wanted: QueryService) -> list[CheckServiceNode]:
-    """Return the instances that have the tags and the metadata of `wanted`. A tag that begins with `!` must be absent."""
-    required = {tag.lower() for tag in wanted.tags or () if not tag.startswith("!")}
-    excluded = {tag.lstrip("!").lower() for tag in wanted.tags or () if tag.startswith("!")}
-
-    def matches(service: NodeService) -> bool:
-        tags = {tag.lower() for tag in service.tags}
-        return required <= tags and excluded.isdisjoint(tags) and has_meta(service.meta, wanted.service_meta)
-
-    return [node for node in nodes if matches(node.service)]
 
 
 # --- Endpoints ---
