@@ -3,6 +3,7 @@
 Source: Consul documentation (agent configuration: sources and their order).
 """
 
+import hashlib
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -90,6 +91,8 @@ class LoadedConfig(msgspec.Struct, frozen=True):
     """
     items: Mapping[str, Sequence[Position]] = msgspec.field(default_factory=dict)
     """Where each block of a list was written, such as each service."""
+    checksums: Mapping[str, str] = msgspec.field(default_factory=dict)
+    """Checksum of each file that was read, by its absolute path. `doctor` compares them with those of the running agent."""
 
     def describe_location(self, *keys: str) -> str:
         """Return ` (location)` of the first of `keys` that was set, or an empty string if all have their defaults."""
@@ -107,7 +110,8 @@ def load(
         raise ConfigError("config: -config-format must be either 'hcl' or 'json'")
     warnings: list[str] = []
     versions = read_config_versions(sources.paths, sources.format)
-    files = _decode_all([*read_files(sources.paths, sources.format, warnings)])
+    texts = [*read_files(sources.paths, sources.format, warnings)]
+    files = _decode_all(texts)
     if sources.replaces_etcd:
         files.insert(0, translate_etcd_settings(features, sources.etcd_file, sources.etcd_flags or (), dev=sources.dev))
     fragments = _decode_all([*read_fragments(sources.fragments)])
@@ -149,7 +153,12 @@ def load(
     watched = versions if options.auto_reload_config else {}
     options = resolve_recursors(_select_cloud_joins(options), warnings)
     items = {key: setting.items for key, setting in settings.items() if setting.items}
-    return LoadedConfig(options, tuple(dict.fromkeys(warnings)), locations, secrets, watched, items)
+    return LoadedConfig(options, tuple(dict.fromkeys(warnings)), locations, secrets, watched, items, _compute_checksums(texts))
+
+
+def _compute_checksums(files: Sequence[SourceText]) -> dict[str, str]:
+    # The HTTP API shows them, and files contain secrets. With only 16 bits, a checksum cannot confirm a guessed secret.
+    return {os.path.abspath(file.name): hashlib.sha256(file.text.encode(errors="replace")).hexdigest()[:4] for file in files}
 
 
 def _find_shared_directory(options: Options, sources: Sources) -> Iterator[str]:

@@ -193,6 +193,7 @@ class Agent:
         self.is_standby = is_standby
         self._sources = sources
         self._loaded = loaded
+        self._options_at_start = loaded.options
         self.options = loaded.options
         self.logs = logs
         self.rng = runtime.current().rng
@@ -629,6 +630,13 @@ class Agent:
         self._hide_tokens()
         self.dns.reconfigure(settings.dns_options(self.options, self.tokens))
         self.syncer.request_full_sync(stagger=False)
+
+    def describe_loaded_config(self) -> dict[str, object]:
+        changed = find_keys_requiring_restart(self._options_at_start, self._loaded.options)
+        # A restart applies neither of these. The keyring and the cluster have their own values.
+        has_keyring = self.gossip.uses_keyring_files()
+        waiting = [key for key in changed if not (key.startswith("autopilot.") or (key == "encrypt" and has_keyring))]
+        return {"Checksums": dict(self._loaded.checksums), "NeedsRestart": waiting}
 
     def list_tokens_from_api(self) -> list[str]:
         """Return the keys of `acl.tokens` for which this agent uses a token that was set over the API."""

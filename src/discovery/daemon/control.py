@@ -49,7 +49,7 @@ class Control:
         }
 
     def debug_config(self) -> Mapping[str, object]:
-        return build_debug_config(self._agent.options, self.node_id)
+        return build_debug_config(self._agent.options, self.node_id) | {"Loaded": self._agent.describe_loaded_config()}
 
     @property
     def dns(self) -> DnsServer:

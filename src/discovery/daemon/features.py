@@ -93,6 +93,9 @@ class AgentContext(Protocol):
     def set_token(self, slot: str, secret: str) -> None:
         """Replace a token of this agent. Raises `DiscoveryError`."""
 
+    def describe_loaded_config(self) -> dict[str, object]:
+        """Return the `Checksums` of the files that were loaded last, and in `NeedsRestart` the keys that are not applied."""
+
     def list_tokens_from_api(self) -> list[str]:
         """Return the keys of `acl.tokens` for which this agent uses a token that was set over the API."""
 

@@ -1,6 +1,8 @@
 """Checks of the agent itself: its configuration, its HTTP API and its certificates."""
 
+import os
 import time
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +14,7 @@ from discovery.daemon.certificates import read_certificates
 from discovery.model.release import RELEASE_TAG
 from discovery.transport.tls_handshake import FAILED_HANDSHAKE
 
-from .findings import Finding, Findings, Level
+from .findings import Finding, Findings, Level, format_names
 from .target import OtherNodeError, Target
 
 _ACTION: Final = (
@@ -31,6 +33,31 @@ def check_configuration(target: Target) -> Findings:
                 yield Finding(Level.WARNING, warning, "Change the setting unless this is intended.")
     else:
         yield Finding(Level.SKIPPED, "No configuration was given.", "Pass the options of the agent, such as -config-dir.")
+    yield from _check_loaded(target)
+
+
+def _check_loaded(target: Target) -> Findings:
+    """Compare the files with what the running agent has loaded. Releases before 0.5 do not report that."""
+    if not (loaded := target.description.get("DebugConfig", {}).get("Loaded")):
+        return
+    if target.config and (differences := [*_compare_files(target.config.checksums, loaded["Checksums"])]):
+        text = f"The files differ from what the agent has loaded: {format_names(differences)}."
+        yield Finding(Level.WARNING, text, 'Run "discovery reload". If a new file remains, give its path to the agent.')
+    if keys := loaded["NeedsRestart"]:
+        yield Finding(Level.WARNING, f"A reload could not apply these changes: {format_names(keys)}.", "Restart the agent.")
+
+
+def _compare_files(present: Mapping[str, str], loaded: Mapping[str, str]) -> Iterator[str]:
+    """Yield each difference between two sets of checksums by path. The agent may see the same files in another directory."""
+    known = {(Path(path).name, checksum) for path, checksum in loaded.items()}
+    known_names, present_names = ({Path(path).name for path in paths} for paths in (loaded, present))
+    for path, checksum in present.items():
+        if (Path(path).name, checksum) not in known:
+            yield f"{path} ({'changed' if Path(path).name in known_names else 'new'})"
+    for path in loaded:
+        # This command may have got only some of the agent's files.
+        if Path(path).name not in present_names and os.access(Path(path).parent, os.X_OK) and not os.path.exists(path):
+            yield f"{path} (removed)"
 
 
 def check_agent(target: Target) -> Findings:
