@@ -151,21 +151,24 @@ def _identify(instance: CheckServiceNode) -> tuple[str, str]:
 
 async def examine(context: RequestContext, text: str) -> DnsStatus:
     """Examine a DNS name, or else the service with this name. Raise `DiscoveryError` if the catalog cannot be read."""
-    agent = context.api.agent
-    assert isinstance(agent, Control)
-    identity, zones = await context.identify(), agent.dns.zones
+    agent, identity = context.api.agent, await context.identify()
     # A single label is always a service, because `consul` is both a service and the usual domain.
     name = _parse(text) if "." in text else ()
-    lookup = classify(name, zones) if name else OutOfZone()
+    lookup = classify(name, _get_dns(context).zones) if name else OutOfZone()
     if isinstance(lookup, OutOfZone):
         identity.require(SERVICE, Access.READ, text)
         datacenter = "" if context.datacenter == agent.datacenter else context.datacenter
         lookup = ServiceLookup(text, datacenter=datacenter)
-        text = ".".join(filter(None, (text, "service", datacenter, format_name(zones.primary))))
+        text = ".".join(filter(None, (text, "service", datacenter, format_name(_get_dns(context).zones.primary))))
         name = () if "." in lookup.service else _parse(text)
     elif context.params.get("dc") not in ("", _get_datacenter(lookup) or agent.datacenter):
         raise InvalidRequest(f"The name {text} is not in the datacenter {context.datacenter}. Put the datacenter into the name")
-    return await _Examination(context, identity.authorizer, agent.dns, name, lookup).run(text)
+    return await _Examination(context, identity.authorizer, name, lookup).run(text)
+
+
+def _get_dns(context: RequestContext) -> DnsServer:
+    assert isinstance(context.api.agent, Control)
+    return context.api.agent.dns
 
 
 def _parse(text: str) -> Name:
@@ -183,11 +186,11 @@ def _get_datacenter(lookup: Lookup) -> str:
 class _Examination:
     """Examination of `name`, which means `lookup`. The name is empty for a service that DNS cannot express."""
 
-    def __init__(self, context: RequestContext, authorizer: Authorizer, dns: DnsServer, name: Name, lookup: Lookup) -> None:
+    def __init__(self, context: RequestContext, authorizer: Authorizer, name: Name, lookup: Lookup) -> None:
         self._context = context
         self._api = context.api
         self._authorizer = authorizer
-        self._dns = dns
+        self._dns = _get_dns(context)
         self._name = name
         self._lookup = lookup
         self._datacenter = _get_datacenter(lookup) or context.api.agent.datacenter
@@ -203,7 +206,6 @@ class _Examination:
 
     async def run(self, dns_name: str) -> DnsStatus:
         results = await self._look_up()
-        self._is_stale = any(each.is_stale for each in results)
         try:
             if isinstance(self._lookup, ServiceLookup | PreparedQueryLookup):
                 found = await self._examine_instances(self._lookup, results)
@@ -273,19 +275,24 @@ class _Examination:
         for result in answered:
             async for batch in in_batches(result.endpoints):
                 served |= {_identify(each.instance): each for each in batch if _is_usable(each.host)}
-        if not self._is_stale:
-            try:
-                if isinstance(lookup, ServiceLookup):
-                    return await self._examine_service(lookup, served)
-                return await self._examine_query(lookup, served, datacenter)
-            except DiscoveryError as error:
-                if is_refusal(error) or not served:
-                    raise
-        # DNS still answers from its caches, so only the rules of the token can decide what the caller may see.
-        self._is_stale, self._is_partial = True, not self._authorizer.allows_all(NODE, Access.READ)
-        hosts = [each.host for each in served.values() if self._knows_rules(datacenter) and self._may_read(each.instance)]
+        if any(each.is_stale for each in answered) and (found := await self._examine_cached(served, datacenter)):
+            return found
+        try:
+            if isinstance(lookup, ServiceLookup):
+                return await self._examine_service(lookup, served)
+            return await self._examine_query(lookup, served, datacenter)
+        except DiscoveryError as error:
+            if is_refusal(error) or not (found := await self._examine_cached(served, datacenter)):
+                raise
+            return found
+
+    async def _examine_cached(self, served: dict[tuple[str, str], Endpoint], datacenter: str) -> _Findings | None:
+        """Return what DNS serves from its caches while no server replies, or None if the caller may see none of it."""
+        endpoints = list(served.values()) if self._knows_rules(datacenter) else []
+        hosts = [each.host async for batch in in_batches(endpoints) for each in batch if self._may_read(each.instance)]
         if not hosts:
-            raise DiscoveryError('The catalog cannot be read. Run "discovery doctor" on the machine of the agent')
+            return None
+        self._is_stale, self._is_partial = True, not self._authorizer.allows_all(NODE, Access.READ)
         return _Findings(hosts=hosts, instances=len(hosts))
 
     def _may_read(self, instance: CheckServiceNode) -> bool:
@@ -397,6 +404,7 @@ class _Examination:
         own = results if sees_result else await self._look_up(self._context.token)
         visible = _list_answers(own)
         if answers := [each for each in real if each in visible]:
+            self._is_stale = any(each.is_stale for each in results)
             hosts = [_parse(each) if _find_alias(results) else () for each in answers]
             return _Findings(hosts=hosts, instances=len(answers), answers=answers)
         if error := next((each.error for each in own if each.error), None):
