@@ -87,6 +87,7 @@ nav:
   - Operations:
       - Set up:
           - running-a-cluster.md
+          - deployment-tools.md
           - datacenters.md
           - kubernetes.md
           - kubernetes-services.md
