@@ -256,6 +256,42 @@ def test_leaked_token_is_traced_after_its_deletion_and_each_removal_works(cluste
     assert send(server, "GET", "kv/_dismissed/c1/evil"), "without this key, the agent would register the instance again"
 
 
+def test_check_stays_listed_when_it_is_synced_again_with_its_instance(cluster: Cluster) -> None:
+    """The requests are those of an agent whose instance was missing from the catalog."""
+    server = cluster.servers[0]
+    thief, owner = User(server, "thief"), User(server, "owner")
+    node = {"Node": "synced", "Address": "10.0.0.1"}
+    send(server, "PUT", "catalog/register", node)
+    for name, creator in (("a", owner), ("b", thief)):
+        instance, own = node | {"Service": {"Service": name}}, {"CheckID": f"own-{name}", "ServiceID": name}
+        added = {"CheckID": f"added-{name}", "ServiceID": name}
+        creator.send(server, "PUT", "catalog/register", instance | {"Check": own})
+        thief.send(server, "PUT", "catalog/register", node | {"Check": added})
+        send(server, "PUT", "catalog/deregister", {"Node": "synced", "ServiceID": name})
+        owner.send(server, "PUT", "catalog/register", instance | {"Checks": [own, added]})
+    until(lambda: len(read(server, "checks?node=synced")) == 12, "all rows")
+    assert list_remaining(server, thief.token["AccessorID"]).keys() == {"check added-a on synced", "check added-b on synced"}
+
+
+@pytest.mark.parametrize("kind", ["policy", "role"])
+def test_renamed_object_is_listed_under_its_current_name(cluster: Cluster, kind: str) -> None:
+    server = cluster.servers[0]
+    thief = User(server, "thief")
+    kept, gone = (thief.send(server, "PUT", f"acl/{kind}", {"Name": name})["ID"] for name in ("first", "brief"))
+    changed = send(server, "PUT", f"acl/{kind}", {"Name": "ours"})["ID"]
+    thief.send(server, "PUT", f"acl/{kind}/{changed}", {"Name": "ours", "Description": "changed"})
+    for each, name in ((kept, "second"), (gone, "gone"), (changed, "still-ours")):
+        send(server, "PUT", f"acl/{kind}/{each}", {"Name": name})
+    send(server, "DELETE", f"acl/{kind}/{gone}")
+    until(lambda: len(read(server, f"objects?kind={kind}&name=gone")) == 2, "all rows")
+    remaining = list_remaining(server, thief.token["AccessorID"])
+    assert {item: each["Removal"] for item, each in remaining.items()} == {
+        f"{kind} second": f"discovery acl {kind} delete -name=second",
+        f"{kind} ours": "",
+    }
+    assert "renamed" in remaining[f"{kind} ours"]["Details"]
+
+
 def test_report_refuses_to_show_an_empty_list_for_a_mistake(cluster: Cluster) -> None:
     server, ann = cluster.servers[0], User(cluster.servers[0], "ann")
     accessor, secret = ann.token["AccessorID"], ann.token["SecretID"]

@@ -31,11 +31,14 @@ _WITHOUT_AUTHORS: Final = ("0.2.", "0.3.", "0.4.")
 """Releases whose servers record no token for registrations, sessions and prepared queries."""
 _RANKS: Final = {"token": -2, "check": -1, SESSION_KIND: 1, "node": 2}
 """Order of removal. A token could undo the removal of the rest, and other items precede those with which they would disappear."""
+_RENAMABLE: Final = {"policy": "policies", "role": "roles"}
+"""Plural of each kind whose change of name the history records as a modification under the new name."""
 _MAX_EXAMPLES: Final = 5
 _LIMITS: Final = (
     "Keys are listed only under the history.kv_prefixes of {agent}.",
     "Never recorded: what a token has read, which with acl:write includes the secrets of all tokens; its logins, events and "
     "operator requests; changes of a check other than its status; the token of a deregistration or a check result at an agent.",
+    "An agent can hold instances and checks that the catalog lacks. After the token's deletion, its log names them as blocked.",
 )
 
 
@@ -66,6 +69,8 @@ class _Trace:
     is_deleted: bool
     is_complete: bool = False
     has_creator: bool = False
+    is_synced: bool = False
+    """Whether a check was created with its instance, in which case an agent uses the instance's token for all checks."""
     own: Row | None = None
 
 
@@ -81,6 +86,8 @@ class TokenReport:
         self._expected: list[_Item] = []
         """Existing items that usually have a recorded creator."""
         self._unknown: list[str] = []
+        self._renamed: dict[tuple[str, int], _Item] = {}
+        """Current identity of each policy and role, by its kind and the index of its creation."""
         with error_context("Error listing the tokens, for which the command needs ACLs and acl:read"):
             tokens = self._client.get("/v1/acl/tokens").json()
         given = set(map(fold, args.texts("accessor")))
@@ -90,6 +97,8 @@ class TokenReport:
             objects = [row for row in reader.read("objects", {}) if row["Kind"] != SESSION_KIND]
         except CommandError as error:
             raise CommandError(f"{error}\nOnly a history knows what a token has done, and only since it was turned on.") from None
+        self._add_renamable()
+        self._created_instances: set[tuple[str, str, int]] = set()
         self._accessors = _add_descendants(given, objects)
         self.changes = self._read_changes(objects)
         """Rows that the tokens have caused, newest first."""
@@ -125,32 +134,42 @@ class TokenReport:
     def _read_changes(self, objects: list[Row]) -> list[Row]:
         read = self._reader.read
         tables = [
-            with_type("check", read("checks", {})),
             with_type("catalog", read("catalog", {})),
+            with_type("check", read("checks", {})),
             with_type("key", read("kv", {"keys": True})),
             with_type("object", objects),
             with_type("object", read("objects", {"kind": SESSION_KIND})),
         ]
-        return list(merge(*(list(self._follow(rows)) for rows in tables)))
+        # The trace of a check needs the rows of its instance.
+        catalog, checks, *others = (list(self._follow(rows)) for rows in tables)
+        return list(merge(checks, catalog, *others))
 
     def _follow(self, rows: Iterable[Row]) -> Iterator[Row]:
         """Update the traces with rows that are sorted newest first, and yield those of the selected tokens."""
         for row in rows:
             action, is_own = row["Action"], _get_accessor(row) in self._accessors
-            trace = self._traces.setdefault(_identify(row), _Trace(is_deleted=action == DELETED))
+            item = (action == CREATED and self._renamed.get((row.get("Kind", ""), row["Index"]))) or _identify(row)
+            trace = self._traces.setdefault(item, _Trace(is_deleted=action == DELETED))
+            if (item.kind, action) == ("instance", CREATED):
+                self._created_instances.add(_locate(row))
+            is_synced = (item.kind, action) == ("check", CREATED) and _locate(row) in self._created_instances
             # A deletion does not end a trace, because a restore can bring the item back.
-            if not trace.is_complete and action not in (DELETED, FOUND):
+            is_ignored = trace.is_synced and (is_synced or action != CREATED)
+            if not (trace.is_complete or is_ignored) and action not in (DELETED, FOUND):
                 trace.own = row if is_own else trace.own
-                trace.is_complete = trace.has_creator = action == CREATED and bool(_get_accessor(row))
+                trace.has_creator = action == CREATED and bool(_get_accessor(row))
+                trace.is_complete, trace.is_synced = trace.has_creator and not is_synced, trace.is_synced or is_synced
             if is_own:
                 yield row
 
     def _list_remaining(self) -> Iterator[Row]:
         traced = [(item, trace, trace.own) for item, trace in self._traces.items() if trace.own]
         for item, trace, row in sorted(traced, key=lambda each: (_RANKS.get(each[0].kind, 0), each[0])):
-            if item not in self._existing and (trace.is_deleted or item.kind in self._listed_kinds):
+            is_missing = item not in self._existing and item.kind in self._listed_kinds
+            is_renamed = is_missing and item.kind in _RENAMABLE and row["Action"] != CREATED
+            if item not in self._existing and (trace.is_deleted or (is_missing and not is_renamed)):
                 continue
-            details, removal = self._existing.get(item) or _State("", self._describe_removal(item))
+            details, removal = self._existing.get(item) or _State("renamed since" * is_renamed, self._describe_removal(item))
             if row["Action"] != CREATED:
                 removal = self._command("kv", "history", "--", item.name) if item.kind == "key" else ""
             fields = {"Item": str(item), "Kind": item.kind, "Details": details, "Removal": removal}
@@ -193,6 +212,14 @@ class TokenReport:
                 add(found)
                 self._listed_kinds.update(kinds if sees_all else ())
         self._listed_kinds.add("token")
+
+    def _add_renamable(self) -> None:
+        for kind, plural in _RENAMABLE.items():
+            if (found := self._read(f"/v1/acl/{plural}", f"the {plural}")) is not None:
+                self._listed_kinds.add(kind)
+                for each in found:
+                    item = self._renamed[kind, each["CreateIndex"]] = _Item(kind, each["Name"])
+                    self._add(item, "", self._describe_removal(item), is_expected=False)
 
     def _add_nodes(self, nodes: list[Row]) -> None:
         for node in nodes:
@@ -294,6 +321,11 @@ class TokenReport:
 
 def _get_accessor(row: Row) -> str:
     return fold(row.get("Author", {}).get("AccessorID", ""))
+
+
+def _locate(row: Row) -> tuple[str, str, int]:
+    """Return the node, the instance and the Raft index of a row of the catalog or of a check."""
+    return fold(row["Node"]), fold(row["ServiceID"]), row["Index"]
 
 
 def _add_descendants(accessors: set[str], objects: list[Row]) -> set[str]:
