@@ -18,6 +18,13 @@ CHECK_STATE: Final = """CASE WHEN status != 'passing' AND action != 'deleted' TH
     WHEN status = 'critical' THEN status ELSE 'warning' END
 END"""
 """SQL for the problem that a row of a check gives its instance or node, or NULL. Both SQLite and the SQL port evaluate it."""
+MAX_START_SECONDS: Final = 60
+"""Longest wait for a first result that counts as a start. A longer one may be a critical result, which adds no row."""
+AWAITS_RESULT: Final = f"action = 'created' AND coalesce(output, '') = '' AND {CHECK_STATE} = 'critical'"
+"""SQL that is true for the row of a new check without a result.
+
+The row is a start, and no failure, if the same change has created its instance and the next row follows in `MAX_START_SECONDS`.
+"""
 MAX_ROWS: Final = 10_000
 """Highest `limit` of a request."""
 

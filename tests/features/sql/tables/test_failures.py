@@ -59,6 +59,8 @@ class Script:
         self.cluster, self._random, self._sets_clock_back = cluster, random.Random(seed), sets_clock_back
         self._state, self._backup = State({}, {}), State({}, {})
         self.moments: list[tuple[datetime, State]] = []
+        self._waits: list[tuple[int, tuple[str, str]]] = []
+        """Moment and key of each check that came with its instance, and was critical."""
         self.second = 0
         cluster.set_time(START)
         cluster.save()
@@ -91,6 +93,7 @@ class Script:
     def _register(self) -> None:
         choose, (instances, checks) = self._random.choice, self._state
         node, instance, fields = choose(NODES), choose(IDS), dict[str, Any]()
+        former = instances.get((node, instance))
         if self._random.random() < 0.3:
             instances[node, instance] = choose(SERVICES)
             fields["service"] = service(instances[node, instance], id=instance, port=choose([1, 2]))
@@ -99,6 +102,11 @@ class Script:
         name = choose(["x", "y", f"own-{owner}"] * 4 + [maintenance])
         status = "critical" if name == maintenance else choose(["passing"] * 3 + ["warning", "critical"])
         if self._random.random() < 0.85:
+            is_new = (
+                owner and former != instances[node, owner] and checks.get((node, name), ())[:2] != (owner, instances[node, owner])
+            )
+            if is_new and status == "critical" and name != maintenance:
+                self._waits.append((len(self.moments), (node, name)))
             checks[node, name] = (owner, instances.get((node, owner), ""), "maintenance" if name == maintenance else status)
             fields["check"] = check(name, status, service_id=owner)
         self.cluster.register(node, **fields)
@@ -117,10 +125,21 @@ class Script:
             {key: row for key, row in checks.items() if key[0] != node or instance not in ("", row[0])},
         )
 
+    def list_moments(self) -> list[tuple[datetime, State]]:
+        """Return `moments`, with the state `starting` for each wait that has ended within a minute."""
+        moments = [(time, state.copy()) for time, state in self.moments]
+        for first, key in self._waits:
+            start, row = moments[first][0], self.moments[first][1].checks[key]
+            last = next((each for each in range(first, len(moments)) if self.moments[each][1].checks.get(key) != row), None)
+            if last and moments[last][0] - start <= timedelta(minutes=1):
+                for _, state in moments[first:last]:
+                    state.checks[key] = (row[0], row[1], "starting")
+        return moments
+
     def list_periods(self, is_readable: IsReadable, since: datetime) -> list[tuple[Any, ...]]:
         periods: list[tuple[Any, ...]] = []
         failing: dict[tuple[str, str, str], tuple[str, datetime]] = {}
-        for time, state in self.moments:
+        for time, state in self.list_moments():
             statuses = state.list_statuses(is_readable)
             for instance, (status, start) in list(failing.items()):
                 if statuses.get(instance) != status:
@@ -173,7 +192,7 @@ def test_endpoint_for_health_agrees_with_the_model(cluster: RecordedCluster) -> 
     cluster.record()
     for name in SERVICES:
         # So short a period combines no rows, because it lasts one second.
-        for time, state in script.moments[::3]:
+        for time, state in script.list_moments()[::3]:
             moment, found = round(time.timestamp() * SECOND) + 1, dict[tuple[str, str], set[str]]()
             for row in cluster.read("health", service=name, since=moment, until=moment)["Rows"]:
                 found.setdefault((row["Node"], row["ServiceID"]), set()).add(row["State"])
@@ -182,6 +201,18 @@ def test_endpoint_for_health_agrees_with_the_model(cluster: RecordedCluster) -> 
                 for (node, instance), own in found.items()
                 if "registered" in own
             } == {key: status for key, status in state.list_statuses(lambda _node, _service: True).items() if key[1] == name}
+
+
+@pytest.mark.parametrize(("end", "is_failure"), [(70, False), (71, True)])
+def test_short_wait_for_the_first_result_is_removed(cluster: RecordedCluster, end: int, is_failure: bool) -> None:
+    perform(cluster, 10, cluster.register, service=service(id="a"), check=check("x", "critical", service_id="a"))
+    perform(cluster, 20, cluster.register, service=service(id="a", port=2))
+    tables, query = Tables(cluster), "SELECT start_time, end_time FROM failure_history"
+    assert tables.query(query) == [(at(10), None)]
+    perform(cluster, end, cluster.register, check=check("x", "passing", service_id="a"))
+    assert tables.query(query) == [(at(10), at(end))] * is_failure
+    rows = cluster.read("health", service="web", since=round(at(30).timestamp() * SECOND))["Rows"]
+    assert {row["State"] for row in rows} == {"registered", "critical" if is_failure else "starting"}
 
 
 def test_period_tells_whether_a_gap_touches_it(cluster: RecordedCluster) -> None:
@@ -329,7 +360,7 @@ def test_unknown_status_is_a_warning() -> None:
     with run_cluster() as cluster:
         for second, status in enumerate(("critical", "unknown", "passing")):
             cluster.set_time(at(10 * second))
-            cluster.register("n1", service=service("web"), check=check("tcp", status, service_id="web"))
+            cluster.register("n1", service=service("web"), check=check("tcp", status, service_id="web", output="result"))
             cluster.record()
         rows = Tables(cluster).query("SELECT status, next_status FROM failure_history ORDER BY sequence")
         assert rows == [("critical", "warning"), ("warning", "passing")]

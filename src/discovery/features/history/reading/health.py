@@ -11,7 +11,15 @@ from typing import Final
 import msgspec
 
 from discovery.features.history.records import SECOND
-from discovery.features.history.schema import CHECK_STATE, MAX_ROWS, REGISTERED, HealthPeriod, HistoryRequest
+from discovery.features.history.schema import (
+    AWAITS_RESULT,
+    CHECK_STATE,
+    MAX_ROWS,
+    MAX_START_SECONDS,
+    REGISTERED,
+    HealthPeriod,
+    HistoryRequest,
+)
 from discovery.features.history.tables import FOREVER
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
@@ -29,11 +37,11 @@ _STEPS_PER_CHECK: Final = 1_000_000
 """Instructions of SQLite between two looks at the clock, each of which waits for the interpreter's lock."""
 _ADVICE: Final = "Select a shorter one, or one instance."
 
-_MAX_START_SECONDS: Final = 60
-"""Longest wait for a first result that counts as a start. A longer one may be a critical result, which adds no row."""
-
-_IS_START: Final = f"""action = 'created' AND output = '' AND ended - time <= {_MAX_START_SECONDS * SECOND}
-    AND (+node_key, +service_id_key, +state_index) IN (SELECT node_key, service_id_key, created_index FROM registrations)"""
+_IS_START: Final = f"""{AWAITS_RESULT} AND ended - time <= {MAX_START_SECONDS * SECOND}
+    AND (+node_key, +service_id_key, +state_index) IN (
+        SELECT node_key, service_id_key, state_index FROM catalog
+        WHERE service_key IN names AND ended >= :since - {MAX_START_SECONDS * SECOND} AND +action = 'created'
+    )"""
 """SQL that is true for a check that came with its instance, and has waited for its first result."""
 _IN_PERIOD: Final = "ended >= :since AND time <= :until AND action != 'deleted'"
 # The plus signs make SQLite use the index of service and end.
@@ -41,7 +49,6 @@ _IN_PERIOD: Final = "ended >= :since AND time <= :until AND action != 'deleted'"
 _STATEMENT: Final = f"""
 WITH registrations AS MATERIALIZED (
     SELECT node_key, service_id_key, node, service, service_id, time, ended,
-        iif(action = 'created', state_index, -1) AS created_index,
         lag(ended) OVER (PARTITION BY item ORDER BY id) AS previous_end
     FROM catalog
     WHERE service_key = :service AND {_IN_PERIOD} AND :node IN ('', +node_key) AND :service_id IN ('', +service_id_key)
@@ -52,7 +59,7 @@ WITH registrations AS MATERIALIZED (
         AND +node_key IN (SELECT node_key FROM registrations)
 ), problems AS (
     SELECT node, service, service_id,
-        iif({CHECK_STATE} = 'critical' AND {_IS_START}, 'starting', {CHECK_STATE}) AS state, time, ended
+        iif({_IS_START}, 'starting', {CHECK_STATE}) AS state, time, ended
     FROM checks
     WHERE service_key IN names AND {_IN_PERIOD} AND {CHECK_STATE} IS NOT NULL
         AND +node_key IN (SELECT node_key FROM registrations)

@@ -11,7 +11,7 @@ from typing import Final
 
 from discovery.cli.client import Client, RequestError
 from discovery.features.history.records import CATALOG, CHECKS
-from discovery.features.history.schema import CHECK_STATE
+from discovery.features.history.schema import AWAITS_RESULT, CHECK_STATE, MAX_START_SECONDS
 
 from ..engine import Connection
 from ..errors import SqlError
@@ -59,20 +59,36 @@ _FIND_SLICE_ENDS: Final = """
     SELECT max(sequence) FROM (SELECT sequence, sum(size) OVER (ORDER BY sequence ROWS UNBOUNDED PRECEDING) AS total FROM new)
     GROUP BY total // $2 ORDER BY 1"""
 
+# An item that moves to another service is deleted and created in one change.
+_ORDER: Final = "2 * sequence + (action <> 'deleted')::INTEGER"
+_CHECK: Final = "md5_number(json_array(_fold(node), _fold(check_id))::VARCHAR)"
+_FIND_STARTS: Final = f"""
+    CREATE OR REPLACE TEMPORARY TABLE _starts AS
+    WITH waits AS MATERIALIZED (
+        SELECT c.rowid AS id, {_CHECK} AS item FROM check_history c
+        WHERE {AWAITS_RESULT} AND (_fold(node), _fold(service_id), index) IN (
+            SELECT _fold(node), _fold(service_id), index FROM catalog_history WHERE action = 'created'
+        )
+    )
+    SELECT id, sequence, last FROM (
+        SELECT id, sequence, time, lead(sequence) OVER own AS last, lead(time) OVER own AS end_time
+        FROM (SELECT rowid AS id, {_CHECK} AS item, {_ORDER} AS place, sequence, time FROM check_history)
+        SEMI JOIN waits USING (item)
+        WINDOW own AS (PARTITION BY item ORDER BY place)
+    ) SEMI JOIN waits USING (id) WHERE end_time <= time + INTERVAL {MAX_START_SECONDS} SECONDS"""
+
 # The next statements concern the slice after the sequence $1, up to $2.
 _NODES: Final = """(
     SELECT _fold(node) FROM check_history WHERE sequence > $1 AND sequence <= $2
     UNION SELECT _fold(node) FROM catalog_history WHERE sequence > $1 AND sequence <= $2
 )"""
-# An item that moves to another service is deleted and created in one change.
-_ORDER: Final = "2 * sequence + (action <> 'deleted')::INTEGER"
 _SPANS: Final = f"""
     SELECT _fold(node) AS node_key, _fold(service_id) AS id_key, {{columns}}, action = 'found' AS is_found,
         greatest(sequence, $1) AS first, time, lead(sequence) OVER item AS last, lead(time) OVER item AS end_time
     FROM (
-        SELECT * FROM {{table}} WHERE sequence > $1 AND sequence <= $2
+        SELECT rowid AS id, * FROM {{table}} WHERE sequence > $1 AND sequence <= $2
         UNION ALL
-        SELECT * FROM {{table}} WHERE rowid IN (
+        SELECT rowid, * FROM {{table}} WHERE rowid IN (
             SELECT arg_max(rowid, {_ORDER}) FROM {{table}} WHERE sequence <= $1 AND _fold(node) IN {_NODES}
             GROUP BY _fold(node), _fold({{item}})
         )
@@ -95,7 +111,12 @@ _WARNING, _CRITICAL, _MAINTENANCE, _REGISTERED = (1 << bits for bits in (0, 20, 
 _WEIGHT: Final = f"""CASE {CHECK_STATE}
     WHEN 'warning' THEN {_WARNING} WHEN 'critical' THEN {_CRITICAL} WHEN 'maintenance' THEN {_MAINTENANCE} END"""
 _RANK: Final = "1 + " + " + ".join(f"({{0}} >= {_REGISTERED + each})::INTEGER" for each in (0, _WARNING, _CRITICAL, _MAINTENANCE))
-_PROBLEMS: Final = _SPANS.format(table="check_history", item="check_id", columns=f"{_WEIGHT} AS weight", condition="weight > 0")
+_PROBLEMS: Final = _SPANS.format(
+    table="check_history",
+    item="check_id",
+    columns=f"if(id IN (SELECT id FROM _starts), 0, {_WEIGHT}) AS weight",
+    condition="weight > 0",
+)
 _SPAN_COLUMNS: Final = "is_found, first, time, last, end_time"
 _ADD_PERIODS: Final = f"""
     INSERT INTO _failures
@@ -188,6 +209,10 @@ class FailureTable:
         One transaction for several slices would keep all replaced temporary tables, and copy the periods when it commits.
         """
         execute, after, is_replaced = self._connection.execute, self._first_new - 1, self._first_new == 0
+        if self._first_new != NEVER:
+            # A wait counts as a failure until its end shows that it was a start, so its rows are applied again.
+            execute(_FIND_STARTS)
+            after = execute("SELECT least($1, min(sequence) - 1) FROM _starts WHERE last > $1", [after])[0][0]
         ends = [] if self._first_new == NEVER else [end for (end,) in execute(_FIND_SLICE_ENDS, [after, _SLICE_ROWS])]
         if is_large := len(ends) > 1:
             # After an error, the next call starts from the beginning.
