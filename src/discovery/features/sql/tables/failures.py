@@ -62,17 +62,23 @@ _FIND_SLICE_ENDS: Final = """
 # An item that moves to another service is deleted and created in one change.
 _ORDER: Final = "2 * sequence + (action <> 'deleted')::INTEGER"
 _CHECK: Final = "md5_number(json_array(_fold(node), _fold(check_id))::VARCHAR)"
+# The starts that end after the sequence $1 begin up to one limit earlier, and those that overlap them up to two.
 _FIND_STARTS: Final = f"""
     CREATE OR REPLACE TEMPORARY TABLE _starts AS
-    WITH waits AS MATERIALIZED (
-        SELECT c.rowid AS id, {_CHECK} AS item FROM check_history c
+    WITH recent AS NOT MATERIALIZED (
+        SELECT rowid AS id, * FROM check_history WHERE sequence >= (
+            SELECT min(sequence) FROM check_history
+            WHERE time >= (SELECT min(time) FROM check_history WHERE sequence > $1) - INTERVAL {2 * MAX_START_SECONDS} SECONDS
+        )
+    ), waits AS MATERIALIZED (
+        SELECT id, {_CHECK} AS item FROM recent
         WHERE {AWAITS_RESULT} AND (_fold(node), _fold(service_id), index) IN (
             SELECT _fold(node), _fold(service_id), index FROM catalog_history WHERE action = 'created'
         )
     )
     SELECT id, sequence, last FROM (
         SELECT id, sequence, time, lead(sequence) OVER own AS last, lead(time) OVER own AS end_time
-        FROM (SELECT rowid AS id, {_CHECK} AS item, {_ORDER} AS place, sequence, time FROM check_history)
+        FROM (SELECT id, {_CHECK} AS item, {_ORDER} AS place, sequence, time FROM recent)
         SEMI JOIN waits USING (item)
         WINDOW own AS (PARTITION BY item ORDER BY place)
     ) SEMI JOIN waits USING (id) WHERE end_time <= time + INTERVAL {MAX_START_SECONDS} SECONDS"""
@@ -211,7 +217,7 @@ class FailureTable:
         execute, after, is_replaced = self._connection.execute, self._first_new - 1, self._first_new == 0
         if self._first_new != NEVER:
             # A wait counts as a failure until its end shows that it was a start, so its rows are applied again.
-            execute(_FIND_STARTS)
+            execute(_FIND_STARTS, [after])
             after = execute("SELECT least($1, min(sequence) - 1) FROM _starts WHERE last > $1", [after])[0][0]
         ends = [] if self._first_new == NEVER else [end for (end,) in execute(_FIND_SLICE_ENDS, [after, _SLICE_ROWS])]
         if is_large := len(ends) > 1:
