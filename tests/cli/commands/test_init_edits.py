@@ -106,12 +106,15 @@ class Procedures:
         assert load(CLIENT).encrypt == key
 
     def replace_server(self) -> None:
-        old, new = self.servers.pop(0), next(self._addresses)
-        self.servers.append(new)
         section = CLUSTER_PAGE.read_text().partition("\n## Replace a server")[2]
-        commands = read_commands(section).partition("discovery init")[0]
-        subprocess.run(["bash", "-ec", commands.replace("10.77.0.1", old).replace("10.77.0.4", new)], check=True)
-        self.upgrade()
+        old, new = self.servers[0], next(self._addresses)
+        for line in read_commands(section).partition(". operator/env.sh")[0].splitlines():
+            if line.startswith("servers="):
+                self.servers = [*self.servers[1:], new]
+            elif line == "discovery init -overwrite $servers":
+                self.upgrade()
+            else:
+                subprocess.run(["bash", "-ec", line.replace("10.77.0.1", old).replace("10.77.0.4", new)], check=True)
 
     def replace_tokens(self) -> None:
         cluster = Mock()
@@ -152,6 +155,28 @@ def test_each_suggestion_changes_the_loaded_configuration() -> None:
             site.write_text("")
             # A fragment is merged after all files.
             assert before != in_file == load(folder, suggestion)
+
+
+@pytest.mark.usefixtures("any_folder")
+def test_replacement_stops_at_an_edit_in_the_folder_of_the_old_server(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    append(path := Path(SERVERS[0], "server.hcl"), 'log_level = "debug"\n')
+    with pytest.raises(AssertionError):
+        Procedures(monkeypatch).replace_server()
+    assert '+ log_level = "debug"' in capsys.readouterr().err
+    assert "log_level" in path.read_text()
+
+
+@pytest.mark.usefixtures("any_folder")
+def test_run_names_each_file_of_the_operator_that_it_creates_again(capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT(["-overwrite", "-client=10.77.0.6", *SERVERS]) == 0
+    assert "was missing" not in capsys.readouterr().err
+    lost = [Path(SERVERS[0], "site.hcl"), Path(CLIENT, "site.hcl"), PROMETHEUS]
+    for path in lost:
+        path.unlink()
+    assert INIT(SERVERS) == 0
+    assert sorted(re.findall(r"Note: (\S+) was missing", capsys.readouterr().err)) == sorted(map(str, lost))
 
 
 def test_each_file_names_its_owner_and_only_the_operators_invite_edits() -> None:

@@ -677,7 +677,11 @@ def _write_files(
         replace_file(path, data)
     record_checksums({path: data for path, data in replaced.items() if path in settings})
     kept = [Path(RECORD_FILE)] * is_outdated + [path for path in different if path not in replaced]
-    return _Changes(list(new), list(replaced), kept, steps + _describe_lacking_settings(_list_roles(cluster, clients), new))
+    roles = _list_roles(cluster, clients)
+    lost = _find_lost_files(cluster, roles, new, checksums)
+    steps += [f"{path} was missing, and now lacks your settings. Fetch it from the machine before you copy." for path in lost]
+    steps += _describe_lacking_settings(roles, {path: data for path, data in new.items() if path not in lost})
+    return _Changes(list(new), list(replaced), kept, steps)
 
 
 def _choose_record(record: _Record, former: _Record | None, datacenter: str, *, overwrites: bool) -> tuple[Files, bool]:
@@ -703,6 +707,18 @@ def _update_prometheus(cluster: Cluster) -> tuple[Files, list[str]]:
     steps = describe_remaining_steps(updated, old, new)
     files = {path: updated.encode(errors="surrogateescape")} if updated != text else {}
     return files, [f"Change the servers in {path} by hand: {', '.join(steps)}."] if steps else []
+
+
+def _find_lost_files(cluster: Cluster, roles: Mapping[str, str], new: Files, checksums: Mapping[str, str]) -> list[Path]:
+    """Return the operator's files in `new` that an earlier run has already created. A copy would undo their settings.
+
+    `checksums` are those from before this run. A folder of release 0.4.0 has none, and never had a `site.hcl`.
+    """
+    paths = [Path(host, SITE_FILE) for host, role in roles.items() if str(Path(host, f"{role}.hcl")) in checksums]
+    prometheus = Path(_PROMETHEUS + cluster.suffix)
+    if prometheus / "discovery.token" not in new or str(prometheus / "discovery.token") in checksums:
+        paths.append(prometheus / "prometheus.yml")
+    return [path for path in paths if path in new]
 
 
 def _describe_lacking_settings(roles: Mapping[str, str], new: Files) -> list[str]:
