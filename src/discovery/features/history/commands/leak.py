@@ -292,7 +292,7 @@ class TokenReport:
         yield f"The history of {reader.agent} is complete only since {format_time(reader.start)}."
         gaps = reader.list_gaps({})
         if gaps:
-            yield f"It has {len(gaps)} gaps, and another server may have fewer (-agent). The last {describe_gap(gaps[0])}."
+            yield f"Number of gaps: {len(gaps)}. Another server may have fewer (-agent). The last {describe_gap(gaps[0])}."
         if since:
             yield f"Changes before -since={since} were not read."
         elif items := [item for item in self._expected if not (item in self._traces and self._traces[item].has_creator)]:
