@@ -27,7 +27,7 @@ from tests.support.schema import SCHEMA
 
 from .store_helpers import check, config_entry, coordinates, intention, kv_op, query, registration, serf, service, session, uuid
 
-BLOCKS = "1a25c265785b24a6ec29d7a16152c31f6edac782a244f131655dd0ef03edd9d3"
+BLOCKS = "0050efe2336155e37d8eb3266f7e7096f7dc92b46477ae4912c2fd90ff1e845c"
 SNAPSHOT = "562cf59e2c76a4b721bb1f2015e2ec4029bb560029bbd6026374e06e3eb262e8"
 SNAPSHOT_AFTER_RESTORE = "8d5736d366aaeba548903c3b1b67292ab083f20b8e78ef5a3e72a6b3a9813abb"
 
@@ -64,7 +64,13 @@ ORIGIN_LOG = FixedLog(
     "b6a7517722b9fae3e22b5972c4b91fb9be5db870419eb25a858a1229d603da0c",
     "6914905282814a9b407870234441123b2c34929b7eaea4f9ed83009b66fac516",
 )
-FEATURE_LOGS: list[FixedLog] = [ORIGIN_LOG, *collect_cases("FIXED_LOGS")]
+RULES_LOG = FixedLog(
+    "rules",
+    [[c.UseNewRules(), replace(registration("n1", service=service("web")), is_admitted=True)]],
+    "059565227fa44d6d7c1a39cbd5131c3b421cc52cc3023576926548110f7baa83",
+    "30de4079d13d07e4d49dcffcd98d2ceb23c2ab344f72c735b07d71cf5805b975",
+)
+FEATURE_LOGS: list[FixedLog] = [ORIGIN_LOG, RULES_LOG, *collect_cases("FIXED_LOGS")]
 
 
 def digest(parts: Iterable[bytes]) -> str:

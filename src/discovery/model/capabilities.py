@@ -25,7 +25,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from . import methods as m
-from .commands import OriginChange
+from .commands import OriginChange, UseNewRules
 from .error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from .errors import DiscoveryError, RequestFailed
 
@@ -62,6 +62,8 @@ DIGESTS: Final = Capability(
 )
 LARGE_ROWS: Final = Capability("rows", disposable=True)
 """Restore of a row above 64 MiB. Servers of release 0.4.0 would refuse it, and keep their old state."""
+NEW_RULES: Final = Capability("rules", commands=(UseNewRules,))
+"""Write that the store of release 0.4.0 would refuse."""
 ORIGIN: Final = Capability(
     "origin",
     commands=(OriginChange,),

@@ -6,6 +6,9 @@ depend on a clock or on randomness (IDs, times, expiries) before it creates the 
 
 A new command needs a `Capability`. A new field goes to the end of its command, and has a default. `GroupContext.propose` sets the
 field `author` of each command that has one.
+
+`is_admitted` says that the leader has checked the rules about what users may write, so the store checks none. A command without
+it comes from release 0.4.0 or earlier, and the store judges it by `state.old_rules`.
 """
 
 from collections.abc import Sequence
@@ -58,6 +61,7 @@ class Register(msgspec.Struct, array_like=True, tag=2, frozen=True):
     request: RegisterRequest
     time: str = ""
     author: Author | None = None
+    is_admitted: bool = False
 
 
 class Deregister(msgspec.Struct, array_like=True, tag=3, frozen=True):
@@ -74,6 +78,7 @@ class Txn(msgspec.Struct, array_like=True, tag=5, frozen=True):
     request: TxnRequest
     time: str = ""
     author: Author | None = None
+    is_admitted: bool = False
 
 
 class PreparedQueryChange(msgspec.Struct, array_like=True, tag=6, frozen=True):
@@ -121,6 +126,7 @@ class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
     requests: list[msgspec.Raw]
     time: str = ""
     author: Author | None = None
+    is_admitted: bool = False
 
 
 class AclSet(msgspec.Struct, array_like=True, tag=14, frozen=True):
@@ -172,6 +178,10 @@ class OriginChange(msgspec.Struct, array_like=True, tag=132, frozen=True):
     origin: Origin
 
 
+class UseNewRules(msgspec.Struct, array_like=True, tag=21, frozen=True):
+    """Command that changes no data. It precedes a write that the store of release 0.4.0 would refuse, and stops that release."""
+
+
 class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):
     """Placeholder for an unknown command of a later release that may be skipped.
 
@@ -199,6 +209,7 @@ CORE_COMMANDS: Final[tuple[type[Command], ...]] = (
     AclDelete,
     AclBootstrap,
     OriginChange,
+    UseNewRules,
 )
 
 

@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from .capabilities import DELAYS, DIGESTS, LARGE_ROWS, ORIGIN, Capability
+from .capabilities import DELAYS, DIGESTS, LARGE_ROWS, NEW_RULES, ORIGIN, Capability
 from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, UnknownCommand, convert_field
 from .errors import NEWER_FORMAT_ADVICE
 from .extras import format_install_command
@@ -249,7 +249,7 @@ _CORE = Feature(
     methods=CORE_METHODS,
     key_reads=(KeyRead(INTERNAL_CHANGES, get_followed_prefix, merge_changes, is_feed=True),),
     sections=CORE_SECTIONS,
-    capabilities=(DELAYS, DIGESTS, LARGE_ROWS, ORIGIN),
+    capabilities=(DELAYS, DIGESTS, LARGE_ROWS, NEW_RULES, ORIGIN),
 )
 
 

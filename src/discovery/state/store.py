@@ -212,6 +212,7 @@ class StateStore:
         self._core_handlers: Mapping[type, Handler] = {
             c.Register: lambda command: database.catalog.register(command.request),
             c.Skipped: lambda _command: None,
+            c.UseNewRules: lambda _command: None,
             c.RegisterMany: self._apply_register_many,
             c.Deregister: lambda command: database.catalog.deregister(command.request),
             c.SessionChange: lambda command: database.sessions.apply(command.request, database.catalog),

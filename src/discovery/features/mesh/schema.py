@@ -441,11 +441,13 @@ class VirtualIpChange(msgspec.Struct, array_like=True, tag=133, frozen=True):
 class ConfigEntryChange(msgspec.Struct, array_like=True, tag=7, frozen=True):
     request: ConfigEntryRequest
     author: Author | None = None
+    is_admitted: bool = False
 
 
 class IntentionChange(msgspec.Struct, array_like=True, tag=8, frozen=True):
     request: IntentionRequest
     author: Author | None = None
+    is_admitted: bool = False
 
 
 class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):
