@@ -60,7 +60,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
 PURE = (
     "acl", "gossip", "model", "raft", "state", "wire", "local.diff", "local.entries", "local.order",
     "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot", "features.ranges.logic",
-    "features.mesh.proxy_values",
+    "features.mesh.proxy_values", "features.mesh.chain_records",
     *(f"features.{feature.name}.{part}" for feature in FEATURES for part in ("schema", "state")),
 )  # fmt: skip
 IMPURE_MODULES = {

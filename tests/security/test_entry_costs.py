@@ -303,7 +303,7 @@ def test_logged_entry_with_dots_and_an_error_causes_limited_work(tmp_path: Path)
     with (
         run_agent(tmp_path, "s1", "-dev") as agent,
         without_limits(),
-        patch("discovery.state.chain_check._MAX_STEPS_BY_ID", 5000, create=True),
+        patch("discovery.features.mesh.state.chain_check._MAX_STEPS_BY_ID", 5000, create=True),
     ):
         write(agent, HTTP, resolver(Subsets=subsets(500), Failover=failover(800)))
         # The chain of `a.b` itself does not use this subset, so its invalid failover is stored.

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.state.discovery_chain import CHAIN_KINDS, PROTOCOL_KINDS
+from discovery.model.config_entries import CHAIN_KINDS, PROTOCOL_KINDS
 from tests.cluster.agents import Cluster, running
+from tests.features.mesh.state.test_chain_check import COLLIDING, generate_entry
 from tests.security.test_entry_costs import HTTP, entry, request, write
-from tests.state.test_chain_check import COLLIDING, generate_entry
 
 from .releases import CURRENT, Release
 

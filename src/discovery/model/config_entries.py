@@ -1,78 +1,53 @@
-"""Parts of configuration entries that also occur in discovery chains. `features/mesh/entries/` defines the whole entries."""
+"""What the core reads of configuration entries. `features/mesh/entries/` defines the whole entries."""
 
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
-from .duration import Duration
-from .naming import always
-from .records import Record
+ConfigEntry = Mapping[str, Any]
+"""Config entry with Consul's field names."""
 
+FindEntry = Callable[[str, str], ConfigEntry | None]
+"""Function that returns the config entry of a kind and name."""
+
+CHAIN_KINDS: Final = ("service-resolver", "service-router", "service-splitter")
+PROTOCOL_KINDS: Final = ("service-defaults", "proxy-defaults")
+GLOBAL: Final = "global"
+HTTP_PROTOCOLS: Final = frozenset({"http", "http2", "grpc"})
+_DEFAULT_PROTOCOL: Final = "tcp"
+_OLDER_DEFAULTS: Final = frozenset(
+    {"Kind", "Name", "Protocol", "MeshGateway", "Expose", "ExternalSNI", "Meta", "CreateIndex", "ModifyIndex"}
+)
+"""Fields of service-defaults in Consul 1.8."""
 SERVICE_INTENTIONS: Final = "service-intentions"
 WILDCARD: Final = "*"
 FIXED_NAMES: Final = {"proxy-defaults": "global", "mesh": "mesh"}
 """Kinds of config entries of which only one entry can exist, each with the required name of that entry."""
 
 
-class HeaderModifiers(Record, frozen=True, kw_only=True):
-    add: dict[str, str] | None = None
-    set: dict[str, str] | None = None
-    remove: list[str] | None = None
+def find_protocol(find: FindEntry, service: str) -> str:
+    """Return the protocol of a service from its service-defaults, or else from proxy-defaults.
+
+    A service-defaults entry without a protocol means TCP, as in Consul 1.8 to 1.16. But if the entry has a field that Consul 1.8
+    lacks, it inherits the protocol from proxy-defaults. Servers validate log entries with this rule, so changing the rule needs a
+    new command.
+    """
+    defaults = find("service-defaults", service)
+    if defaults is None or (not defaults.get("Protocol") and not _OLDER_DEFAULTS.issuperset(defaults)):
+        proxy_defaults = find("proxy-defaults", GLOBAL) or {}
+        defaults = {"Protocol": (proxy_defaults.get("Config") or {}).get("protocol")}
+    return str(defaults.get("Protocol") or _DEFAULT_PROTOCOL).lower()
 
 
-class RouteHeader(Record, frozen=True, kw_only=True):
-    name: str = always(str)
-    present: bool = False
-    exact: str = ""
-    prefix: str = ""
-    suffix: str = ""
-    regex: str = ""
-    invert: bool = False
+def with_protocol(find: FindEntry, entry: ConfigEntry) -> ConfigEntry:
+    """Return a config entry in the form in which it is sent to Consul.
 
-
-class RouteQueryParam(Record, frozen=True, kw_only=True):
-    name: str = always(str)
-    present: bool = False
-    exact: str = ""
-    regex: str = ""
-
-
-class RouteHTTP(Record, frozen=True, kw_only=True):
-    path_exact: str = ""
-    path_prefix: str = ""
-    path_regex: str = ""
-    header: list[RouteHeader] | None = None
-    query_param: list[RouteQueryParam] | None = None
-    methods: list[str] | None = None
-    case_insensitive: bool = False
-
-
-class RouteMatch(Record, frozen=True, kw_only=True):
-    http: RouteHTTP | None = None
-
-
-class RouteDestination(Record, frozen=True, kw_only=True):
-    request_timeout: Duration | None = None
-    service: str = ""
-    service_subset: str = ""
-    namespace: str = ""
-    prefix_rewrite: str = ""
-    num_retries: int = 0
-    retry_on_connect_failure: bool = False
-    retry_on_status_codes: list[int] | None = None
-    partition: str = ""
-    idle_timeout: Duration | None = None
-    retry_on: list[str] | None = None
-    request_headers: HeaderModifiers | None = None
-    response_headers: HeaderModifiers | None = None
-
-
-class ServiceRoute(Record, frozen=True, kw_only=True):
-    match: RouteMatch | None = None
-    destination: RouteDestination | None = None
-
-
-class ResolverSubset(Record, frozen=True, kw_only=True):
-    filter: str = ""
-    only_passing: bool = False
+    If a service-defaults entry inherits its protocol from proxy-defaults, the result names that protocol explicitly. Consul up to
+    1.16 does not inherit the protocol, and would use TCP instead.
+    """
+    if entry["Kind"] != "service-defaults" or entry.get("Protocol"):
+        return entry
+    protocol = find_protocol(find, entry["Name"])
+    return entry if protocol == _DEFAULT_PROTOCOL else {**entry, "Protocol": protocol}
 
 
 def round_weight(weight: float) -> int | float:

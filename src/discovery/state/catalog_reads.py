@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import Final, TypeVar
 
-from discovery.model.config_entries import WILDCARD
+from discovery.model.config_entries import WILDCARD, ConfigEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.gateway_services import DESTINATION_KIND, SERVICE_KIND, has_wildcard, index_sidecars, is_outside_mesh
 from discovery.model.identifiers import fold
@@ -50,7 +50,6 @@ from .catalog import (
 from .catalog_tables import Key, with_status_time
 from .chunks import Chunks, select_in_chunks, sort_in_chunks
 from .config_entries import SERVICE_DEFAULTS, ConfigEntries, entry_topic, kind_topic
-from .discovery_chain import ConfigEntry
 from .lookup import has_meta, has_tags, narrow_instances
 from .node_rows import NodeRows, list_instances
 from .tables import Topics

@@ -3,35 +3,19 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-import msgspec
-
-from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
-from discovery.model.discovery_chain import Chain, ChainOverrides
+from discovery.model.config_entries import ConfigEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.requests import ConfigEntryRequest
-from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.model.service_rules import INGRESS_GATEWAY
 
-from .chain_check import ChainChecker, find_excess
-from .discovery_chain import (
-    CHAIN_KINDS,
-    GLOBAL,
-    HTTP_PROTOCOLS,
-    PROTOCOL_KINDS,
-    ConfigEntry,
-    compile_chain,
-    find_protocol,
-    related_services,
-)
-from .tables import Changes, Index, NamedObject, Table, Topics
+from .tables import Changes, NamedObject, Table, Topics
 
 CONFIG_ENTRIES: Final = ("config-entries",)
 SERVICE_DEFAULTS: Final = "service-defaults"
 
-_JWT_PROVIDER: Final = "jwt-provider"
-_MAX_DATACENTER_LENGTH: Final = 256
 _INDEXES: Final = ("CreateIndex", "ModifyIndex")
 _COMMON_FIELDS: Final = {"Kind": str, "Name": str, "CreateIndex": int, "ModifyIndex": int}
 """Fields of all entries, with their types."""
@@ -67,23 +51,11 @@ def has_expected_index(request: ConfigEntryRequest, existing: ConfigEntry | None
     return bool(existing["ModifyIndex"] == request.cas)
 
 
-def _list_related(key: tuple[str, str], entry: ConfigEntry) -> set[str]:
-    try:
-        return related_services(entry) if key[0] in CHAIN_KINDS else set()
-    except (AttributeError, TypeError):
-        # An index also sees a malformed entry, which `_validate` then refuses.
-        return set()
-
-
 class ConfigEntries:
     """Table of config entries. The key is the entry's kind and its name in lower case."""
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
-        self._by_related: Index[str, tuple[str, str], ConfigEntry] = Index(_list_related)
-        self._by_folded_related: Index[str, tuple[str, str], ConfigEntry] = Index(
-            lambda key, entry: {fold(name) for name in _list_related(key, entry) if isinstance(name, str)}
-        )
-        self.table: Table[tuple[str, str], ConfigEntry] = Table(changes, self._by_related, self._by_folded_related)
+        self.table: Table[tuple[str, str], ConfigEntry] = Table(changes)
         self.table.list_objects = name_entry
         self._changes = changes
         self._topics = topics
@@ -100,11 +72,10 @@ class ConfigEntries:
         if not has_expected_index(request, existing):
             return False
         if request.op in ("delete", "delete-cas"):
-            self._delete(key, request.datacenter)
+            self._delete(key)
             return True
         content = {"Kind": request.kind, "Name": request.name, **(request.entry or {})}
         self._put(key, without_indexes(content), existing)
-        self._validate(key, request.datacenter)
         return True
 
     def _put(self, key: tuple[str, str], content: dict[str, Any], existing: ConfigEntry | None) -> None:
@@ -115,86 +86,11 @@ class ConfigEntries:
         self.table.put(key, {**content, "CreateIndex": created, "ModifyIndex": index})
         self._topics.touch(CONFIG_ENTRIES, kind_topic(key[0]), entry_topic(*key))
 
-    def _delete(self, key: tuple[str, str], datacenter: str) -> None:
+    def _delete(self, key: tuple[str, str]) -> None:
         if key in self.table.rows:
             self.table.remove(key)
             self._topics.touch(CONFIG_ENTRIES, kind_topic(key[0]))
             self._topics.delete(entry_topic(*key))
-            self._validate(key, datacenter)
-
-    def _validate(self, key: tuple[str, str], datacenter: str) -> None:
-        """Refuse a change that leaves contradictory or malformed entries. The caller undoes the change."""
-        try:
-            self._validate_chains(key, datacenter)
-            self._validate_gateway(key)
-            self._validate_intentions(key)
-        except (AttributeError, KeyError, TypeError, ValueError, msgspec.MsgspecError) as error:
-            # The leader validates entries before it writes them to the log. A malformed one must still not stop the servers.
-            raise InvalidRequest(f"malformed configuration entry: {error!r}") from None
-
-    def _validate_chains(self, key: tuple[str, str], datacenter: str) -> None:
-        """Refuse a change after which the chain of a service is invalid."""
-        if key[0] in CHAIN_KINDS and key in self.table.rows:
-            related_services(self.table.rows[key])
-        checker = ChainChecker(self.find, datacenter)
-        for service in self.list_validated_chains(*key):
-            checker.validate(service)
-
-    def list_validated_chains(self, kind: str, name: str) -> list[str]:
-        """Return the services whose discovery chains must be validated after a change to this config entry.
-
-        `name` is in lower case.
-        """
-        rows = self.table.rows
-        if kind == "proxy-defaults":
-            return sorted({entry["Name"] for key, entry in rows.items() if key[0] in CHAIN_KINDS}) if name == GLOBAL else []
-        if kind not in CHAIN_KINDS and kind not in PROTOCOL_KINDS:
-            return []
-        return [name, *sorted({rows[key]["Name"] for key in self._by_related[name]} - {name})]
-
-    def list_referrers(self, service: str) -> list[str]:
-        """Return the services whose router, splitter or resolver names `service`, in any letter case."""
-        return sorted({self.table.rows[key]["Name"] for key in self._by_folded_related[fold(service)]})
-
-    def _validate_gateway(self, key: tuple[str, str]) -> None:
-        """Refuse an ingress gateway if a listener has a different protocol than one of its services.
-
-        This is checked only when the gateway is written, not when a service changes its protocol later.
-        """
-        gateway = self.table.rows.get(key)
-        if gateway is None or key[0] not in (INGRESS_GATEWAY, TERMINATING_GATEWAY) or not list(list_linked_services(gateway)):
-            return
-        for listener in gateway.get("Listeners") or ():
-            for service in (service["Name"] for service in listener.get("Services") or ()):
-                protocol = find_protocol(self.find, service)
-                if service != WILDCARD and protocol != listener["Protocol"]:
-                    raise InvalidRequest(
-                        f'service "{service}" has protocol "{protocol}", which does not match defined listener protocol '
-                        f'"{listener["Protocol"]}"'
-                    )
-
-    def _validate_intentions(self, key: tuple[str, str]) -> None:
-        """Refuse a change that leaves invalid intentions.
-
-        Intentions with `Permissions` need a service with an HTTP protocol, and each JWT provider that they name must exist.
-        """
-        kind, name = key
-        names = [name] if kind in (SERVICE_INTENTIONS, SERVICE_DEFAULTS) else []
-        if kind in ("proxy-defaults", _JWT_PROVIDER):
-            names = sorted(other for other_kind, other in self.table.rows if other_kind == SERVICE_INTENTIONS)
-        for service in names:
-            entry = self.find(SERVICE_INTENTIONS, service) or {}
-            permissions = [permission for source in entry.get("Sources") or () for permission in source.get("Permissions") or ()]
-            if permissions and (protocol := find_protocol(self.find, service)) not in HTTP_PROTOCOLS:
-                raise InvalidRequest(
-                    f'service "{service}" has protocol "{protocol}", which is incompatible with L7 intentions permissions'
-                )
-            for part in (entry, *permissions):
-                for provider in (part.get("JWT") or {}).get("Providers") or ():
-                    if self.find(_JWT_PROVIDER, provider["Name"]) is None:
-                        raise InvalidRequest(
-                            f'the intentions of "{service}" require the jwt-provider "{provider["Name"]}" to exist'
-                        )
 
     def find(self, kind: str, name: str) -> ConfigEntry | None:
         """Return a config entry as it is stored. Unlike `get`, this does not hide the private key of a certificate."""
@@ -207,15 +103,6 @@ class ConfigEntries:
     def get_stored(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
         entry = self.find(kind, name)
         return self._topics.read(entry and hide_private_key(entry), entry_topic(kind, fold(name)))
-
-    def chain(self, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str) -> QueryResult[Chain]:
-        """Return the discovery chain of a service for clients in `datacenter`. Raises `InvalidRequest`."""
-        if len(datacenter) > _MAX_DATACENTER_LENGTH:
-            raise InvalidRequest(f"the datacenter has {len(datacenter)} characters, expected at most {_MAX_DATACENTER_LENGTH}")
-        size = ChainChecker(self.find, datacenter).measure(service, overrides.override_protocol.lower())
-        if excess := find_excess(size):
-            raise InvalidRequest(f'discovery chain "{service}" {excess}; delete or shrink its router, splitters or resolvers')
-        return self._topics.read(compile_chain(self.find, service, datacenter, overrides, trust_domain), CONFIG_ENTRIES)
 
     def list_kind(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         """Return all entries of a kind. An empty `kind` selects all entries."""

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from discovery.features.mesh.chain_records import Chain, ChainNode, ChainResolver, ChainTarget, ResolverSubset
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_GET,
     CONNECT_CA_ROOTS,
@@ -16,8 +17,6 @@ from discovery.features.mesh.schema import (
 )
 from discovery.http.options import HttpOptions
 from discovery.model import methods
-from discovery.model.config_entries import ResolverSubset
-from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, IndexedGatewayServices, list_gateway_services

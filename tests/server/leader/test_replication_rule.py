@@ -23,6 +23,7 @@ from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.schema import ReplicationStart
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.chain_check import ChainChecker
 from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import methods
@@ -34,7 +35,6 @@ from discovery.server.endpoints.acl_base import summarize
 from discovery.server.leader import acl_replication
 from discovery.server.leader.copying import Replication
 from discovery.state.acl import with_hash
-from discovery.state.chain_check import ChainChecker
 from discovery.state.config_entries import without_indexes
 from discovery.state.store import StateStore
 from discovery.tasks import Pacing

@@ -10,9 +10,9 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
+from discovery.features.mesh.chain_records import Chain
 from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
-from discovery.model.discovery_chain import Chain
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_dict, new_list, null

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 import pytest
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
 
+from discovery.features.mesh.chain_records import Chain
 from discovery.features.mesh.xds import budget, reads
 from discovery.features.mesh.xds.messages import CLUSTERS
 from discovery.features.mesh.xds.queries import QuerySet
-from discovery.model.discovery_chain import Chain
 from tests.cluster.agents import run_agent, until
 from tests.local.helpers import simulate
 

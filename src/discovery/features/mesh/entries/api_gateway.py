@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from discovery.model.config_entries import HeaderModifiers
+from discovery.features.mesh.chain_records import HeaderModifiers
 from discovery.model.duration import Nanoseconds
 from discovery.model.naming import always
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from discovery.features.mesh.state.intentions import validate_meta
-from discovery.model.config_entries import WILDCARD
+from discovery.model.config_entries import GLOBAL, PROTOCOL_KINDS, WILDCARD, ConfigEntry, FindEntry, find_protocol
 from discovery.model.errors import InvalidRequest
 from discovery.model.filters.syntax import FilterError, parse_filter
 from discovery.model.identifiers import fold
@@ -17,7 +17,6 @@ from discovery.model.log_formats import find_format_mistakes
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries, has_expected_index
-from discovery.state.discovery_chain import GLOBAL, PROTOCOL_KINDS, ConfigEntry, FindEntry, find_protocol
 from discovery.state.tables import Steps
 
 from .base import HTTP_METHODS, find_duplicate

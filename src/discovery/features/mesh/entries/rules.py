@@ -12,10 +12,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.features.mesh.chain_records import RouteHTTP, RouteMatch, ServiceRoute
 from discovery.features.mesh.envoy.api_gateway import convert_route
 from discovery.features.mesh.proxy_values import check_entry
 from discovery.features.mesh.state.entry_limits import measure_entry, require_limits
-from discovery.model.config_entries import FIXED_NAMES, WILDCARD, RouteHTTP, RouteMatch, ServiceRoute, round_weight
+from discovery.model.config_entries import FIXED_NAMES, WILDCARD, round_weight
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.filters.syntax import Comparison, Expression, FilterError, Not, parse_filter

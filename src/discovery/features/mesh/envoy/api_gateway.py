@@ -36,13 +36,12 @@ from typing import Final
 
 import msgspec
 
+from discovery.features.mesh.chain_records import Chain, ChainRoute, RouteHTTP, ServiceRoute
 from discovery.features.mesh.proxy_values import check_route
 from discovery.features.mesh.state.api_gateways import covers, find_unsupported, get_host, has_valid_host, list_route_services
+from discovery.features.mesh.state.chain_check import MAX_EXPANDED_BYTES, PART_BYTES, Limit, find_excess, measure_bytes
 from discovery.model.central_merge import overlay
-from discovery.model.config_entries import RouteHTTP, ServiceRoute
-from discovery.model.discovery_chain import Chain, ChainRoute
 from discovery.model.duration import decode_duration
-from discovery.state.chain_check import MAX_EXPANDED_BYTES, PART_BYTES, Limit, find_excess, measure_bytes
 
 from .clusters import build_clusters, get_cluster_name
 from .inputs import IngressInputs, Resources

@@ -5,8 +5,8 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import quote
 
+from discovery.features.mesh.chain_records import Chain, ChainNode, ChainTarget
 from discovery.features.mesh.proxy_values import HOST_NAME, check_load_balancer
-from discovery.model.discovery_chain import Chain, ChainNode, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.records import CRITICAL, DEFAULT_WEIGHTS, WARNING, CheckServiceNode
 

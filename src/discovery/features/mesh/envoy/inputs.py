@@ -5,8 +5,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from discovery.features.mesh.chain_records import Chain
 from discovery.features.mesh.schema import CaRoots, Intention, IssuedCertificate
-from discovery.model.discovery_chain import Chain
 from discovery.model.records import ExposePath, NodeService, Proxy, Upstream
 
 from .values import Json

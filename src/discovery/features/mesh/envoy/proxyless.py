@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from discovery.model.discovery_chain import Chain, ChainNode, ChainRoute
+from discovery.features.mesh.chain_records import Chain, ChainNode, ChainRoute
 
 from .clusters import HASHING_POLICIES, build_endpoint, get_cluster_name, list_targets, select_endpoints
 from .inputs import Destination, Endpoint, Resources

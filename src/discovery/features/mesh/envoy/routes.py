@@ -4,9 +4,8 @@ from typing import Final
 
 import msgspec
 
+from discovery.features.mesh.chain_records import Chain, ChainNode, ChainRoute, RouteDestination, RouteHTTP
 from discovery.features.mesh.proxy_values import check_header_changes, check_route, check_split, escape_variables
-from discovery.model.config_entries import RouteDestination, RouteHTTP
-from discovery.model.discovery_chain import Chain, ChainNode, ChainRoute
 
 from .clusters import get_cluster_name
 from .inputs import Resources

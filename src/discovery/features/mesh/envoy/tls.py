@@ -4,9 +4,9 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from discovery.features.mesh.ca.identity import service_uri
+from discovery.features.mesh.chain_records import ChainTarget
 from discovery.features.mesh.proxy_values import HOST_NAME, check_cipher_suites
 from discovery.features.mesh.schema import IssuedCertificate
-from discovery.model.discovery_chain import ChainTarget
 
 from .inputs import Inputs
 from .values import FROM_AGENT, HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, build_extension, get_setting, is_ip_address, omit_unset

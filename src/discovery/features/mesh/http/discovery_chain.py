@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from discovery.features.mesh.chain_records import Chain, ChainOverrides
 from discovery.features.mesh.schema import DISCOVERY_CHAIN_GET, DiscoveryChainRequest, DiscoveryChainResponse
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import READ, documented
@@ -10,7 +11,6 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, run_decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.errors import InvalidRequest
 from discovery.model.records import MeshGateway, Record
 

@@ -15,17 +15,25 @@ from msgspec.structs import replace
 
 from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest, MeshConfiguration
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.chain_compiler import related_services
 from discovery.features.mesh.state.entry_limits import check_change
 from discovery.features.mesh.state.intentions import fits_in_entry, pair_key
 from discovery.model.commands import Command, encode_block
-from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.config_entries import (
+    CHAIN_KINDS,
+    GLOBAL,
+    HTTP_PROTOCOLS,
+    PROTOCOL_KINDS,
+    SERVICE_INTENTIONS,
+    WILDCARD,
+    ConfigEntry,
+)
 from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
 from discovery.model.identifiers import fold
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY
 from discovery.state.config_entries import without_indexes
-from discovery.state.discovery_chain import CHAIN_KINDS, GLOBAL, HTTP_PROTOCOLS, PROTOCOL_KINDS, ConfigEntry, related_services
 from discovery.state.store import StateStore
 
 LOCAL_KIND: Final = "exported-services"
@@ -154,7 +162,7 @@ class _Trial:
         """
         try:
             if request.kind in (*CHAIN_KINDS, *PROTOCOL_KINDS):
-                deque(check_change(self._store.config_entries, request), maxlen=0)
+                deque(check_change(self._store.feature(MeshState).chains, request), maxlen=0)
         except DiscoveryError as error:
             self._error = error.text
             return False

@@ -108,7 +108,7 @@ def _deletes_nothing(store: StateStore, request: ConfigEntryRequest) -> bool:
 
 def _check(store: StateStore, command: Change) -> Iterator[None]:
     if isinstance(command, ConfigEntryChange):
-        yield from check_change(store.config_entries, command.request)
+        yield from check_change(store.feature(MeshState).chains, command.request)
     elif (intention := command.request.intention) is not None:
         name = intention.destination_name
         stored, key = store.feature(MeshState).intentions.list_to(name), pair_key(with_defaults(intention))

@@ -12,14 +12,15 @@ from discovery.acl.authorizer import ALLOW_ALL
 from discovery.acl.permissions import INTENTION, SERVICE
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
+from discovery.features.mesh.chain_records import Chain, ChainOverrides
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.leader.entry_writer import Change, EntryWriter, refuse_new_protections
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.chain_compiler import NO_TRUST_DOMAIN
 from discovery.features.mesh.state.intentions import pair_key, with_defaults
 from discovery.model import requests as r
 from discovery.model.config_entries import FIXED_NAMES, SERVICE_INTENTIONS
-from discovery.model.discovery_chain import Chain, ChainOverrides
 from discovery.model.duration import Duration, decode_duration
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
@@ -33,7 +34,6 @@ from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requi
 from discovery.server.context import ServerContext
 from discovery.server.execution.selection import Selection, filter_rows
 from discovery.server.leader.primary import NotPrimary
-from discovery.state.discovery_chain import NO_TRUST_DOMAIN
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches, load_module, runtime
@@ -236,7 +236,7 @@ def _read_chain(store: StateStore, q: schema.DiscoveryChainRequest) -> QueryResu
     check_field("EvaluateInNamespace", q.evaluate_in_namespace)
     authority = store.feature(MeshState).connect_ca.authority()
     domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
-    chain = store.config_entries.chain(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), domain)
+    chain = store.feature(MeshState).chains.compile(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), domain)
     addresses = store.catalog.virtual_ips.get(q.name)
     value, row = chain.value, addresses.value
     if row is not None:

@@ -10,6 +10,7 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.entry_limits import measure_entry, require_limits
 from discovery.model import requests as r
 from discovery.model.central_merge import list_entry_names, merge_defaults
+from discovery.model.config_entries import find_protocol
 from discovery.model.gateway_services import (
     CATALOG_GATEWAY_SERVICES,
     TERMINATING,
@@ -24,7 +25,6 @@ from discovery.model.records import NodeService, Proxy, Upstream
 from discovery.server.access.call import READ, Call, Rule, keep, requires
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import SERVICE_DEFAULTS
-from discovery.state.discovery_chain import find_protocol
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses
 

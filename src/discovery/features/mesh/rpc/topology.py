@@ -11,12 +11,13 @@ from msgspec.structs import replace
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import INTENTION, MESH, NODE, SERVICE, Access
 from discovery.features.mesh import schema
+from discovery.features.mesh.chain_records import Chain, ChainOverrides
 from discovery.features.mesh.schema import Decision, EndpointHealth, Intention, Neighbour
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.chain_compiler import NO_TRUST_DOMAIN
 from discovery.features.mesh.state.intentions import DestinationRules
 from discovery.model import methods
-from discovery.model.config_entries import WILDCARD
-from discovery.model.discovery_chain import Chain, ChainOverrides
+from discovery.model.config_entries import CHAIN_KINDS, WILDCARD
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.gateway_services import DESTINATION_KIND, INGRESS, TERMINATING, list_gateway_services
 from discovery.model.identifiers import fold
@@ -27,7 +28,6 @@ from discovery.server.context import ServerContext
 from discovery.state.catalog_tables import Key
 from discovery.state.central_settings import CentralSettings
 from discovery.state.config_entries import list_linked_services
-from discovery.state.discovery_chain import CHAIN_KINDS, NO_TRUST_DOMAIN
 from discovery.tasks import Pauses
 
 MAX_NEIGHBOURS: Final = 500
@@ -72,6 +72,7 @@ class _TopologyReader:
         self._server, self._authorizer, self._name, self._token = server, authorizer, request.name, request.token
         self._reads = server.store.catalog_reads
         self._catalog, self._entries = server.store.catalog, server.store.config_entries
+        self._chains = server.store.feature(MeshState).chains
         self._intentions = server.store.feature(MeshState).intentions
         self._allows_by_default = server.options.access.connects_by_default(authorizer)
         self._pauses = Pauses()
@@ -153,7 +154,7 @@ class _TopologyReader:
             if fold(name) not in expanded:
                 expanded.add(fold(name))
                 await self._pause()
-                names += self._entries.list_referrers(name)
+                names += self._chains.list_referrers(name)
         return [name for name in dict.fromkeys(names) if self._may_read(SERVICE, name)]
 
     def _leads_here(self, upstream: Upstream) -> bool:
@@ -305,7 +306,7 @@ class _TopologyReader:
         """Return None if the chain is invalid or above a limit, which must not hide the other neighbours."""
         overrides = ChainOverrides(override_mesh_gateway=mode)
         try:
-            return self._entries.chain(name, datacenter or self._server.options.datacenter, overrides, NO_TRUST_DOMAIN).value
+            return self._chains.compile(name, datacenter or self._server.options.datacenter, overrides, NO_TRUST_DOMAIN).value
         except InvalidRequest:
             return None
 

@@ -15,17 +15,18 @@ from discovery.features.mesh.schema import (
     VaultCaChange,
     VirtualIpChange,
 )
-from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.config_entries import SERVICE_INTENTIONS, ConfigEntry
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.state.config_entries import CONFIG_ENTRIES
-from discovery.state.discovery_chain import ConfigEntry
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
 from discovery.state.tables import Table
 
 from .api_gateways import COMPUTED_KINDS, ApiGateways
+from .chains import Chains
 from .connect_ca import ConnectCa
 from .intentions import INTENTIONS, Intentions, fits_in_entry
+from .old_entry_rules import CheckedEntries
 from .service_intentions import ServiceIntentions
 from .virtual_ips import VirtualIps
 
@@ -42,7 +43,10 @@ class State(FeatureState):
         self.virtual_ips = VirtualIps(core)
         self._topics = core.topics
         self._entries = core.config_entries
-        self._service_intentions = ServiceIntentions(core.topics, core.config_entries, self.intentions)
+        self.chains = Chains(core.topics, core.config_entries)
+        self._service_intentions = ServiceIntentions(
+            core.topics, core.config_entries, self.intentions, CheckedEntries(self.chains)
+        )
         self.api_gateways = ApiGateways(core.topics, core.config_entries)
         self._source: Table[str, str] = Table(core.changes)
 

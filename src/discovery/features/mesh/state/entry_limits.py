@@ -8,12 +8,15 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.config_entries import CHAIN_KINDS, PROTOCOL_KINDS, SERVICE_INTENTIONS, WILDCARD, ConfigEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY
-from discovery.state.chain_check import (
+from discovery.state.config_entries import SERVICE_DEFAULTS, has_expected_index
+from discovery.state.tables import Steps
+
+from .chain_check import (
     FAILOVER,
     MAX_EXPANDED_BYTES,
     PART_BYTES,
@@ -23,9 +26,8 @@ from discovery.state.chain_check import (
     find_excess,
     measure_bytes,
 )
-from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries, has_expected_index
-from discovery.state.discovery_chain import CHAIN_KINDS, PROTOCOL_KINDS, ConfigEntry, list_failover_changes, related_services
-from discovery.state.tables import Steps
+from .chain_compiler import list_failover_changes, related_services
+from .chains import Chains
 
 GATEWAY: Final = "api-gateway"
 ROUTE_KINDS: Final = ("http-route", "tcp-route")
@@ -134,8 +136,9 @@ def require_limits(kind: str, name: str, size: Size, before: Size | None = None)
 # --- Changes ---
 
 
-def check_change(entries: ConfigEntries, request: ConfigEntryRequest) -> Steps[None]:
+def check_change(chains: Chains, request: ConfigEntryRequest) -> Steps[None]:
     """Refuse a normalized change that exceeds a limit. The entries must not change between the steps."""
+    entries = chains.entries
     old = entries.find(request.kind, request.name)
     new = {**(request.entry or {}), "Kind": request.kind, "Name": request.name} if request.op.startswith("upsert") else None
     # The index of intentions is that of their view. Other changes with a wrong index have no effect.
@@ -146,7 +149,7 @@ def check_change(entries: ConfigEntries, request: ConfigEntryRequest) -> Steps[N
         if request.kind in (GATEWAY, *ROUTE_KINDS):
             yield from _check_gateways(entries.table.rows, new)
     if request.kind in (*CHAIN_KINDS, *PROTOCOL_KINDS):
-        yield from _check_chains(entries, (request.kind, fold(request.name)), new, request.datacenter)
+        yield from _check_chains(chains, (request.kind, fold(request.name)), new, request.datacenter)
 
 
 def _check_gateways(rows: _Rows, new: ConfigEntry) -> Steps[None]:
@@ -160,14 +163,14 @@ def _check_gateways(rows: _Rows, new: ConfigEntry) -> Steps[None]:
             yield
 
 
-def _check_chains(entries: ConfigEntries, key: tuple[str, str], new: ConfigEntry | None, datacenter: str) -> Steps[None]:
+def _check_chains(chains: Chains, key: tuple[str, str], new: ConfigEntry | None, datacenter: str) -> Steps[None]:
     """Measure all chains that use an entry, also through other services. Raise the errors of the store too."""
 
     def find(kind: str, name: str) -> ConfigEntry | None:
-        return new if (kind, fold(name)) == key else entries.find(kind, name)
+        return new if (kind, fold(name)) == key else chains.entries.find(kind, name)
 
-    after, before = ChainChecker(find, datacenter), ChainChecker(entries.find, datacenter)
-    services = entries.list_validated_chains(*key)
+    after, before = ChainChecker(find, datacenter), ChainChecker(chains.entries.find, datacenter)
+    services = chains.list_validated_chains(*key)
     validated, expanded = len(services), set()
     if new is not None and key[0] in CHAIN_KINDS:
         services.append(new["Name"])
@@ -183,7 +186,7 @@ def _check_chains(entries: ConfigEntries, key: tuple[str, str], new: ConfigEntry
         costs[service] = after.steps + before.steps - steps
         if max(after.steps, before.steps) > MAX_STEPS and not must_pass:
             # Stored entries that lead to each other could otherwise never be deleted, because none can go first.
-            must_pass = new is None and key[0] in CHAIN_KINDS and (yield from _leads_to_all_referrers(entries, key[1]))
+            must_pass = new is None and key[0] in CHAIN_KINDS and (yield from _leads_to_all_referrers(chains, key[1]))
             if not must_pass:
                 raise InvalidRequest(
                     f"the chains that use this entry have more than {MAX_STEPS} Routes, Splits, Redirect and Failover targets "
@@ -191,17 +194,17 @@ def _check_chains(entries: ConfigEntries, key: tuple[str, str], new: ConfigEntry
                 )
         if fold(service) not in expanded:
             expanded.add(fold(service))
-            services += entries.list_referrers(service)
+            services += chains.list_referrers(service)
         yield
 
 
-def _leads_to_all_referrers(entries: ConfigEntries, service: str) -> Steps[bool]:
+def _leads_to_all_referrers(chains: Chains, service: str) -> Steps[bool]:
     """Return whether a service leads to each service that leads to it, also through others."""
 
     def list_related(name: str) -> list[str]:
-        return [each for kind in CHAIN_KINDS if (entry := entries.find(kind, name)) for each in related_services(entry)]
+        return [each for kind in CHAIN_KINDS if (entry := chains.entries.find(kind, name)) for each in related_services(entry)]
 
-    referrers = yield from _list_reachable(service, entries.list_referrers)
+    referrers = yield from _list_reachable(service, chains.list_referrers)
     return referrers <= (yield from _list_reachable(service, list_related))
 
 

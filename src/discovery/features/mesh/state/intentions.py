@@ -16,14 +16,13 @@ from msgspec.structs import replace
 
 from discovery.acl.permissions import INTENTION
 from discovery.features.mesh.schema import Intention, IntentionRequest
-from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD, ConfigEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.service_rules import format_errors
 from discovery.model.sizes import measure_bytes
 from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic, name_entry
-from discovery.state.discovery_chain import ConfigEntry
 from discovery.state.lookup import error_context, require_uuid
 from discovery.state.tables import Changes, Index, NamedObject, Table, Topics
 

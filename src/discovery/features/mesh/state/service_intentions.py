@@ -12,17 +12,17 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.features.mesh.schema import Intention, IntentionRequest
-from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.config_entries import SERVICE_INTENTIONS, ConfigEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import format_errors
 from discovery.state.config_entries import ConfigEntries, entry_topic, has_expected_index, kind_topic
-from discovery.state.discovery_chain import ConfigEntry
 from discovery.state.tables import Topics
 
 from .intentions import INTENTIONS, Intentions, fits_in_entry, pair_key, read_sources, validate_intention, with_defaults
+from .old_entry_rules import CheckedEntries
 
 _DELETIONS: Final = ("delete", "delete-cas")
 
@@ -30,7 +30,8 @@ _DELETIONS: Final = ("delete", "delete-cas")
 class ServiceIntentions:
     """Reads and writes that concern both the intentions and the entries."""
 
-    def __init__(self, topics: Topics, entries: ConfigEntries, intentions: Intentions) -> None:
+    def __init__(self, topics: Topics, entries: ConfigEntries, intentions: Intentions, checked: CheckedEntries) -> None:
+        self._checked = checked
         self._topics = topics
         self._entries = entries
         self._intentions = intentions
@@ -60,7 +61,7 @@ class ServiceIntentions:
     def apply_entry(self, request: ConfigEntryRequest) -> bool:
         """Change an entry of any kind. Return False if the index of a `cas` operation does not match."""
         if request.kind != SERVICE_INTENTIONS:
-            return self._entries.apply(request)
+            return self._checked.apply(request)
         if not has_expected_index(request, self._build_entry(request.name)):
             return False
         entry = {**(request.entry or {}), "Name": request.name}
@@ -100,7 +101,7 @@ class ServiceIntentions:
         name, content = entry["Name"], {**entry, "Sources": to_sources(intentions)}
         before = self._entries.get_stored(SERVICE_INTENTIONS, name).value
         operation = "upsert" if intentions else "delete"
-        self._entries.apply(ConfigEntryRequest(op=operation, kind=SERVICE_INTENTIONS, name=name, entry=content))
+        self._checked.apply(ConfigEntryRequest(op=operation, kind=SERVICE_INTENTIONS, name=name, entry=content))
         if self._entries.get_stored(SERVICE_INTENTIONS, name).value is not before:
             self._topics.touch(INTENTIONS)
             self._intentions.touch_entry(name)

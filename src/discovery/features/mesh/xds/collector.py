@@ -11,6 +11,7 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.ca.identity import datacenter_host, service_host
+from discovery.features.mesh.chain_records import ChainTarget, ResolverSubset
 from discovery.features.mesh.envoy import api_gateway, ingress
 from discovery.features.mesh.envoy.access_logs import add_access_logs
 from discovery.features.mesh.envoy.inputs import (
@@ -38,16 +39,15 @@ from discovery.features.mesh.envoy.sidecar import build_sidecar
 from discovery.features.mesh.envoy.terminating import build_terminating
 from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
 from discovery.features.mesh.envoy.values import Json, get_number, get_protocol
+from discovery.features.mesh.state.chain_check import find_excess
 from discovery.features.mesh.state.entry_limits import measure_entry, measure_sources
 from discovery.features.mesh.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
-from discovery.model.config_entries import WILDCARD, ResolverSubset
-from discovery.model.discovery_chain import ChainTarget
+from discovery.model.config_entries import WILDCARD
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import get_kind, lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, AccessLogs, NodeService, Proxy, Upstream
-from discovery.state.chain_check import find_excess
 from discovery.state.config_entries import SERVICE_DEFAULTS, list_linked_services
 from discovery.tasks import Pauses
 

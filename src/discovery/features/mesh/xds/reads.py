@@ -14,6 +14,7 @@ from discovery.dns.addresses import select_named_port
 from discovery.dns.answers import filter_healthy
 from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.ca.identity import service_host
+from discovery.features.mesh.chain_records import Chain, ChainNode, ChainResolver, ChainTarget, ResolverSubset
 from discovery.features.mesh.envoy.clusters import list_targets, to_endpoint
 from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, Destination, Endpoint, Intentions
 from discovery.features.mesh.envoy.values import Json
@@ -33,9 +34,8 @@ from discovery.features.mesh.schema import (
 )
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD, ResolverSubset
+from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.delegate import Delegate
-from discovery.model.discovery_chain import Chain, ChainNode, ChainResolver, ChainTarget
 from discovery.model.duration import Duration
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed

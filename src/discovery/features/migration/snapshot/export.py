@@ -30,7 +30,7 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import fits_in_entry
 from discovery.features.mesh.state.virtual_ips import ADDRESS_COUNT
 from discovery.model.acl import AclPolicy, TokenRow
-from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.config_entries import SERVICE_INTENTIONS, FindEntry, with_protocol
 from discovery.model.duration import Duration, InvalidDuration, decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.feature import Schema
@@ -39,7 +39,6 @@ from discovery.model.records import DirEntry, HealthCheck, NodeService, Session
 from discovery.model.virtual_ips import without_virtual_ips
 from discovery.state.acl import AccessControl, with_hash
 from discovery.state.database import Database, SnapshotLoader
-from discovery.state.discovery_chain import FindEntry, with_protocol
 from discovery.state.snapshot import Snapshot, SnapshotReader, read_rows, split_snapshots
 from discovery.state.tables import Changes
 from discovery.state.templates import is_readable_by_consul

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from discovery.features.mesh.chain_records import ChainOverrides
 from discovery.features.mesh.entries.rules import normalize_config_entry
-from discovery.model.discovery_chain import ChainOverrides
+from discovery.features.mesh.state.chain_check import ChainChecker
+from discovery.features.mesh.state.chain_compiler import compile_chain, related_services
+from discovery.model.config_entries import CHAIN_KINDS, ConfigEntry
 from discovery.model.errors import InvalidRequest
-from discovery.state.chain_check import ChainChecker
-from discovery.state.discovery_chain import CHAIN_KINDS, ConfigEntry, compile_chain, related_services
-
-from .store_helpers import StoreHarness, config_entry
+from tests.state.store_helpers import StoreHarness, config_entry
 
 Rows = dict[tuple[str, str], ConfigEntry]
 PLAIN = ["a", "b", "c", "d", "A"]

@@ -9,7 +9,7 @@ A compiled chain can be far larger than its entries, so measure it with `chain_c
 """
 
 import struct
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import reduce
 from itertools import islice
 from operator import xor
@@ -18,8 +18,7 @@ from typing import Any, Final, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.config_entries import ResolverSubset, RouteDestination, RouteHTTP, RouteMatch, ServiceRoute, round_weight
-from discovery.model.discovery_chain import (
+from discovery.features.mesh.chain_records import (
     Chain,
     ChainFailover,
     ChainNode,
@@ -28,25 +27,20 @@ from discovery.model.discovery_chain import (
     ChainRoute,
     ChainSplit,
     ChainTarget,
+    ResolverSubset,
+    RouteDestination,
+    RouteHTTP,
+    RouteMatch,
+    ServiceRoute,
 )
+from discovery.model.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, FindEntry, find_protocol, round_weight
 from discovery.model.duration import Duration, Nanoseconds, decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.records import MeshGateway, TransparentProxy
 
-ConfigEntry = Mapping[str, Any]
-"""Config entry with Consul's field names."""
-
-FindEntry = Callable[[str, str], ConfigEntry | None]
-"""Function that returns the config entry of a kind and name."""
-
-CHAIN_KINDS: Final = ("service-resolver", "service-router", "service-splitter")
-PROTOCOL_KINDS: Final = ("service-defaults", "proxy-defaults")
-GLOBAL: Final = "global"
 NO_TRUST_DOMAIN: Final = "00000000-0000-0000-0000-000000000000.consul"
 """Trust domain in the names of targets when there is no certificate authority."""
 
-HTTP_PROTOCOLS: Final = frozenset({"http", "http2", "grpc"})
-_DEFAULT_PROTOCOL: Final = "tcp"
 _NAMESPACE: Final = "default"
 _PARTITION: Final = "default"
 SCOPE: Final = f"{_NAMESPACE}.{_PARTITION}"
@@ -67,10 +61,6 @@ _RESOLVER_SETTINGS: Final = (
     "LoadBalancer",
     "PrioritizeByLocality",
 )
-_OLDER_DEFAULTS: Final = frozenset(
-    {"Kind", "Name", "Protocol", "MeshGateway", "Expose", "ExternalSNI", "Meta", "CreateIndex", "ModifyIndex"}
-)
-"""Fields of service-defaults in Consul 1.8."""
 
 
 def compile_chain(find: FindEntry, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str) -> Chain:
@@ -89,32 +79,6 @@ def related_services(entry: ConfigEntry) -> set[str]:
         *(target for failover in (entry.get("Failover") or {}).values() for target in failover.get("Targets") or ()),
     ]
     return {target["Service"] for target in targets if target.get("Service")} - {entry["Name"]}
-
-
-def find_protocol(find: FindEntry, service: str) -> str:
-    """Return the protocol of a service from its service-defaults, or else from proxy-defaults.
-
-    A service-defaults entry without a protocol means TCP, as in Consul 1.8 to 1.16. But if the entry has a field that Consul 1.8
-    lacks, it inherits the protocol from proxy-defaults. Servers validate log entries with this rule, so changing the rule needs a
-    new command.
-    """
-    defaults = find("service-defaults", service)
-    if defaults is None or (not defaults.get("Protocol") and not _OLDER_DEFAULTS.issuperset(defaults)):
-        proxy_defaults = find("proxy-defaults", GLOBAL) or {}
-        defaults = {"Protocol": (proxy_defaults.get("Config") or {}).get("protocol")}
-    return str(defaults.get("Protocol") or _DEFAULT_PROTOCOL).lower()
-
-
-def with_protocol(find: FindEntry, entry: ConfigEntry) -> ConfigEntry:
-    """Return a config entry in the form in which it is sent to Consul.
-
-    If a service-defaults entry inherits its protocol from proxy-defaults, the result names that protocol explicitly. Consul up to
-    1.16 does not inherit the protocol, and would use TCP instead.
-    """
-    if entry["Kind"] != "service-defaults" or entry.get("Protocol"):
-        return entry
-    protocol = find_protocol(find, entry["Name"])
-    return entry if protocol == _DEFAULT_PROTOCOL else {**entry, "Protocol": protocol}
 
 
 def _join(*labels: str) -> str:

@@ -5,11 +5,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.model.discovery_chain import Chain, ChainOverrides
+from discovery.features.mesh.chain_records import Chain, ChainOverrides
+from discovery.features.mesh.state.chain_compiler import compile_chain
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.records import MeshGateway
-from discovery.state.discovery_chain import compile_chain
 
 Entries = list[dict[str, Any]]
 

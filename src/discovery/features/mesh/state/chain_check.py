@@ -2,7 +2,7 @@
 
 A *discovery chain* describes where the requests for a service go: from its router through splitters to resolvers, which select
 *targets* (sets of instances). A change to a config entry must leave all affected chains valid. The obvious way to check this is
-to compile them (`discovery_chain.py`), but a compiled chain can be far larger than its entries, and many chains can share one
+to compile them (`chain_compiler.py`), but a compiled chain can be far larger than its entries, and many chains can share one
 large entry. Compiling them all could block the servers.
 
 Whether a target is valid depends only on its service and its subset, not on its datacenter or on the path that leads to it. So
@@ -14,7 +14,7 @@ Whether a target is valid depends only on its service and its subset, not on its
 
 The checker visits the entries in the same order as the compiler, so it finds the same first error. This matters because servers
 of release 0.3.0 compile each chain when they apply an entry, and all servers must reach the same result.
-`tests/state/test_chain_check.py` compares the checker with the compiler.
+`tests/features/mesh/state/test_chain_check.py` compares the checker with the compiler.
 """
 
 from collections.abc import Mapping
@@ -24,22 +24,18 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.config_entries import ServiceRoute
+from discovery.features.mesh.chain_records import ServiceRoute
+from discovery.model.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, FindEntry, find_protocol
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 
-from .discovery_chain import (
-    GLOBAL,
-    HTTP_PROTOCOLS,
+from .chain_compiler import (
     MAX_SPLITS,
     MAX_SPLITTERS,
     SCOPE,
-    ConfigEntry,
-    FindEntry,
     Target,
     find_next_target,
-    find_protocol,
     list_failover_changes,
     refuse_cycle,
     refuse_protocol,

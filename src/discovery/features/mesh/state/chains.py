@@ -1,0 +1,62 @@
+"""Discovery chains of the stored config entries, and an index of the services that refer to each other."""
+
+from typing import Final
+
+from discovery.features.mesh.chain_records import Chain, ChainOverrides
+from discovery.model.config_entries import CHAIN_KINDS, GLOBAL, PROTOCOL_KINDS, ConfigEntry
+from discovery.model.errors import InvalidRequest
+from discovery.model.identifiers import fold
+from discovery.model.query import QueryResult
+from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
+from discovery.state.tables import Index, Topics
+
+from .chain_check import ChainChecker, find_excess
+from .chain_compiler import compile_chain, related_services
+
+_MAX_DATACENTER_LENGTH: Final = 256
+
+
+def _list_related(key: tuple[str, str], entry: ConfigEntry) -> set[str]:
+    try:
+        return related_services(entry) if key[0] in CHAIN_KINDS else set()
+    except (AttributeError, TypeError):
+        # An index also sees a malformed entry, which the old rules then refuse.
+        return set()
+
+
+class Chains:
+    """Reads that follow the references between routers, splitters and resolvers."""
+
+    def __init__(self, topics: Topics, entries: ConfigEntries) -> None:
+        self._topics = topics
+        self.entries = entries
+        self._by_related: Index[str, tuple[str, str], ConfigEntry] = Index(_list_related)
+        self._by_folded_related: Index[str, tuple[str, str], ConfigEntry] = Index(
+            lambda key, entry: {fold(name) for name in _list_related(key, entry) if isinstance(name, str)}
+        )
+        entries.table.observers += (self._by_related.update, self._by_folded_related.update)
+
+    def list_validated_chains(self, kind: str, name: str) -> list[str]:
+        """Return the services whose discovery chains must be validated after a change to this config entry.
+
+        `name` is in lower case.
+        """
+        rows = self.entries.table.rows
+        if kind == "proxy-defaults":
+            return sorted({entry["Name"] for key, entry in rows.items() if key[0] in CHAIN_KINDS}) if name == GLOBAL else []
+        if kind not in CHAIN_KINDS and kind not in PROTOCOL_KINDS:
+            return []
+        return [name, *sorted({rows[key]["Name"] for key in self._by_related[name]} - {name})]
+
+    def list_referrers(self, service: str) -> list[str]:
+        """Return the services whose router, splitter or resolver names `service`, in any letter case."""
+        return sorted({self.entries.table.rows[key]["Name"] for key in self._by_folded_related[fold(service)]})
+
+    def compile(self, service: str, datacenter: str, overrides: ChainOverrides, trust_domain: str) -> QueryResult[Chain]:
+        """Return the discovery chain of a service for clients in `datacenter`. Raises `InvalidRequest`."""
+        if len(datacenter) > _MAX_DATACENTER_LENGTH:
+            raise InvalidRequest(f"the datacenter has {len(datacenter)} characters, expected at most {_MAX_DATACENTER_LENGTH}")
+        size = ChainChecker(self.entries.find, datacenter).measure(service, overrides.override_protocol.lower())
+        if excess := find_excess(size):
+            raise InvalidRequest(f'discovery chain "{service}" {excess}; delete or shrink its router, splitters or resolvers')
+        return self._topics.read(compile_chain(self.entries.find, service, datacenter, overrides, trust_domain), CONFIG_ENTRIES)
