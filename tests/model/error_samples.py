@@ -1,4 +1,4 @@
-"""Texts of errors as Consul and release 0.3.0 write them, by the name of their kind."""
+"""Texts of errors as they arrive from Consul and over HTTP, by the name of their kind."""
 
 from typing import Final
 
@@ -34,14 +34,10 @@ ERROR_SAMPLES: Final = {
     "capability_unavailable": ['feature "origin" is not available until all servers support it: upgrade and start these servers'],
     "mesh_disabled": ["Connect must be enabled in order to use this endpoint"],
     "unknown_entry_kind": ["invalid config entry kind: mesh", "invalid config entry kind: ACL not found"],
-    "merge_unsupported": ["MergeCentralConfig True is not supported: read a proxy"],
     "needs_intention_id": [
         "Invalid Intention operation 'upsert'",
         "Intention lookup failed: index error: UUID must be 36 characters",
     ],
-    "method_not_batched": ["rpc: can't find method  for batches"],
-    "malformed_batch": ["batch with a malformed write: truncated"],
-    "send_alone": ["rpc: send this read in a call of its own"],
     "query_not_found": ["Query not found"],
     "intention_not_found": ["Intention not found"],
     "not_registered": ["Unknown service 'web'", "Unknown check ID 'ttl'"],

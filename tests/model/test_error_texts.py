@@ -15,8 +15,9 @@ FORWARDING = (
 )
 
 
-def test_each_kind_has_a_sample() -> None:
-    assert {*ERROR_SAMPLES, "other"} == {kind.value for kind in ErrorKind}
+def test_each_kind_that_can_arrive_as_text_has_a_sample() -> None:
+    of_batches = {"method_not_batched", "malformed_batch", "send_alone"}
+    assert {*ERROR_SAMPLES, *of_batches, "other"} == {kind.value for kind in ErrorKind}
 
 
 @pytest.mark.parametrize("name", ERROR_SAMPLES)

@@ -44,12 +44,10 @@ class ErrorKind(StrEnum):
     CAPABILITY_UNAVAILABLE = auto()
     MESH_DISABLED = auto()
     UNKNOWN_ENTRY_KIND = auto()
-    MERGE_UNSUPPORTED = auto()
-    """The server runs release 0.3.0, which refuses requests with `MergeCentralConfig`."""
     NEEDS_INTENTION_ID = auto()
     """The server runs Consul 1.8, which finds an intention only by its ID, and not by the names of its services."""
 
-    # --- Batches ---
+    # --- Batches. Only our agents exchange them, so these kinds need no pattern in `error_texts`. ---
     METHOD_NOT_BATCHED = auto()
     MALFORMED_BATCH = auto()
     SEND_ALONE = auto()

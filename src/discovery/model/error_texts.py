@@ -1,8 +1,8 @@
 """The only module that searches the texts of errors. It finds the kind of an error that has arrived without one.
 
-Consul's servers and those of release 0.3.0 send no kind. Neither do HTTP responses and the results of a transaction, which have
-Consul's form. A text may quote names that the client has chosen, so a pattern must match from the start of the text, after the
-prefixes that forwarding agents add. For example:
+Consul's servers send no kind. Neither do HTTP responses and the results of a transaction, which have Consul's form. A text may
+quote names that the client has chosen, so a pattern must match from the start of the text, after the prefixes that forwarding
+agents add. For example:
 
 1. A client creates a session with the check `No cluster leader`.
 2. A follower of Consul replies `rpc error making call: Missing check 'No cluster leader' registration`.
@@ -27,7 +27,6 @@ _ACL_OBJECT: Final = "(?:token|policy|role|binding rule|auth method)"
 _MISTAKES: Final = {
     ErrorKind.NOT_REGISTERED: r"Unknown (?:service|check) (?:ID )?['\"]",
     ErrorKind.UNKNOWN_ENTRY_KIND: "invalid config entry kind: ",
-    ErrorKind.MERGE_UNSUPPORTED: "MergeCentralConfig True is not supported",
     ErrorKind.NEEDS_INTENTION_ID: r"Invalid Intention operation|Intention lookup failed|Cannot \w+ non-existent intention",
     ErrorKind.INVALID_ARCHIVE: "failed (?:to read|to decode|checking integrity of) snapshot",
     ErrorKind.INVALID_ARGUMENT: f"Invalid access level for |Invalid ACL resource requested: |{_CONTEXT}UUID must be ",
@@ -47,12 +46,9 @@ _FAILURES: Final = {
     ErrorKind.ALREADY_BOOTSTRAPPED: "(?:raft apply failed: )?ACL bootstrap no longer allowed",
     ErrorKind.ACL_DISABLED: "ACL support disabled$",
     ErrorKind.ENDPOINT_BLOCKED: "Endpoint is blocked by agent configuration$",
-    ErrorKind.METHOD_NOT_BATCHED: r"rpc: can't find method \S* for batches$",
     ErrorKind.UNKNOWN_METHOD: "rpc: can't find (?:method|service) ",
     ErrorKind.CAPABILITY_UNAVAILABLE: r'feature "[\w-]+" is not available until all servers support it',
     ErrorKind.MESH_DISABLED: "Connect must be enabled",
-    ErrorKind.MALFORMED_BATCH: "batch with a malformed write: ",
-    ErrorKind.SEND_ALONE: "rpc: send this read in a call of its own$",
     ErrorKind.QUERY_NOT_FOUND: "Query not found$",
     ErrorKind.INTENTION_NOT_FOUND: "Intention not found$",
     ErrorKind.INDEX_STALE: r'failed to (?:set|delete) \w+ ".*", index is stale$',

@@ -8,7 +8,7 @@ import pytest
 from discovery.http.options import HttpOptions
 from discovery.http.request.read_cache import ReadCache
 from discovery.model import methods
-from discovery.model.errors import RemoteError, RequestFailed
+from discovery.model.errors import RequestFailed
 from discovery.model.records import CheckServiceNode, Coordinate, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode
 from discovery.model.requests import (
     DeregisterRequest,
@@ -376,14 +376,3 @@ async def test_cache_control_limits_age_of_cached_datacenters(api: ApiHarness) -
 async def test_cached_parameter_is_ignored_if_cache_is_disabled(api: ApiHarness) -> None:
     api.server.reconfigure(HttpOptions(use_cache=False))
     assert "X-Cache" not in (await api.get("/v1/catalog/services?cached")).headers
-
-
-async def test_merge_is_dropped_only_for_servers_that_refuse_it(api: ApiHarness) -> None:
-    def read(request: ServiceSpecificRequest) -> IndexedCheckServiceNodes:
-        if request.merge_central_config:
-            raise RemoteError(errors.pop(0))
-        return IndexedCheckServiceNodes(**META)
-
-    errors = ["other", "MergeCentralConfig True is not supported: read a proxy with its central configuration"]
-    api.delegate.replies[methods.HEALTH_SERVICE_NODES] = read
-    assert [(await api.get("/v1/health/connect/web?merge-central-config")).status for _ in range(2)] == [500, 200]

@@ -1,8 +1,6 @@
 """`/v1/catalog/`: queries for nodes and services, and their registration without an agent."""
 
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -16,8 +14,7 @@ from discovery.http.routes import Route, without_namespaces
 from discovery.model import methods
 from discovery.model.check_fields import find_catalog_warnings
 from discovery.model.deregister_everywhere import build_marker
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.errors import InvalidRequest
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, GatewayService, IndexedGatewayServices
 from discovery.model.identifiers import fold
 from discovery.model.naming import always
@@ -44,8 +41,6 @@ from discovery.transport.filtering import apply_filter, filter_node_service_list
 
 from .access import server_decides
 from .results import sort_by_distance
-
-T = TypeVar("T")
 
 MERGE: Final = "merge-central-config"
 
@@ -162,8 +157,7 @@ async def list_connect_instances(context: RequestContext) -> Reply:
 
 
 async def _query_instances(context: RequestContext, *, connect: bool) -> Reply:
-    request = build_service_request(context, connect=connect)
-    result = await read_merged(context, partial(read_cached, context, methods.CATALOG_SERVICE_NODES), request)
+    result = await read_cached(context, methods.CATALOG_SERVICE_NODES, build_service_request(context, connect=connect))
     reply: IndexedServiceNodes = result.reply
     items = await apply_filter(context.params.get("filter"), ServiceNode, reply.service_nodes)
     return await result.to_reply(await sort_by_distance(context, items, lambda instance: instance.node))
@@ -182,9 +176,9 @@ async def read_node(context: RequestContext) -> Reply:
 
 @documented("Reads a node with its services as a list.", subpath="{node}", params=(*READ, "filter", MERGE), reply=NodeServiceList)
 async def read_node_services(context: RequestContext) -> Reply:
-    request = await _prepare_node_request(context)
+    request = msgspec.structs.replace(await _prepare_node_request(context), merge_central_config=MERGE in context.params)
     reply: IndexedNodeServiceList
-    reply, cache_policy = await read_merged(context, partial(context.read, methods.CATALOG_NODE_SERVICE_LIST), request)
+    reply, cache_policy = await context.read(methods.CATALOG_NODE_SERVICE_LIST, request)
     node_services = (await filter_node_service_list(context.params.get("filter"), reply)).node_services
     return await context.query_reply(node_services, reply, consistency=True, cache_policy=cache_policy)
 
@@ -199,23 +193,6 @@ async def read_gateway_services(context: RequestContext) -> IndexedGatewayServic
     """Return the readable services of the gateway in the path."""
     request = ServiceSpecificRequest(service_name=context.require_subpath("Missing gateway name"), **context.query_options())
     return await context.call(CATALOG_GATEWAY_SERVICES, request)
-
-
-async def read_merged(
-    context: RequestContext, read: Callable[[Any], Awaitable[T]], request: ServiceSpecificRequest | NodeSpecificRequest
-) -> T:
-    """Call `read(request)`, and set `merge_central_config` in `request` if the URL has `?merge-central-config`.
-
-    Servers of release 0.3.0 refuse that option. The call is then repeated without it, because agents of that release ignore it
-    too.
-    """
-    if MERGE in context.params:
-        try:
-            return await read(msgspec.structs.replace(request, merge_central_config=True))
-        except DiscoveryError as error:
-            if error.kind is not ErrorKind.MERGE_UNSUPPORTED:
-                raise
-    return await read(request)
 
 
 async def _prepare_node_request(context: RequestContext) -> NodeSpecificRequest:
@@ -244,6 +221,7 @@ def build_service_request(context: RequestContext, *, connect: bool = False, ing
         tag_filter=bool(tags),
         connect=connect,
         ingress=ingress,
+        merge_central_config=MERGE in context.params,
         node_meta_filters=parse_key_value_pairs(context.params.get_all("node-meta")),
         **context.query_options(),
     )

@@ -1,7 +1,6 @@
 """`/v1/health/`: health checks, and services with their health checks."""
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -30,7 +29,7 @@ from discovery.tasks import Pauses, in_batches
 from discovery.transport.filtering import apply_filter
 
 from .access import server_decides
-from .catalog import MERGE, build_service_request, read_merged
+from .catalog import MERGE, build_service_request
 from .results import sort_by_distance
 
 
@@ -44,7 +43,7 @@ async def list_node_checks(context: RequestContext) -> Reply:
 @documented("Lists the checks of a service.", subpath="{service}", params=CHECKS, reply=list[HealthCheck])
 async def list_service_checks(context: RequestContext) -> Reply:
     # This endpoint has no parameter `tag`, and Consul's servers refuse a request with tags.
-    request = replace(build_service_request(context), service_tags=None, tag_filter=False)
+    request = replace(build_service_request(context), service_tags=None, tag_filter=False, merge_central_config=False)
     return await _query_checks(context, methods.HEALTH_SERVICE_CHECKS, request)
 
 
@@ -106,7 +105,7 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     if gateway_tags := request.list_required_tags() if ingress else []:
         request = replace(request, service_tags=None, tag_filter=False)
     only_passing = "passing" in context.params
-    result = await read_merged(context, partial(read_cached, context, methods.HEALTH_SERVICE_NODES), request)
+    result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
     reply: IndexedCheckServiceNodes = result.reply
     key = context.find_list_key(result.cache_policy) if only_passing or "filter" in context.params else None
     is_shared = key is not None or context.shared is not None
