@@ -1,6 +1,5 @@
 """Certificate authority on real servers: creation, signatures, rotation, and restored snapshots."""
 
-import asyncio
 import logging
 import time
 from pathlib import Path
@@ -22,12 +21,11 @@ from discovery.features.mesh.schema import (
     CaSignRequest,
     IssuedCertificate,
 )
-from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import CertificateRateExceeded, DiscoveryError
 from discovery.model.requests import DCSpecificRequest
 from tests.features.mesh.ca.test_certificates import verify
 from tests.server.access.tokens import start_protected_cluster
-from tests.server.rig import FAILED, Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 from tests.support.archives import MemorySink
 
 OPTIONS = {"LeafCertTTL": "48h"}
@@ -144,30 +142,6 @@ async def test_restored_snapshot_brings_back_its_authority(tmp_path: Path) -> No
         after = await read_roots(node)
         assert after.active_root_id == before.active_root_id
         assert int((await sign(node)).serial_number.replace(":", ""), 16) > before.index
-
-
-async def test_authority_does_not_wait_for_a_failed_server_outside_of_raft(tmp_path: Path) -> None:
-    async with start_cluster(tmp_path, connect_ca=OPTIONS) as cluster:
-        node = cluster.add_node(expect=1)
-        cluster.pool.put(cluster.add_node("removed", ca="").member())
-        cluster.pool.set_status("removed", FAILED)
-        await node.start()
-        await cluster.leader()
-        assert (await read_roots(node)).roots
-
-
-async def test_authority_waits_until_all_servers_can_read_its_commands(tmp_path: Path) -> None:
-    async with start_cluster(tmp_path, connect_ca=OPTIONS) as cluster:
-        nodes = [cluster.add_node(expect=2, ca="") for _ in range(2)]
-        await asyncio.gather(*(each.start() for each in nodes))
-        node, (old,) = await cluster.leader(), await cluster.followers()
-        authority = await node.server.context.load_feature("mesh")
-        assert authority is not None
-        await wait_until(authority.find_unprepared, "the old server to be found")
-        assert node.server.store.feature(MeshState).connect_ca.authority().value is None
-        old.tags["ca"] = "1"
-        cluster.pool.put(old.member())
-        assert (await read_roots(node)).roots
 
 
 async def test_request_over_the_limit_is_refused(tmp_path: Path) -> None:

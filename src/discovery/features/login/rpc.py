@@ -108,9 +108,6 @@ async def _complete_method(service: AclService, method: AuthMethod) -> AuthMetho
         method = replace(method, type=method.type or existing.type)
         if method.type != existing.type:
             raise InvalidRequest("the Type field of an Auth Method is immutable")
-    if method.type == OIDC:
-        # An older server would show the client secret to all tokens that may read the method.
-        service.server.replica.hooks.require_capability(schema.OIDC_LOGIN)
     await check_method(method)
     check_token_name_format(method)
     ttl = method.max_token_ttl or Duration(0)

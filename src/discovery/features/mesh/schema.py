@@ -453,9 +453,7 @@ class IntentionChange(msgspec.Struct, array_like=True, tag=8, frozen=True):
 class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):
     """New settings and the new list of all roots of the certificate authority.
 
-    `expected_version` is that of the authority that this command replaces, and 0 if there is none. Servers of versions
-    without the authority cannot read this command and the next one. The leader writes them only when all servers announce it in
-    their gossip tags (`features.mesh.leader.connect_ca`).
+    `expected_version` is that of the authority that this command replaces, and 0 if there is none.
     """
 
     authority: CaAuthority

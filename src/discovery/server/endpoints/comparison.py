@@ -18,7 +18,6 @@ from typing import Final, Protocol, TypeVar
 from msgspec.structs import replace
 
 from discovery.model import methods
-from discovery.model.capabilities import DIGESTS, CapabilityUnavailable
 from discovery.model.comparison import (
     AGREES,
     DIFFERS,
@@ -213,12 +212,8 @@ class StateComparer:
         await asyncio.sleep(FIRST_SECONDS)
         while True:
             started = runtime.monotonic()
-            try:
-                self._replica.hooks.require_capability(DIGESTS)
-                if len(self._replica.configuration.servers) > 1:
-                    await self._compare()
-            except CapabilityUnavailable as error:
-                self._server.log.debug("states not compared, will retry", extra=fields(error=error.text))
+            if len(self._replica.configuration.servers) > 1:
+                await self._compare()
             seconds = runtime.monotonic() - started
             await asyncio.sleep(min(max(INTERVAL_SECONDS, _PAUSE_FACTOR * seconds), _MAX_PAUSE_SECONDS))
 

@@ -46,7 +46,6 @@ from discovery.features.mesh.ca.settings import (
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.errors import CertificateRateExceeded, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.redaction import HIDDEN, remove_private_keys
-from discovery.model.server_members import is_current
 from discovery.server.context import ServerContext
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields
@@ -131,7 +130,6 @@ class CertificateAuthority:
         self._replica = server.replica
         self._store = server.store
         self.primary = primary
-        self._list_servers = server.list_servers
         self._propose = server.propose
         self._log = server.log
         self._requested = asyncio.Event()
@@ -150,9 +148,9 @@ class CertificateAuthority:
             if primary is None
             else primary.add_replication(
                 "roots",
-                partial(self._read_roots, primary),
+                partial(primary.read, schema.CONNECT_CA_ROOTS),
                 partial(self._store_roots, primary),
-                "certificate authority not updated from the primary datacenter, will retry: it must be reachable, upgraded "
+                "certificate authority not updated from the primary datacenter, will retry: it must be reachable "
                 "and have Connect enabled, and the replication token needs operator:write",
             )
         )
@@ -176,7 +174,6 @@ class CertificateAuthority:
     async def _run(self) -> None:
         await self._replica.finish_entry()
         while self._needs_initial_settings():
-            await self._wait_for_servers()
             if await self._attempt(self._store_initial_settings):
                 break
         self._compare_with_file()
@@ -249,25 +246,6 @@ class CertificateAuthority:
                 await self._requested.wait()
         except TimeoutError:
             pass
-
-    async def _wait_for_servers(self) -> None:
-        """Wait until all servers can read the commands of the authority."""
-        clock = asyncio.get_running_loop().time
-        warn_at = clock() + _WARN_AFTER_SECONDS
-        while unprepared := self.find_unprepared():
-            if clock() >= warn_at:
-                warn_at += _WARN_AFTER_SECONDS * 60
-                self._log.warning(
-                    "no certificate authority can be created yet: upgrade these servers, or remove them",
-                    extra=fields(servers=", ".join(unprepared)),
-                )
-            await asyncio.sleep(_RETRY_SECONDS)
-
-    def find_unprepared(self) -> list[str]:
-        """Return the names of the other servers whose version has no certificate authority."""
-        servers, peers = self._list_servers(), self._replica.configuration.ids()
-        others = (server for server in servers if server.id != self._replica.server_id and is_current(server, peers))
-        return sorted(server.name for server in others if not server.connect_ca)
 
     async def _store_initial_settings(self) -> None:
         stored = self._store.feature(MeshState).connect_ca.authority().value
@@ -408,10 +386,6 @@ class CertificateAuthority:
 
     # --- Secondary datacenter -----------------------------------------------------------------------------------------
 
-    async def _read_roots(self, primary: PrimaryDatacenter, index: int) -> schema.CaRoots:
-        self._replica.hooks.require_capability(schema.INTERMEDIATES)
-        return await primary.read(schema.CONNECT_CA_ROOTS, index)
-
     async def _store_roots(self, primary: PrimaryDatacenter, remote: schema.CaRoots) -> None:
         """Store the roots, and renew the intermediate if it is due."""
         root = find_signer(remote.roots or ())
@@ -492,7 +466,6 @@ class CertificateAuthority:
                 force_without_cross_signing=configuration.force_without_cross_signing,
             )
             if authority.provider == VAULT:
-                self._replica.hooks.require_capability(schema.VAULT_AUTHORITY)
                 authority = replace(authority, private_key="")
             try:
                 await self._replace(authority, settings, current, roots)
