@@ -81,7 +81,7 @@ def test_reset_revokes_the_secret_for_every_later_leader(tmp_path: Path) -> None
         wait_for_leader(successor, secret)
         assert call(successor, "GET", "acl/tokens", token=LEAKED) == (403, "ACL not found")
         assert ADVICE in successor.log()
-        assert "after a rollback to 0.3.0" in result.err
+        assert "remove the deleted secret from all configuration files" in result.err
         assert "not complete" not in result.err
 
 
@@ -118,7 +118,7 @@ def test_operator_can_give_a_revoked_secret_its_rights_again(server: Agent, path
 
 def test_clients_cannot_change_the_record_of_a_revocation(server: Agent) -> None:
     call(server, "DELETE", find_path(server, LEAKED))
-    # Agents of Consul and of 0.3.0 show this ID in their list of roles.
+    # Consul's agents show this ID in their list of roles.
     path = f"acl/role/{uuid.UUID(bytes=hashlib.pbkdf2_hmac('sha256', LEAKED.encode(), b'revoked secret', 20_000, 16))}"
     assert "records a revoked management secret" in str(call(server, "PUT", path, {"Name": "renamed"})[1])
     assert "records a revoked management secret" in str(call(server, "DELETE", path)[1])

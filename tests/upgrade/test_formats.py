@@ -13,6 +13,8 @@ from msgspec.msgpack import encode
 from discovery.model import capabilities
 from discovery.model import commands as c
 from discovery.model.identifiers import ServerId
+from discovery.model.release import RELEASE_TAG
+from discovery.model.server_members import has_unsupported_release
 from discovery.raft.messages import Entry, EntryKind, HardState
 from discovery.server.replication.capability_gate import CapabilityGate
 from discovery.server.replication.raft_node import open_storage
@@ -24,7 +26,7 @@ from tests.state.test_snapshot import HEADER, frame
 from tests.support.schema import SCHEMA, decode_block
 
 from . import formats
-from .releases import Release
+from .releases import CURRENT, Release
 
 UNREAD_FIELDS: dict[str, set[str]] = {}
 """Removed fields that the previous release has, but does not read."""
@@ -66,6 +68,13 @@ def test_only_disposable_capabilities_have_high_numbers(new: dict[str, Any]) -> 
         numbers = [new["commands"][each.__name__] for each in capability.commands]
         numbers += [new["sections"][name] for name in capability.sections]
         assert all((c.FIRST_DISPOSABLE <= number < 255) == capability.disposable for number in numbers), capability.name
+
+
+def test_only_releases_before_the_previous_one_are_unsupported(previous: Release) -> None:
+    major, minor, _ = map(int, previous.version.split("."))
+    assert has_unsupported_release({RELEASE_TAG: f"{major}.{minor - 1}.9"})
+    for version in (previous.version, CURRENT.version, f"{major}.{minor + 10}.0", "", "x"):
+        assert not has_unsupported_release({RELEASE_TAG: version}), version
 
 
 def test_capability_names_fit_into_gossip_tags() -> None:

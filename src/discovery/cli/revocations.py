@@ -9,7 +9,6 @@ from discovery.cli.client import Client, RequestError, StatusError
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.release import RELEASE_TAG
 
-_OLDER_RELEASES: Final = ("0.2.", "0.3.")
 _HAS_LEFT: Final = 3
 _COPY_WAIT_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.2
@@ -24,12 +23,11 @@ def describe_remains(client: Client) -> str:
     """Return a note about the ways in which a deleted secret can still work. Raises `RequestError`."""
     text = (
         "Note: remove the deleted secret from all configuration files. In acl.tokens.agent_recovery, it still works at that"
-        " agent.\nIn acl.tokens.initial_management, it works again after a rollback to 0.3.0. Older backups still contain it,"
-        " so their restore revives it."
+        " agent.\nOlder backups still contain it, so their restore revives it."
     )
-    if older := list_older_servers(client, _OLDER_RELEASES):
+    if older := list_older_servers(client):
         text += (
-            "\nWarning: the revocation is not complete, because these servers run Consul or an older release:"
+            "\nWarning: the revocation is not complete, because these servers run Consul:"
             f" {', '.join(older)}.\nRemove the secret from acl.tokens.initial_management on all servers and restart them. Then"
             " check with `acl token list` that the token has not returned under another accessor."
         )
@@ -72,7 +70,7 @@ def _wait_for_deletion(client: Client, datacenter: str, accessor: str, deadline:
         time.sleep(_POLL_SECONDS)
 
 
-def list_older_servers(client: Client, releases: tuple[str, ...]) -> list[str]:
+def list_older_servers(client: Client, releases: tuple[str, ...] = ()) -> list[str]:
     """Return the servers that run Consul, or a release that begins with one of `releases`.
 
     Servers of other datacenters are included only if the queried agent is itself a server.

@@ -35,8 +35,9 @@ from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
 from discovery.model.rate_limit import TokenBucket
 from discovery.model.records import Coordinate
+from discovery.model.release import RELEASE_TAG, UPGRADE_ADVICE
 from discovery.model.requests import KeyringRequest, KeyringResponse
-from discovery.model.server_members import ALIVE, CLUSTER_TAG, FAILED, parse_server
+from discovery.model.server_members import ALIVE, CLUSTER_TAG, FAILED, has_unsupported_release, parse_server
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -66,7 +67,7 @@ _FIRST_JOIN_SECONDS: Final = 3.0
 _RESTORE_EVENT: Final = "discovery:restored"
 """Name of the gossip event that announces the restore of a snapshot.
 
-Consul and our earlier releases pass the event on, and otherwise ignore it.
+Consul passes the event on, and otherwise ignores it.
 """
 _RESTORES_PER_SECOND: Final = 1 / 300
 _RESTORE_BURST: Final = 3
@@ -459,6 +460,14 @@ class GossipPools:
 def _log_member_event(event: MemberJoined | MemberLeft | MemberFailed | MemberUpdated, member: Member, pool: str) -> None:
     level, text = _MEMBER_EVENTS[type(event)]
     _member_log.log(level, text, pool=pool, member=member.name, address=join_host_port(member.address, member.port))
+    # Any member can forge tags, so they must not make this agent refuse a server.
+    if member.status == ALIVE and has_unsupported_release(member.tags):
+        _limited_log.error(
+            f"member runs a release that is too old for this agent, and may serve wrong data: {UPGRADE_ADVICE}",
+            pool=pool,
+            member=member.name,
+            release=member.tags[RELEASE_TAG],
+        )
 
 
 def _log_move(event: MemberMoved, pool: str) -> None:

@@ -677,7 +677,7 @@ class BootstrapReply(Record, frozen=True, kw_only=True):
     founders: list[str] = always(new_list)
     token: str = ""
     member: OwnMember | None = None
-    """Gossip member of the replying server. Release 0.3.0 does not send it."""
+    """Gossip member of the replying server. A server that omits it is too old to join."""
 
 
 class RaftRemovePeerRequest(Request, frozen=True, kw_only=True):

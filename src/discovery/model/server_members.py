@@ -10,12 +10,13 @@ from typing import Final, Protocol
 import msgspec
 
 from .identifiers import Address, ServerId, join_host_port
+from .release import PREVIOUS_RELEASE, RELEASE_TAG
 
 ALIVE, LEAVING, LEFT, FAILED = 1, 2, 3, 4
 STATUS_NAMES: Final = {ALIVE: "alive", LEAVING: "leaving", LEFT: "left", FAILED: "failed"}
 
 CONNECT_CA_TAG: Final = "ca"
-"""Gossip tag of servers whose version has the certificate authority of Connect. Consul has no such tag."""
+"""Gossip tag of all our servers. Consul has no such tag, and release 0.4.0 creates no certificate authority without it."""
 
 GRPC_PORT_TAGS: Final = ("grpc_port", "grpc_tls_port")
 """Tags with the open gRPC ports of a server. The leader copies them to the metadata of the service `consul`."""
@@ -100,7 +101,7 @@ class ServerMember(msgspec.Struct, frozen=True):
     access_control: bool = False
     """Whether the server has ACLs enabled, which shows that it can read ACL commands in the Raft log."""
     connect_ca: bool = False
-    """Whether the server's release can read the commands of the Connect certificate authority in the Raft log."""
+    """Whether the server has `CONNECT_CA_TAG`, which Consul's servers lack."""
     capabilities: frozenset[str] = frozenset()
 
     @property
@@ -115,6 +116,12 @@ def id_of(member: Member) -> str:
 
 def parse_capabilities(member: Member) -> frozenset[str]:
     return frozenset(member.tags.get(CAPABILITIES_TAG, "").split())
+
+
+def has_unsupported_release(tags: Mapping[str, str]) -> bool:
+    """Return whether a member's tags name one of our releases before the previous one."""
+    found = re.match(r"(\d{1,9})\.(\d{1,9})", tags.get(RELEASE_TAG, ""))
+    return found is not None and (int(found[1]), int(found[2])) < PREVIOUS_RELEASE
 
 
 def parse_consul_release(tags: Mapping[str, str]) -> tuple[int, ...]:

@@ -15,9 +15,10 @@ from discovery.config.options import Options
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port, split_child_address
+from discovery.model.release import UPGRADE_ADVICE
 from discovery.model.requests import (
     BootstrapReply,
     BootstrapRequest,
@@ -379,18 +380,21 @@ class Server:
         await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT + self.connect_seconds)
 
     async def _ask_for_member(self, address: Address) -> OwnMember | None:
-        """Return what the server at `address` announces about itself in gossip, or None if its release does not say.
+        """Return what the server at `address` announces about itself in gossip, or None if it refuses to say.
 
-        Raises `NoReply` and `RpcError`.
+        Raises `NoReply`, `RpcError` and `RequestFailed`.
         """
         request = BootstrapRequest(datacenter=self._options.datacenter, servers=[])
         timeout = _PING_TIMEOUT + self.connect_seconds
         try:
-            return (await self._pool.call(address, methods.STATUS_BOOTSTRAP, request, timeout=timeout)).member
+            reply = await self._pool.call(address, methods.STATUS_BOOTSTRAP, request, timeout=timeout)
         except RpcError:
             # Without certificates, it recognizes servers by their address, and may not know this one.
             await self._ping(address)
             return None
+        if reply.member is None:
+            raise RequestFailed(f"the server does not describe itself, so its release is too old: {UPGRADE_ADVICE}")
+        return reply.member
 
     def _create_context(self, agent_options: Options) -> ServerContext:
         options, members, replicator = self._options, self._gossip.members, None

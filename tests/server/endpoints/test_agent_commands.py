@@ -76,5 +76,5 @@ async def test_command_from_before_a_restart_is_not_delivered(server: Node) -> N
 async def test_foreign_and_failed_agents_are_refused(server: Node) -> None:
     server.cluster.pool.put(client_member("consul"))
     server.cluster.pool.set_status("n1", FAILED)
-    assert "runs Consul or an older release" in (await send(server, "consul")).error
+    assert "runs Consul, which" in (await send(server, "consul")).error
     assert (await send(server)).status == 503

@@ -13,6 +13,7 @@ from discovery.model.duration import Duration
 from discovery.model.requests import BootstrapReply, BootstrapRequest
 from discovery.model.server_members import CAPABILITIES_TAG
 from discovery.server.leader import autopilot, promotion
+from discovery.server.replication import known_servers
 from discovery.server.server import Server
 from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, FakeMember, Node, node_id, start_cluster, unused_host, wait_until
 from tests.support.schema import SCHEMA
@@ -111,18 +112,25 @@ async def test_tags_cannot_give_a_feature_to_an_older_server(tmp_path: Path) -> 
             assert not is_available(leader)
 
 
-@pytest.mark.parametrize("describes_itself", [True, False])
-async def test_older_server_counts_before_it_is_added(tmp_path: Path, describes_itself: bool) -> None:
-    async def reply_like_previous_release(server: Server, request: BootstrapRequest) -> BootstrapReply:
-        return server._bootstrap.handle_request(request)
-
-    handle = Server._handle_bootstrap_proposal if describes_itself else reply_like_previous_release
+async def test_older_server_counts_before_it_is_added(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         leader, added = await cluster.wait_for_reconciliation(), asyncio.Event()
-        with (
-            mock.patch.object(Server, "_handle_bootstrap_proposal", handle),
-            mock.patch.object(leader.server.replica, "add_server", mock.AsyncMock(side_effect=lambda *_, **__: added.set())),
-        ):
+        with mock.patch.object(leader.server.replica, "add_server", mock.AsyncMock(side_effect=lambda *_, **__: added.set())):
             await cluster.add_node(features="").start()
             await wait_until(added.is_set, "the attempt to add the server")
             assert not is_available(leader)
+
+
+async def test_server_that_does_not_describe_itself_is_refused(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def reply_without_member(server: Server, request: BootstrapRequest) -> BootstrapReply:
+        return server._bootstrap.handle_request(request)
+
+    async with start_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.wait_for_reconciliation()
+        with (
+            mock.patch.object(Server, "_handle_bootstrap_proposal", reply_without_member),
+            mock.patch.object(known_servers, "_WARNING_BACK_OFF_SECONDS", 0),
+        ):
+            old = await cluster.add_node().start()
+            await wait_until(lambda: any("release is too old" in str(vars(each)) for each in caplog.records), "the warning")
+            assert old.id not in {each.id for each in leader.server.context.list_servers()}

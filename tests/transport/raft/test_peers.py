@@ -309,14 +309,14 @@ async def test_hello_is_completed_for_each_address() -> None:
     assert receiver.hellos == [(hello, "127.0.0.1") for hello in expected]
 
 
-async def test_server_before_0_3_0_is_refused_with_advice(caplog: pytest.LogCaptureFixture) -> None:
+async def test_server_that_names_no_receiver_is_refused_with_advice(caplog: pytest.LogCaptureFixture) -> None:
     receiver = Server("receiver")
     hello = msgspec.msgpack.encode({"format": FORMAT, "cluster": "", "server_id": "x", "snapshot": False, "cluster_id": ""})
     data = bytes([RAFT]) + encode_frame(hello) + encode_frame(b"message")
     async with start_server(receiver) as address, RawConnection.open(address, data) as connection:
         assert await connection.read_until_closed() == b""
     assert receiver.received == []
-    assert ["to 0.3.0 first" in str(vars(record)) for record in caplog.records if record.levelname == "WARNING"] == [True]
+    assert ["too old: first" in str(vars(record)) for record in caplog.records if record.levelname == "WARNING"] == [True]
 
 
 SNAPSHOT = random.Random(3).randbytes(5 << 20)

@@ -38,8 +38,7 @@ async def send_command(context: RequestContext) -> Reply:
         if not is_unknown_method(error):
             raise
         raise RequestFailed(
-            "The servers run Consul or an older release, which passes no commands to agents. "
-            "Run the command on its node, or upgrade the servers."
+            "The servers run Consul, which passes no commands to agents. Run the command on its node, or upgrade the servers."
         ) from None
     if result.error:
         raise DiscoveryError(result.error, status=result.status if result.status in _ERROR_STATUSES else 500)

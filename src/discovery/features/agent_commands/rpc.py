@@ -102,8 +102,8 @@ class _Commands:
             raise DiscoveryError(f'The agent of node "{node}" has the status "{status}". Start it and try again.', status=503)
         if a.AGENT_COMMANDS.name not in parse_capabilities(member):
             raise InvalidRequest(
-                f'Node "{node}" runs Consul or an older release, which takes no commands through other agents. '
-                "Run the command on that node, or upgrade its agent."
+                f'Node "{node}" runs Consul, which takes no commands through other agents. '
+                "Run the command on that node, or replace its agent."
             )
 
     async def wait(self, request: NodeSpecificRequest) -> QueryMeta:

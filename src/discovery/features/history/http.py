@@ -191,7 +191,7 @@ async def _read_from_servers(context: RequestContext, request: HistoryRequest, *
         if is_optional:
             return HistoryReply()
         raise DiscoveryError(
-            "Some servers run Consul or an older release. Upgrade them, or send the request to an agent that records a history.",
+            "Some servers run Consul. Migrate them, or send the request to an agent that records a history.",
             status=_NOT_IMPLEMENTED,
         ) from None
     if reply.node or is_optional:

@@ -161,7 +161,7 @@ class Revocations:
         """Tell the operator that the configured secret is revoked."""
         self._log.warning(
             "the secret in acl.tokens.initial_management is revoked: remove or replace it in the files of all servers, because"
-            " release 0.3.0 or a new cluster would accept it again. If you have no management token, run `discovery acl reset`"
+            " a new cluster would accept it again. If you have no management token, run `discovery acl reset`"
         )
 
     async def enforce(self) -> None:

@@ -18,8 +18,8 @@ For example, the member `x` copies the id of the server `s1`, and announces that
    of `s1`, which differs from the claim.
 3. The claim of `s1` remains the accepted one, and the features remain available.
 
-A ping would not be enough, because a real server would also answer it for a member that has copied its address. Servers of
-release 0.3.0 do not describe themselves, so any reply from them has to suffice.
+A ping would not be enough, because a real server would also answer it for a member that has copied its address. It has to
+suffice only if the called server refuses to describe itself: without certificates, it may not know the caller's address yet.
 """
 
 import asyncio
@@ -52,8 +52,8 @@ class KnownServers:
     """Gossip members that are accepted as real servers.
 
     `members` returns the LAN pool. `on_confirmed` is called when a reply has confirmed that a member is a server. `ask` returns
-    what the server at an address announces about itself, or None if that server does not say. It raises an exception if there is
-    no reply.
+    what the server at an address announces about itself, or None if that server replies but refuses to say. It raises an
+    exception if there is no reply.
     """
 
     def __init__(
@@ -143,7 +143,6 @@ class KnownServers:
             status=claim.status,
             capabilities=server.capabilities & claim.capabilities,
             access_control=server.access_control and claim.access_control,
-            connect_ca=server.connect_ca and claim.connect_ca,
         )
 
     async def _confirm(self, claim: ServerMember) -> None:

@@ -35,8 +35,7 @@ class Hello(msgspec.Struct, frozen=True):
     receiver: str | None = None
     """Raft node for which the connection is meant, if the process has several. It is empty for the server's main node.
 
-    Releases before 0.3.0 do not send this field. They are refused, because as leaders they would not rebuild a server that has
-    lost its log.
+    A server that omits this field is too old, and is refused.
     """
 
 

@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 
 from discovery.model.identifiers import Address, ServerId, split_child_address
+from discovery.model.release import UPGRADE_ADVICE
 from discovery.tasks import OrderedSet, keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -315,9 +316,7 @@ class InboundConnection(FrameConnection):
         except (ValueError, RecursionError) as error:
             raise PeerRefused(f"invalid hello: {error}") from None
         if hello.receiver is None:
-            raise PeerRefused(
-                f"server {hello.server_id!r:.60} is older than 0.3.0: upgrade all servers to 0.3.0 first (docs/upgrading.md)"
-            )
+            raise PeerRefused(f"the release of server {hello.server_id!r:.60} is too old: {UPGRADE_ADVICE}")
         receiver = self._find_receiver(hello.receiver)
         if receiver is None:
             raise PeerRefused(f"the Raft node {hello.receiver!r:.60} does not run in this process")

@@ -57,7 +57,7 @@ def _check_releases(target: Target) -> Findings:
             names.setdefault(get_build(member) or "unknown", []).append(member["Name"])
     if len(names) > 1:
         releases = "; ".join(f"{build} on {format_names(names[build])}" for build in sorted(names))
-        action = "Finish the upgrade (docs/upgrading.md) or the migration. A number alone is Consul, or discovery before 0.3.0."
+        action = "Finish the upgrade (docs/upgrading.md) or the migration. A number alone is a release of Consul."
         yield Finding(Level.WARNING, f"The members run different releases: {releases}.", action)
 
 

@@ -27,7 +27,7 @@ from discovery.model.records import SERF_CHECK_ID, is_maintenance
 from .reader import Reader, Row
 from .timeline import describe_gap, format_time, merge, with_type
 
-_WITHOUT_AUTHORS: Final = ("0.2.", "0.3.", "0.4.")
+_WITHOUT_AUTHORS: Final = ("0.4.",)
 """Releases whose servers record no token for registrations, sessions and prepared queries."""
 _RANKS: Final = {"token": -2, "check": -1, SESSION_KIND: 1, "node": 2}
 """Order of removal. A token could undo the removal of the rest, and other items precede those with which they would disappear."""
