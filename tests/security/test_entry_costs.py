@@ -408,12 +408,16 @@ def test_restored_entries_above_a_limit_are_named(tmp_path: Path) -> None:
         agent.http("DELETE", "/v1/config/api-gateway/edge")
 
 
-def test_secondary_datacenter_does_not_copy_a_chain_above_a_limit(tmp_path: Path) -> None:
+def test_secondary_datacenter_copies_a_chain_above_a_limit_and_does_not_expand_it(tmp_path: Path) -> None:
     flags = ("-dev", '-hcl=primary_datacenter = "dc1"')
     with run_agent(tmp_path, "s1", *flags) as primary:
         with without_limits():
             write(primary, HTTP, *PAIR, resolver("shop", Failover=failover(2)))
         with run_agent(tmp_path, "s2", *flags, "-datacenter=dc2", f"-retry-join-wan={primary.address}") as secondary:
-            until(lambda: "expected at most 2500" in secondary.log(), "the error of the replication")
-            assert request(secondary, "GET", "config/service-resolver/shop")[0] == 200
-            assert request(secondary, "GET", "discovery-chain/web")[0] == 200
+            until(lambda: 'kind="discovery chain" name=web' in secondary.log(), "the warning about the chain")
+            assert request(secondary, "GET", "config/service-router/web")[0] == 200
+            assert request(secondary, "GET", "discovery-chain/shop")[0] == 200
+            with within_budget():
+                status, text = request(secondary, "GET", "discovery-chain/web")
+            assert status == 400
+            assert "expected at most 2500" in text

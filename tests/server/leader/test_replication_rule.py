@@ -8,7 +8,7 @@ import contextlib
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
-from itertools import count
+from itertools import chain, count
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
-from discovery.features.mesh.schema import ReplicationStart
+from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange, ReplicationStart, needs_space
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.chain_check import ChainChecker
 from discovery.model import acl as a
@@ -59,6 +59,8 @@ class Log:
     def __init__(self, store: StateStore) -> None:
         self.store = store
         self.limit = -1
+        self.term = 1
+        self.has_space: Callable[[c.Command], bool] = lambda _command: True
         self.blocks: list[bytes] = []
         self.hooks = SimpleNamespace(require_capability=lambda _capability: None)
 
@@ -71,6 +73,8 @@ class Log:
     def propose_group(self, commands: Sequence[c.Command]) -> "asyncio.Future[Any]":
         if self.limit == 0:
             raise NoLeader
+        if not all(map(self.has_space, commands)):
+            raise RequestFailed("no space")
         try:
             self.blocks.append(c.encode_block(commands))
         except ValueError as error:
@@ -401,6 +405,40 @@ def test_entries_and_intentions_reach_each_state_in_one_round(rng: random.Random
     index = log.store.index
     copy_mesh(primary, log)
     assert log.store.index == index
+
+
+def replay_with_old_rules(history: Sequence[c.Command], log: Log) -> StateStore:
+    """Return the state of a server of 0.4.0, which ignores that the commands of `log` are admitted."""
+    store = create_store(history)
+    for command in chain.from_iterable(map(SCHEMA.decode_block, log.blocks)):
+        assert isinstance(command, ConfigEntryChange | IntentionChange)
+        assert command.is_admitted
+        store.apply([replace(command, is_admitted=False)])
+    return store
+
+
+@split_examples(short=15, long=150)
+@given(choose_seeds(150), st.booleans())
+def test_old_rules_accept_all_copies_while_a_rollback_is_possible(rng: random.Random, is_disk_low: bool) -> None:
+    history = generate_mesh_history(rng)
+    log = create_secondary(history)
+    log.has_space = lambda command: not (is_disk_low and needs_space(command))
+    with contextlib.suppress(RequestFailed):
+        copy_mesh(create_store([*history[: rng.choice([0, len(history)])], *generate_mesh_history(rng)]), log)
+    assert describe_mesh(replay_with_old_rules(history, log)) == describe_mesh(log.store)
+
+
+def test_full_disk_holds_back_only_deletions_that_depend_on_a_write() -> None:
+    entries = [config_entry("service-resolver", "web", Subsets={"v1": {}}), config_entry("terminating-gateway", "out")]
+    history = [*entries, config_entry("service-resolver", "api", Redirect={"Service": "web", "ServiceSubset": "v1"})]
+    history += [config_entry("service-defaults", "shop", Protocol="http"), config_entry("service-router", "shop")]
+    log = create_secondary([*history, intention(1, "job", "db")])
+    log.has_space = lambda command: not needs_space(command)
+    with pytest.raises(RequestFailed, match="no space"):
+        copy_mesh(create_store([config_entry("service-resolver", "api"), intention(2, "job", "api")]), log)
+    assert log.store.config_entries.find("service-resolver", "web")
+    assert not log.store.config_entries.find("terminating-gateway", "out")
+    assert log.store.feature(MeshState).intentions.list_all().value == []
 
 
 def write_split_services(protocol: str) -> list[c.Command]:

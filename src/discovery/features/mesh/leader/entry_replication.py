@@ -17,10 +17,12 @@ from discovery.model.methods import Method
 from discovery.model.requests import ConfigEntryRequest, Request
 from discovery.server.context import ServerContext
 from discovery.server.leader import choose_copy_wait_ns, propose_groups
+from discovery.server.leader.rollback import can_roll_back
 from discovery.tasks import load_module
 from discovery.telemetry import fields
 
 from .entry_changes import LOCAL_KIND, describe_intention, describe_lost, find_lost_intentions, plan_changes
+from .old_copies import adapt_plan, needs_earlier
 from .own_entries import Merge, identify_all, merge
 from .primary import PrimaryDatacenter
 
@@ -58,9 +60,14 @@ class EntryReplicator:
         """Execute the write of a client in the datacenter that owns the data, and return its reply when it can be read here."""
         if isinstance(request, ConfigEntryRequest) and request.kind == LOCAL_KIND:
             return await write_locally()
-        async with self._start_lock:
-            is_local = not self._has_started() and await self._is_local_write(request)
-            reply = await write_locally() if is_local else None
+
+        async def try_locally() -> tuple[bool, Any]:
+            async with self._start_lock:
+                is_local = not self._has_started() and await self._is_local_write(request)
+                return is_local, await write_locally() if is_local else None
+
+        # A command stays in the log if its request ends, and the next comparison must still wait for it.
+        is_local, reply = await asyncio.shield(try_locally())
         if not is_local:
             reply = await self._primary.forward(method, request)
         if method.write:
@@ -131,10 +138,18 @@ class EntryReplicator:
 
     async def _apply(self, wanted: MeshConfiguration) -> str:
         """Store all of `wanted` that can be stored. Return the problem with the rest, or an empty text."""
-        plan = await asyncio.to_thread(plan_changes, self._store.schema, await self._read_local(), wanted, self._primary.name)
-        if errors := await propose_groups(self._replica, plan.groups):
+        # Rounds do not overlap. A write of `LOCAL_KIND` may come in between, but no command here changes or depends on that kind.
+        local, primary = await self._read_local(), self._primary.name
+        term, has_old_rules, refused = self._replica.term, can_roll_back(self._store), list[str]()
+        plan = await asyncio.to_thread(plan_changes, local, wanted, primary)
+        if plan and has_old_rules:
+            plan, refused = await asyncio.to_thread(adapt_plan, plan, self._store.schema, local, wanted, primary)
+        if plan and (self._replica.term != term or self._store.is_restoring):
+            # The commands could be applied to other entries than those for which they were planned.
+            raise NoLeader
+        if errors := await propose_groups(self._replica, plan, needs_earlier if has_old_rules else None):
             raise RequestFailed(_summarize(errors))
-        return f"correct or delete these entries in the primary datacenter: {_summarize(plan.refused)}" if plan.refused else ""
+        return f"correct or delete these entries in the primary datacenter: {_summarize(refused)}" if refused else ""
 
     async def _read_remote(self, index: int) -> MeshConfiguration:
         self._replica.hooks.require_capability(ENTRY_REPLICATION)
