@@ -1,4 +1,16 @@
-"""History of checks, registrations and chosen keys, which an agent records in a file of its own."""
+"""History of checks, registrations, chosen keys and objects such as tokens, which an agent records in an SQLite file of its own.
+
+The store has only the current state, so it cannot tell when a service failed, or which value a key had yesterday. An agent with
+`history.retention` therefore follows the servers' change feed, and stores each change as a row. Such an agent is a *recorder*.
+Its file is not replicated. If it misses changes, it stores a *gap*: a period in which rows may be missing.
+
+Where to find what:
+
+- `records.py` defines the rows, and `tables.py` and `store.py` the file.
+- `recording/` fills the file. Begin with `recording/followers.py`.
+- `reading/` answers queries, which arrive through `http.py`. `commands/` has the command line.
+- `erasures.py` and `state.py` let an operator remove the values of a key from the files of all recorders.
+"""
 
 from typing import Final
 

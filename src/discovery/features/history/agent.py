@@ -1,4 +1,4 @@
-"""Start of the recorder."""
+"""Start of the history in an agent: its file, its recorder and its reader."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -44,7 +44,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
 
 
 async def _offer(agent: AgentContext, reader: HistoryReader) -> None:
-    """Let the HTTP API of this agent read the history, and on a server also other agents."""
+    """Pass the reader to this agent's HTTP API and, on a server, to the RPC method by which other agents read the history."""
     agent.http.api.share(OwnHistory).reader = reader
     if agent.server is not None:
         (await agent.server.load_feature("history")).reader = reader
@@ -59,7 +59,10 @@ async def _report(agent: AgentContext, request: ErasuresRequest) -> Erasures:
 
 
 class _Servers:
-    """Source of a client agent. It asks the leader, because the index of a follower could be below the recorded one."""
+    """Source of changes for a recorder on a client agent.
+
+    It queries the leader, because a follower's index could be below the index that is already recorded.
+    """
 
     def __init__(self, agent: AgentContext) -> None:
         self._agent = agent

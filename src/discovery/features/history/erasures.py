@@ -1,6 +1,16 @@
 """RPC methods by which an operator orders an erasure, and by which recorders learn of it. The leader executes them.
 
-A recorder reports its prefixes before it records a value. So the state names each agent that may have one, also a stopped one.
+An *erasure* removes the recorded values of a key or a prefix, for example a leaked password. These values are in the files of the
+*recorders*, the agents that record a history, and a recorder may be stopped at the time. So the order is stored in the replicated
+state, and each recorder executes it when it next reaches the leader.
+
+The operator must also learn which files may still have the values. So a recorder sends a *report* with its prefixes before it
+records any value. The report also has a *digest*, a hash of the erasures that the recorder has executed. For example:
+
+1. The agents `a` and `b` report the prefix `app/`. Then `b` is stopped.
+2. An operator erases `app/password`. `a` receives the erasure, executes it, and reports the new digest.
+3. The status lists `a` as erased and `b` as pending, because the report of `b` still has the old digest.
+4. `b` starts, and executes the erasure before it shows any value.
 """
 
 from functools import partial
@@ -39,6 +49,7 @@ class _Endpoints:
         return self._server.store.feature(State)
 
     async def erase(self, request: s.EraseRequest) -> s.ErasureStatus:
+        """Store an erasure, unless `is_check` is set, and return which recorders have executed it."""
         if request.key.startswith("/") or not (request.key or request.is_prefix):
             raise InvalidRequest(f'Invalid key {go_quote(request.key)}: a key is not empty, and does not begin with "/"')
         state = await self._read_state()
@@ -56,6 +67,7 @@ class _Endpoints:
         return s.ErasureStatus(sorted({each.node for each in recorders} - pending), sorted(pending))
 
     async def report(self, request: s.ErasuresRequest, *, is_from_server: bool) -> s.Erasures:
+        """Store a recorder's report if it has changed, and return its erasures. Wait for a new one if it has executed all."""
         server, state = self._server, await self._read_state()
         reported = s.KeyRecorder(request.node, request.prefixes, request.digest) if request.prefixes else None
         replaced = [each for each in state.list_recorders(request.node) if each.prefixes not in request.kept]
@@ -72,14 +84,17 @@ class _Endpoints:
         return s.Erasures(index=server.store.index, digest=digest, erasures=[] if digest == request.digest else erasures)
 
     async def _require_node(self, request: s.ErasuresRequest) -> None:
-        """Require `node:write` from one of the two tokens. A report that changes nothing is a read, and does not need it."""
+        """Require `node:write` for the reporting node from `token` or `node_token`.
+
+        Only a report that changes the state needs this permission. Any other report is a read.
+        """
         identity = await self._server.identities.resolve(request.token)
         if request.node_token and not identity.authorizer.allows(NODE, WRITE, request.node):
             identity = await self._server.identities.resolve(request.node_token)
         identity.require(NODE, WRITE, request.node)
 
     def _validate(self, request: s.ErasuresRequest) -> None:
-        """Limit what a report can store."""
+        """Refuse a report that is too large or names an unknown node, so that reports cannot fill the state."""
         if sum(len(text) + 1 for text in (request.digest, *request.prefixes)) > _MAX_REPORT_CHARACTERS:
             raise InvalidRequest(f"history.kv_prefixes has more than {_MAX_REPORT_CHARACTERS} characters. Use fewer prefixes.")
         if not any(member.name == request.node for member in self._server.members()):
@@ -93,7 +108,10 @@ def _check_report(call: Call) -> None:
 
 
 def _keep_unreadable(call: Call) -> s.ErasuresRequest:
-    """Keep a token from withdrawing the report of prefixes that it cannot read, which would hide a recorder of them."""
+    """Return the request with `kept` set to the node's earlier reports whose prefixes the token may not read.
+
+    These reports stay stored. If the token could withdraw them, an erasure would no longer list the node as pending.
+    """
     request: s.ErasuresRequest = call.request
     reports = (recorder.prefixes for recorder in call.store.feature(State).list_recorders(request.node))
     allows_tree = call.identity.authorizer.allows_tree
@@ -101,7 +119,10 @@ def _keep_unreadable(call: Call) -> s.ErasuresRequest:
 
 
 def _check_erase(call: Call) -> None:
-    """Require more than the permission to write the keys, or a writer could hide its changes and prevent their rollback."""
+    """Require `operator:write` and write access to the keys, or read access to both for a request that only reads the status.
+
+    Write access to the keys is not enough, because an application could then hide its changes and prevent their rollback.
+    """
     request: s.EraseRequest = call.request
     access = READ if request.is_check else WRITE
     call.require(OPERATOR, access)

@@ -49,12 +49,14 @@ _ALL_FILTERS: Final = frozenset(name for names in _FILTERS.values() for name in 
 
 
 class HistoryPage(Record, Generic[RowsT], frozen=True):
-    """Rows from the history of the agent `node`, which begins at `start`.
+    """Rows from the history of the agent `node`, which begins at the time `start`.
 
-    `more`: the next page may have rows, even if this one has none. `reset`: the rows of earlier pages must be dropped.
-    `recorded`: whether the values of the requested key are recorded. `stopped_seconds`: the duration of a gap that has not ended.
-    `recorded_index`: the index up to which each change of the requested key is in its rows or in a gap.
-    `unreachable`: with the parameter `optional` and no history, the servers that may have one.
+    - `more`: the next page may have rows, even if this one has none. `cursor` requests that page.
+    - `reset`: the client must drop the rows of earlier pages.
+    - `recorded`: whether the values of the requested key are recorded.
+    - `recorded_index`: the index up to which each change of the requested key is either recorded or covered by a gap.
+    - `stopped_seconds`: how long the recording has been interrupted, if it is interrupted now.
+    - `unreachable`: the servers that may have a history, if the request has the parameter `optional` and none was found.
     """
 
     rows: RowsT
@@ -215,7 +217,7 @@ async def _read_from_servers(context: RequestContext, request: HistoryRequest, *
 
 def _parse_request(context: RequestContext, table: str) -> HistoryRequest:
     params = context.params
-    # A filter that is ignored would return rows that the client takes for selected ones.
+    # If an unsupported filter were ignored, the client would assume that all returned rows match it.
     if unknown := sorted(params.keys() & (_ALL_FILTERS | {"filter", "index"}) - set(_FILTERS[table])):
         raise InvalidRequest(f"Invalid parameter {unknown[0]}: /v1/history/{table} does not support it")
     if empty := [

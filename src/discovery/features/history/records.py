@@ -1,6 +1,15 @@
-"""Rows of the history, and the RPC methods by which a recorder gets them from a server. Consul has none of them.
+"""Rows of the history, and the RPC methods by which a recorder gets them from a server. Consul has none of these methods.
 
-Times are Unix times in microseconds. A server sends only the second of a change, or 0 if it does not know it.
+Terms:
+
+- A *recorder* is an agent that records a history.
+- An *item* is one check, node, service instance, key or named object. Each row describes one change of one item.
+- A *transition* is a change of the catalog other than a new output of a check.
+- A *loss* is a reply that says that the server no longer has the requested changes. The recorder then stores a `Gap`.
+- A *part* is a prefix of keys that ranges (additional Raft groups) serve. A *move* transfers keys between two Raft groups.
+
+Times are Unix times in microseconds. A server rounds the time of a change down to the second, and sends 0 if it does not know the
+time.
 """
 
 from enum import StrEnum
@@ -25,7 +34,10 @@ OBJECTS: Final = "objects"
 TABLES: Final = (CHECKS, CATALOG, KV, OBJECTS)
 
 FOUND: Final = "found"
-"""Action of a row with the state that an item had when the recording began, or after a gap. It changed at an earlier time."""
+"""Action of a row that records the state in which an item was found, when the recording began or after a gap.
+
+The item got this state at some earlier time, which is not known.
+"""
 CREATED: Final = "created"
 MODIFIED: Final = "modified"
 DELETED: Final = "deleted"
@@ -48,7 +60,7 @@ class Reason(StrEnum):
 
 
 class Gap(msgspec.Struct, frozen=True, kw_only=True):
-    """Time in which rows of `tables` may be missing."""
+    """Period in which rows of `tables` may be missing."""
 
     start_time: int
     end_time: int
@@ -57,11 +69,11 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuthoredRow(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Base of all rows. The fields of the `Author` are empty if it is not known."""
+    """Base of all rows. The fields `author_*` name the token and the agent that made the change, and are empty if unknown."""
 
     time: int = 0
     clock_offset: int = 0
-    """Sum of the steps by which the recorder's clock was set back before. The writer sets it."""
+    """Total time by which the recorder's clock had been set back when it stored this row (`recording/clock.py`)."""
     state_index: int
     action: str
     author_accessor: str = ""
@@ -103,10 +115,13 @@ class CatalogRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
 
 
 class KeyRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
-    """Value of a key. It is None if it is empty, or if the key was deleted.
+    """Version of a key. `value` is None if the value is empty, or if the key was deleted.
 
-    The writer sets `previous_index`: the index of the row with the content directly before, or 0 if the key did not exist.
-    None: that content is not known. A server sets it only to name a previous version that it has dropped.
+    `previous_index` links the row to the version directly before it, so that readers can detect a missing version:
+
+    - In the file, it is the state index of the row with that version. It is 0 if the key did not exist before, and None if the
+      previous version is not known.
+    - In a server's reply, it is set only if the server has dropped the previous version, and is then that version's index.
     """
 
     key: str
@@ -120,7 +135,7 @@ class KeyRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
 
 
 class ObjectRow(AuthoredRow, frozen=True, kw_only=True, gc=False):
-    """Change of a `NamedObject`, such as a token, or an intention from `source` to `name`. It has no content."""
+    """Change of a `NamedObject`, such as a token, or an intention from `source` to `name`. The content is not recorded."""
 
     kind: str
     name: str
@@ -135,7 +150,10 @@ Row = CheckRow | CatalogRow | KeyRow | ObjectRow
 
 
 def _join_names(node: str, name: str) -> str:
-    """Return a text that identifies a part of a node. Names may contain any separator, so it begins with a length."""
+    """Return a text that identifies a check or an instance on a node.
+
+    Names may contain any separator, so the text begins with the length of the node's name.
+    """
     node = fold(node)
     return f"{len(node)}:{node}:{fold(name)}"
 
@@ -152,34 +170,45 @@ class CatalogChangesRequest(QueryOptions, frozen=True, kw_only=True):
     """Query that waits up to `max_query_time` for transitions after `min_query_index`, which may be 0."""
 
     wants_state: bool = False
+    """Whether the reply with the latest changes should also contain the whole catalog."""
 
 
 class ChangesReply(QueryMeta, frozen=True, kw_only=True):
-    """Base of replies with changes up to `index`. `loss` is the `Reason` if the server no longer has them, and sends none."""
+    """Base of the replies that contain the changes up to the state index `index`.
+
+    If the server no longer has the requested changes, `loss` has the `Reason`. `has_more` means that the reply is one page, and
+    that further changes can be requested at once.
+    """
 
     loss: str = ""
     has_more: bool = False
 
 
 class CatalogChanges(ChangesReply, frozen=True, kw_only=True):
-    """Transitions in order. `state` has all items at `index`: after a loss, or with the last changes if the request wants it."""
+    """Transitions of the catalog, oldest first.
+
+    `state` has all nodes, instances and checks as they were at `index`. It is set after a loss, and on the last page if the
+    request has `wants_state`.
+    """
 
     changes: CatalogRows = always(CatalogRows)
     state: CatalogRows | None = None
 
 
 class ObjectChanges(ChangesReply, frozen=True, kw_only=True):
-    """Changes in order, as the reply to a query that waits up to `max_query_time` for those after `min_query_index`."""
+    """Changes of named objects after the request's `min_query_index`, oldest first."""
 
     rows: list[ObjectRow] = always(new_list)
 
 
 class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query that waits up to `max_query_time` for changes after `min_query_index` below `prefixes`.
+    """Query that waits up to `max_query_time` for changes of the keys under `prefixes` after `min_query_index`.
 
-    `is_part`: there is one prefix, and the Raft groups that serve it shall reply. Otherwise the main group does.
-    With `max_index`, a group replies even if it serves only a part of the keys (`KeyRead`).
-    With `start_time`, the recorder has no position. It gets a loss, and the index from which to record the changes since then.
+    - `is_part`: the request has one prefix, and is for the ranges that serve it. Otherwise it is for the main Raft group.
+    - `max_index` is set when the request is divided among several Raft groups (`KeyRead`). Each group then replies even though it
+      serves only some of the keys.
+    - `start_time` is set if the recorder has no index from which it could continue. The reply is then a loss, and its index is
+      the one from which to request the changes since that time.
     """
 
     prefixes: list[str] = always(new_list)
@@ -191,9 +220,11 @@ class KeyChangesRequest(QueryOptions, frozen=True, kw_only=True):
 class KeyChanges(ChangesReply, frozen=True, kw_only=True):
     """Versions of keys up to `index`, oldest first.
 
-    `excluded` has the prefixes whose keys are left out, because other Raft groups serve them.
-    `last_move` is the index of the last move of keys after that of the request, or 0.
-    A loss by a move may come with rows. They continue the versions of their keys, but may end before `index`.
+    `excluded` has the prefixes whose keys are left out, because other Raft groups serve them. `last_move` is the index of the
+    latest move of keys after the request's index, or 0 if there was none.
+
+    A loss usually has no rows, but one with the reason `KEYS_MOVED` may have some. For each of their keys, they are the next
+    versions after the request's index, so the recorder can store them. Later versions up to `index` may still be missing.
     """
 
     rows: list[KeyRow] = always(new_list)
@@ -202,9 +233,9 @@ class KeyChanges(ChangesReply, frozen=True, kw_only=True):
 
 
 class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):
-    """Query for the keys below `prefix`, from the key `start` on, as they were at `state_index`.
+    """Query for the keys under `prefix` as they were at `state_index`, beginning with the key `start`.
 
-    `is_part` is as in `KeyChangesRequest`.
+    With `is_part`, the request is for the range that serves the first key, and otherwise for the main Raft group.
     """
 
     prefix: str = ""
@@ -214,9 +245,10 @@ class KeyValuesRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class KeyValues(ChangesReply, frozen=True, kw_only=True):
-    """Page of keys in order. `next_key` is the start of the next page, or empty after the last.
+    """Page of keys in sorted order. `next_key` is the start of the next page, or empty on the last page.
 
-    With `loss`, these are the current keys instead of the requested state. `excluded` is as in `KeyChanges`.
+    If `loss` is set, the server could not reconstruct the requested state, and the page has the current values. `excluded` has
+    the prefixes whose keys are left out, because other Raft groups serve them.
     """
 
     rows: list[KeyRow] = always(new_list)
@@ -230,21 +262,24 @@ HISTORY_KEY_CHANGES: Final = Method("History.KeyChanges", KeyChangesRequest, Key
 HISTORY_KEY_VALUES: Final = Method("History.KeyValues", KeyValuesRequest, KeyValues)
 SERVER_KEY_CHANGES: Final = Method("History.ServerKeyChanges", KeyChangesRequest, KeyChanges, servers_only=True)
 SERVER_KEY_VALUES: Final = Method("History.ServerKeyValues", KeyValuesRequest, KeyValues, servers_only=True)
-"""By these two, the recorder of a server, which needs no token, reads the keys of other Raft groups."""
+"""A recorder on a server has no token, so it reads the keys of other Raft groups with the two `SERVER_` methods."""
 
 
 def get_part(request: KeyChangesRequest) -> str | None:
-    """Return the prefix of a request with `is_part`, else None."""
+    """Return the prefix by which a request is routed to ranges, or None if it is for the main Raft group."""
     return request.prefixes[0] if request.is_part and request.prefixes else None
 
 
 def get_page_start(request: KeyValuesRequest) -> str | None:
-    """Return the lowest key that a request with `is_part` asks for, else None."""
+    """Return the first key of the requested page, by which it is routed to a range, or None if it is for the main Raft group."""
     return max(request.prefix, request.start) if request.is_part else None
 
 
 def merge_key_changes(request: KeyChangesRequest, replies: list[KeyChanges]) -> KeyChanges:
-    """Return the changes of several Raft groups, up to the index that all have reached."""
+    """Combine the replies of several Raft groups into one reply, which ends at the index that all of them have reached.
+
+    If any reply is a loss, the result is a loss too.
+    """
     rows = merge(*(reply.rows for reply in replies), key=lambda row: row.time)
     if losses := [reply.loss for reply in replies if reply.loss]:
         # The groups record one move at different indexes. Keys that have not moved may have versions at these indexes too.

@@ -1,4 +1,7 @@
-"""Requests with which an agent reads the history of a server, and the replicated erasures. Consul does not have them."""
+"""Requests and replies for reading a history, and the records, command and RPC methods for erasures.
+
+Consul has none of them. `erasures.py` explains erasures, and `records.py` has the methods by which a history is recorded.
+"""
 
 from typing import Final
 
@@ -11,22 +14,29 @@ from discovery.model.requests import QueryMeta, QueryOptions, Request
 
 GAPS: Final = "gaps"
 HEALTH: Final = "health"
-"""Name of a table that is computed from checks and catalog, and has a single page."""
+"""Name of the table that summarizes a service's health. It is computed from `checks` and `catalog`, and has a single page."""
 REGISTERED: Final = "registered"
 CHECK_STATE: Final = """CASE WHEN status != 'passing' AND action != 'deleted' THEN
     CASE WHEN check_id = '_node_maintenance' OR check_id GLOB '_service_maintenance:*' THEN 'maintenance'
     WHEN status = 'critical' THEN status ELSE 'warning' END
 END"""
-"""SQL for the problem that a row of a check gives its instance or node, or NULL. Both SQLite and the SQL port evaluate it."""
+"""SQL for the problem that a check's row means for its instance or node: `maintenance`, `critical`, `warning`, or NULL for none.
+
+Both SQLite and the feature `sql` evaluate it.
+"""
 MAX_START_SECONDS: Final = 60
-"""Longest wait for a first result that counts as a start. A longer one may be a critical result, which adds no row."""
+"""Maximum time for which a new check without a result counts as starting.
+
+After a longer time, the check has probably had a critical result. That adds no row, because a new check is already critical.
+"""
 AWAITS_RESULT: Final = f"action = 'created' AND coalesce(output, '') = '' AND {CHECK_STATE} = 'critical'"
 """SQL that is true for the row of a new check without a result.
 
-The row is a start, and no failure, if the same change has created its instance and the next row follows in `MAX_START_SECONDS`.
+Such a row counts as a start, not as a failure, if the same change has created the check's instance, and the check's next row
+follows within `MAX_START_SECONDS`.
 """
 MAX_ROWS: Final = 10_000
-"""Highest `limit` of a request."""
+"""Maximum `limit` of a request."""
 
 
 class HistoryRequest(Request, frozen=True, kw_only=True):
@@ -54,7 +64,7 @@ class HistoryRequest(Request, frozen=True, kw_only=True):
     agent: str = ""
     """Name of the only agent that may reply."""
     forwarded: bool = False
-    """Whether a server has sent the request, so that the receiver must not send it on."""
+    """Whether another server has forwarded the request, so that the receiver must not forward it again."""
 
     @property
     def preferred_agent(self) -> str:
@@ -63,15 +73,19 @@ class HistoryRequest(Request, frozen=True, kw_only=True):
 
     @property
     def required_agent(self) -> str:
-        """Name of the agent that must reply. A client that reads oldest first can start again with another one."""
+        """Name of the only agent that may reply, or an empty text if any agent may.
+
+        A cursor requires its own agent, unless the client reads oldest first. Such a client can start again with another agent's
+        history.
+        """
         return self.agent if self.is_ascending else self.preferred_agent
 
 
 class HistoryReply(Record, frozen=True, kw_only=True):
-    """Page of the history of the agent `node`. If that is empty, no history was found.
+    """Page of the history of the agent `node`. `node` is empty if no history was found.
 
-    `rows` is a list in JSON, so that servers and agents pass it on without decoding it. `unreachable` has the servers that
-    may have a history, but did not reply.
+    `rows` is a list in JSON, so that servers and agents pass it on without decoding it. `unreachable` has the servers that may
+    have a history, but did not reply. `HistoryPage` in `http.py` explains the other fields.
     """
 
     node: str = ""
@@ -87,7 +101,10 @@ class HistoryReply(Record, frozen=True, kw_only=True):
 
 
 class ChangeAuthor(Record, frozen=True):
-    """Token of a change as it was then, and the agent that has received the request. What is not known is empty."""
+    """Token that made a change, with its description at that time, and the agent that received the request.
+
+    Unknown fields are empty.
+    """
 
     accessor_id: str
     description: str
@@ -126,7 +143,7 @@ class CatalogChange(Record, frozen=True):
 
 
 class KeyVersion(Record, frozen=True):
-    """Version of a key. `after_gap`: versions may be missing directly before it."""
+    """Version of a key. If `after_gap` is true, versions directly before it may be missing."""
 
     time: str
     sequence: int
@@ -140,7 +157,7 @@ class KeyVersion(Record, frozen=True):
 
 
 class ObjectChange(Record, frozen=True):
-    """Change of a configuration entry, an intention from `source` to `name`, an object of ACLs, a query or a session."""
+    """Change of a configuration entry, an intention from `source` to `name`, an ACL object, a prepared query or a session."""
 
     time: str
     sequence: int
@@ -185,7 +202,7 @@ HISTORY_READ: Final = Method("History.Read", HistoryRequest, HistoryReply)
 
 
 class Erasure(msgspec.Struct, frozen=True):
-    """Order to remove the recorded values of a key, or of the keys under a prefix. Each history executes each `id` once."""
+    """Order to remove the recorded values of a key, or of all keys under a prefix. Each recorder executes each `id` once."""
 
     id: str
     key: str
@@ -207,7 +224,10 @@ class KeyRecorder(msgspec.Struct, frozen=True):
 
 
 class ErasureChange(msgspec.Struct, array_like=True, tag=140, frozen=True):
-    """Change of the recorders and the erasures. `erasure` replaces an earlier one of the same keys."""
+    """Log command that removes and adds reports of recorders, or stores an erasure.
+
+    `erasure` replaces an earlier erasure of the same key or prefix.
+    """
 
     removed: list[KeyRecorder]
     added: KeyRecorder | None = None
@@ -215,7 +235,11 @@ class ErasureChange(msgspec.Struct, array_like=True, tag=140, frozen=True):
 
 
 class EraseRequest(Request, frozen=True, kw_only=True):
-    """Request to erase values. `forgotten` are agents whose history no longer exists. `is_check`: change nothing."""
+    """Request to erase the recorded values of a key or a prefix.
+
+    `forgotten` names agents whose history no longer exists, so that they do not stay pending. With `is_check`, the request only
+    returns the status of an earlier erasure.
+    """
 
     key: str = ""
     is_prefix: bool = False
@@ -231,10 +255,15 @@ class ErasureStatus(Record, frozen=True):
 
 
 class ErasuresRequest(QueryOptions, frozen=True, kw_only=True):
-    """Report of a recorder, which waits up to `max_query_time` until its erasures no longer have `digest`.
+    """Report of a recorder to the leader, and query for the erasures that concern its `prefixes`.
 
-    The report replaces the earlier ones of `node`, except those for the prefixes in `kept`. The server sets that field.
-    A change needs `node:write`. The token of a history only reads, so the agent adds its own as `node_token`.
+    `digest` identifies the erasures that the recorder has executed. The query waits up to `max_query_time` until there are
+    others.
+
+    The report replaces the earlier reports of `node`, except those whose prefixes are in `kept`. The server sets that field.
+
+    A report that changes the state needs `node:write`. The history's token usually only reads, so the agent also sends its own
+    token as `node_token`.
     """
 
     node: str = ""
@@ -245,7 +274,7 @@ class ErasuresRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class Erasures(QueryMeta, frozen=True, kw_only=True):
-    """All erasures that concern a recorder. The list is empty if `digest` is that of the request."""
+    """All erasures that concern a recorder, and their digest. The list is left empty if the request had the same digest."""
 
     digest: str = ""
     erasures: list[Erasure] = always(new_list)

@@ -1,4 +1,4 @@
-"""Erasures of recorded values, and the agents that have to execute them."""
+"""Replicated state of the history: the erasures, and the agents that must execute them. `erasures.py` explains both."""
 
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
@@ -15,7 +15,11 @@ ERASURES: Final[Topic] = ("history-erasures",)
 
 
 class State(FeatureState):
-    """Erasures never expire, because an agent may return at any time. Older servers skip both tables, so `Topics` is not used."""
+    """Tables of the erasures and of the recorders' reports.
+
+    Erasures never expire, because a stopped recorder may return at any time. Older servers skip both tables, so a change only
+    wakes the watches, and stores no index in the core's `Topics`.
+    """
 
     def __init__(self, core: CoreTables) -> None:
         super().__init__(core)
@@ -32,7 +36,7 @@ class State(FeatureState):
         }
 
     def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
-        """Retain both tables, because a restore does not change the files of the histories."""
+        """Keep both tables of the replaced state, because a restore does not change the recorders' files."""
         self.erasures.load(replaced.erasures.rows)
         self.recorders.load(replaced.recorders.rows)
         return iter(())
@@ -47,6 +51,7 @@ class State(FeatureState):
             self.changes.topics.append(ERASURES)
 
     def list_erasures(self, prefixes: tuple[str, ...]) -> list[Erasure]:
+        """Return the erasures that concern any key under `prefixes`."""
         return [erasure for erasure in self.erasures.rows.values() if erasure.overlaps(prefixes)]
 
     def list_recorders(self, node: str) -> list[KeyRecorder]:

@@ -22,11 +22,14 @@ _LOG_BYTES: Final = 4 << 20
 
 
 class HistoryUnavailable(RequestFailed):
-    """The history of this agent cannot be read."""
+    """Error for a history that this agent cannot read at the moment."""
 
 
 class DamagedVersion(RequestFailed):
-    """Recorded version of a key that does not match its checksum. With this status, other servers pass the text on."""
+    """Error for a recorded version of a key that does not match its checksum.
+
+    It has the status 503, so that a server that has forwarded the request passes the text on to the client.
+    """
 
     status = 503
 
@@ -45,9 +48,9 @@ class HistoryStore:
         self.id = ""
         """Random secret that identifies the file, and changes with each erasure. Empty until it has been opened."""
         self.open_gap: Gap | None = None
-        """Interruption that has not ended yet. Its `end_time` is that of the last attempt to continue."""
+        """Gap since the recorder has failed, or None while it records. Its `end_time` is the time of the last retry."""
         self.may_show_keys = asyncio.Event()
-        """The recorder clears it while the file may have values that must be erased."""
+        """Event for which reads of keys wait. The recorder clears it while the file may have values that must be erased."""
         self.may_show_keys.set()
         self._connection: sqlite3.Connection | None = None
         self._lock = threading.Lock()

@@ -1,12 +1,18 @@
 """Tables of the history's SQLite file.
 
-Each row of `checks`, `catalog` and `kv` is the state of an item from `time` until `ended`, the time of the item's next row.
-So the rows with `ended >= A AND time <= B` describe a period, including the state at its start. Rows are removed in the order of
-`ended`. Columns whose names end in `_key` are folded. Times are Unix times in microseconds.
-A row of `objects` is only a change, and ends at its own time.
+An *item* is one check, node, service instance or key. Each row of the tables `checks`, `catalog` and `kv` has the state of an
+item from `time` until `ended`, which is the time of the item's next row. Times are Unix times in microseconds. For example:
 
-SQLite returns damaged content unchecked, so each row of `kv` has a `checksum`. Release 0.3.0 does not know that column.
-It preserves the existing checksums, and leaves the column empty in its own rows.
+1. A check is created as passing at 10:00. Its row has `time` 10:00 and `ended` `FOREVER`.
+2. It becomes critical at 10:30. A trigger sets `ended` of the first row to 10:30 when the second row is inserted.
+3. A query for the period from 10:15 to 11:00 selects `ended >= 10:15 AND time <= 11:00`. It gets both rows, so it also knows the
+   state at the start of the period.
+
+Old rows are removed in the order of `ended`, so the current state of an item remains however old it is. A deletion and a row of
+`objects` describe only an event, and end at their own time. Columns whose names end in `_key` have names in lower case.
+
+SQLite does not detect damaged content, so each row of `kv` has a `checksum`. Rows from releases without that column have none,
+and are not checked.
 """
 
 import sqlite3
@@ -24,7 +30,7 @@ FORMAT_VERSION: Final = 2
 FOREVER: Final = 2**62
 """Value of `ended` in the row with the current state of an item."""
 PROTECTED_VERSIONS: Final = 2
-"""Versions that a busy key retains, so that it can be rolled back."""
+"""Number of versions that a key retains when it changes so often that it loses versions early. A rollback needs two."""
 
 ROW_TYPES: Final[dict[str, type[Row]]] = {CHECKS: CheckRow, CATALOG: CatalogRow, KV: KeyRow, OBJECTS: ObjectRow}
 _ROW_OVERHEAD_BYTES: Final = 200
@@ -32,16 +38,16 @@ _NAMES: Final = """node TEXT, service TEXT, service_id TEXT,
     item TEXT, node_key TEXT, service_key TEXT, service_id_key TEXT"""
 _AUTHOR: Final = ("author_accessor", "author_description", "author_agent")
 _ADDED_COLUMNS: Final = ((KV, "checksum", "INTEGER"), *((CATALOG, name, "TEXT DEFAULT ''") for name in _AUTHOR))
-"""Table, name and type of the columns that the files of earlier releases lack."""
+"""Table, name and type of each column that the files of earlier releases lack."""
 _COLUMNS: Final = {
     OBJECTS: "item TEXT, kind TEXT, name TEXT, source TEXT, name_key TEXT",
     CHECKS: f"{_NAMES}, check_id TEXT, old_status TEXT, status TEXT, output TEXT",
     CATALOG: f"{_NAMES}, kind TEXT",
-    # Flags have 64 bits without a sign, which no number of SQLite holds.
+    # Flags are unsigned 64-bit numbers. They are stored as text, because SQLite's integers are signed.
     KV: "key TEXT, flags TEXT, value BLOB, previous_index INTEGER",
 }
 _NAME_INDEXES: Final = ("node_key", "service_key", "service_id_key", "service_key, ended", "node_key, ended")
-"""SQLite adds `id` to each index."""
+"""Indexes for searches by name. SQLite appends `id` to each index, so equal names are in the order of their rows."""
 _INDEXES: Final = {CHECKS: _NAME_INDEXES, CATALOG: _NAME_INDEXES, KV: ("key",), OBJECTS: ("name_key",)}
 _CHECKED_COLUMNS: Final = (
     *("key", "value", "flags", "state_index", "action", "time", "clock_offset"),
@@ -102,7 +108,10 @@ def build_script() -> str:
 
 
 def add_columns(connection: sqlite3.Connection) -> None:
-    """Add the columns that the file lacks. The version of the format stays, so that earlier releases can still use the file."""
+    """Add the columns that the file lacks.
+
+    The format version does not change, so that earlier releases can still use the file.
+    """
     for table, name, kind in _ADDED_COLUMNS:
         if not connection.execute("SELECT 1 FROM pragma_table_info(?) WHERE name = ?", [table, name]).fetchone():
             connection.execute(f"ALTER TABLE {table} ADD COLUMN {name} {kind}")
@@ -116,7 +125,10 @@ def _compute_checksum(columns: Iterable[bytes]) -> int:
 
 
 def find_damaged_versions(connection: sqlite3.Connection, ids: Sequence[int], key: str) -> dict[int, str]:
-    """Return the key of each damaged row of `kv` among `ids`. `key` is that by which they were selected, or empty."""
+    """Verify the rows of `kv` with these `ids`, and return the key of each damaged row by its id.
+
+    `key` is the key that all rows are expected to have, or empty if they were not selected by one key.
+    """
     # Damaged columns may have any type and invalid UTF-8, which only `hex` accepts.
     columns = ",".join(f"hex({name})" for name in ("checksum", *_CHECKED_COLUMNS))
     statement = f"SELECT json_group_array(json_array(id, {columns})) FROM {KV} WHERE id IN (SELECT value FROM json_each(?))"
@@ -150,7 +162,7 @@ def _estimate_content_bytes(row: Row) -> int:
 
 
 def insert(connection: sqlite3.Connection, table: str, rows: Sequence[Row]) -> None:
-    """Add rows with few statements, because after each the thread has to wait for Python's global lock."""
+    """Add rows with as few statements as possible, because the thread must wait for Python's global lock after each statement."""
     records = [_to_columns(row) for row in rows]
     names = list(records[0])
     count = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // len(names)
@@ -175,12 +187,12 @@ def _to_columns(row: Row) -> dict[str, object]:
 
 
 def select_present(connection: sqlite3.Connection, table: str, condition: str = "1", *parameters: object) -> Iterator[Any]:
-    """Yield the rows with the current state of the items that exist, as far as they meet an SQL condition."""
+    """Yield the row with the current state of each item that exists and meets an SQL condition."""
     return _select(connection, table, f"INDEXED BY {table}_present WHERE ended = {FOREVER} AND {condition}", parameters)
 
 
 def select_newest_keys(connection: sqlite3.Connection, rows: Sequence[Row]) -> Iterator[KeyRow]:
-    """Yield the newest row of each key in `rows` that has one, even if it is a deletion."""
+    """Yield the newest stored row for each key that occurs in `rows`, even if that row is a deletion."""
     keys = ",".join(["(?)"] * len(rows))
     ids = f"SELECT (SELECT max(id) FROM {KV} WHERE key = column1) FROM (VALUES {keys})"
     return _select(connection, KV, f"WHERE id IN ({ids})", [row.item for row in rows])

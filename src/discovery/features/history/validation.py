@@ -1,4 +1,4 @@
-"""Checks of the block `history`."""
+"""Errors and warnings for the block `history` of the configuration."""
 
 from collections.abc import Iterator
 from typing import Final

@@ -1,8 +1,10 @@
-"""`history all -accessor`: what a token has changed, what still exists of that, and what the history cannot tell.
+"""`history all -accessor`: what a token has changed, which of those items still exist, and what the history cannot tell.
 
-The cluster does not store who has created an item, so only the history knows it. The command reads all rows of the period and
-selects them itself. So it also finds the items without a recorded creator, and a secret that is passed as an accessor by mistake
-reaches no URL and no log.
+An operator runs it after a token has leaked. The cluster does not store who has created an item, so only the history knows that.
+The *selected tokens* are those of `-accessor`, and all tokens that they have created, directly or through others.
+
+The command reads all rows of the period and filters them itself, for two reasons. It can then also list the items without a
+recorded creator. And if the operator passes a secret as an accessor by mistake, the secret reaches no URL and no log.
 """
 
 import json
@@ -30,9 +32,13 @@ from .timeline import describe_gap, format_time, merge, with_type
 _WITHOUT_AUTHORS: Final = ("0.4.",)
 """Releases whose servers record no token for registrations, sessions and prepared queries."""
 _RANKS: Final = {"token": -2, "check": -1, SESSION_KIND: 1, "node": 2}
-"""Order of removal. A token could undo the removal of the rest, and other items precede those with which they would disappear."""
+"""Position of each kind in the list of items to remove. Other kinds have the rank 0.
+
+Tokens come first, because they could undo the other removals. Checks precede their instances, and nodes come last, so that no
+command names an item that an earlier command has already removed.
+"""
 _RENAMABLE: Final = {"policy": "policies", "role": "roles"}
-"""Plural of each kind whose change of name the history records as a modification under the new name."""
+"""Kinds that can be renamed, each with its plural. The history records a new name as a modification under that name."""
 _MAX_EXAMPLES: Final = 5
 _LIMITS: Final = (
     "Keys are listed only under the history.kv_prefixes of {agent}.",
@@ -64,18 +70,25 @@ class _State(NamedTuple):
 
 @dataclass(slots=True)
 class _Trace:
-    """Rows of an item since its last creation. `own` is the oldest of those that the selected tokens have caused."""
+    """Summary of an item's rows, from the newest back to the item's creation.
+
+    `own` is the oldest of these rows that a selected token has caused. `is_complete` means that older rows no longer matter.
+    """
 
     is_deleted: bool
     is_complete: bool = False
     has_creator: bool = False
     is_synced: bool = False
-    """Whether a check was created with its instance, in which case an agent uses the instance's token for all checks."""
+    """Whether a check was created together with its instance.
+
+    The recorded token may then not be its creator, because an agent registers all checks of an instance with the instance's
+    token.
+    """
     own: Row | None = None
 
 
 class TokenReport:
-    """Result for the tokens of `-accessor` and all that they have created. The constructor raises `CommandError`."""
+    """Changes and remaining items of the selected tokens. The constructor reads them, and raises `CommandError`."""
 
     def __init__(self, args: Arguments, reader: Reader) -> None:
         self._args, self._reader, self._client = args, reader, reader.client
@@ -176,7 +189,7 @@ class TokenReport:
             yield {**fields, "Action": row["Action"], "Time": row["Time"], "AccessorID": _get_accessor(row)}
 
     def _describe_removal(self, item: _Item) -> str:
-        """Return the command that removes an item without a `_State`, or an empty text if it needs the item's current state."""
+        """Return the command that removes an item, or an empty text if the command needs more than the item's kind and name."""
         match item.kind:
             case "key":
                 return self._command("kv", "delete", "--", item.name)
@@ -324,7 +337,7 @@ def _get_accessor(row: Row) -> str:
 
 
 def _locate(row: Row) -> tuple[str, str, int]:
-    """Return the node, the instance and the Raft index of a row of the catalog or of a check."""
+    """Return the node, the instance and the state index of a row of the catalog or of a check."""
     return fold(row["Node"]), fold(row["ServiceID"]), row["Index"]
 
 

@@ -33,11 +33,11 @@ LIST_FLAGS: Final = (
 
 
 class _Blocked(CommandError):
-    """Refusal of a table that the agent's `block_endpoints` closes."""
+    """Error for a table whose endpoint the agent's `block_endpoints` blocks."""
 
 
 class Reader:
-    """Reads all tables from the history of one agent: the one that responds first."""
+    """Client that reads all tables from the history of one agent: that of `-agent`, or else the one that sent the first page."""
 
     def __init__(self, args: Arguments) -> None:
         self.client: Client = create_client(args)
@@ -47,7 +47,7 @@ class Reader:
         self.is_key_recorded = True
         """Whether the key of the last request is under `kv_prefixes`."""
         self.recorded_index = 0
-        """Index up to which each change of that key is in its rows or in a gap."""
+        """Index up to which each change of that key is either recorded or covered by a gap."""
         self._tables: set[str] = set()
         self._period = {name: args.text(name) for name in ("since", "until") if name in args.values}
 
@@ -73,7 +73,7 @@ class Reader:
             print(f"The changes of {table} are missing: the agent blocks /v1/history/{table}.", file=sys.stderr)
 
     def list_gaps(self, period: Params) -> list[Row]:
-        """Return the gaps in the tables that were read, the one that ended last first. Raises `CommandError`."""
+        """Return the gaps in the tables that were read, sorted by their end, newest first. Raises `CommandError`."""
         gaps = (gap for gap in self.read("gaps", period) if not self._tables.isdisjoint(gap["Tables"]))
         return sorted(gaps, key=itemgetter("EndTime"), reverse=True)
 

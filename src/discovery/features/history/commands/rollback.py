@@ -24,9 +24,12 @@ _CATCH_UP_SECONDS: Final = 3.0
 _POLL_SECONDS: Final = 0.1
 _PAGE_ROWS: Final = 20
 _SHOWN_BY_VERSIONS: Final = (Reason.OVERWRITTEN, Reason.SIZE_LIMIT)
-"""Gaps that concern a key only if its next version has `AfterGap`."""
+"""Reasons of gaps that the rollback can ignore: if a key has lost versions in such a gap, its next version has `AfterGap`."""
 _SHOWN_BY_INDEX: Final = (Reason.TOO_MANY_CHANGES, Reason.KEYS_MOVED, Reason.PREFIXES_CHANGED)
-"""Gaps that concern a key only if its index has changed. Any other may hide a restore, which brings an old index back."""
+"""Reasons of gaps that the rollback can ignore if the key still has the index of its newest recorded version.
+
+With any other reason, an equal index proves nothing: the gap may hide a restore, which brings an old index back.
+"""
 
 
 class Target(NamedTuple):

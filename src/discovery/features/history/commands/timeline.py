@@ -64,7 +64,11 @@ def print_timeline(
 
 
 def _list_gaps_of_key(versions: list[Row], gaps: list[Row], start: str) -> list[Row]:
-    """Return the gaps that concern all keys, and one before each version that follows a loss which they do not explain."""
+    """Return the gaps to show in the history of one key, newest first.
+
+    A stored gap with the reason `OVERWRITTEN` does not say which key has lost versions, so these gaps are left out. Instead, each
+    version with `AfterGap` gets such a gap before it, unless another gap already explains the missing versions.
+    """
     common = [gap for gap in gaps if gap["Reason"] != Reason.OVERWRITTEN]
     own = [
         {"StartTime": min(since, row["Time"]), "EndTime": row["Time"], "Reason": Reason.OVERWRITTEN.value, "Tables": [KV]}

@@ -46,7 +46,7 @@ def parse_key(args: Arguments) -> str:
 
 
 def describe_unrecorded(reader: Reader, key: str) -> str:
-    """Return the next step for a key that the agent of `reader` does not record."""
+    """Return a message that says that the agent of `reader` does not record `key`, and what the operator can do."""
     problem = f"This key is not under history.kv_prefixes of {escape_unprintable(reader.agent)}."
     if other := reader.find_recorder(key):
         return f"{problem} Another server records it. To use that history, add -agent={escape_unprintable(other)}."

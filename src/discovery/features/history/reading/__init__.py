@@ -1,1 +1,1 @@
-"""Pages of the history, as far as a token may read them."""
+"""Queries of the history. They return pages that contain only the rows that the client's token may read."""

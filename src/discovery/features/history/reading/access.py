@@ -1,4 +1,7 @@
-"""Rows that a token may read. The rules are those of health queries and of the KV store."""
+"""Decisions about which rows of the history a token may read.
+
+A token may read a row if it could read the same item in a health query, in the KV store, or at the object's own endpoint.
+"""
 
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, INTENTION, KEY, MESH, NODE, OPERATOR, QUERY, SERVICE, Access
@@ -11,14 +14,18 @@ from discovery.state.acl import OBJECT_KINDS
 
 
 def sees_authors(identity: Identity) -> bool:
-    """Return whether a token may read authors. Report mode must not list `acl:read` as missing for each reader of the history."""
+    """Return whether a token may read who made each change, which needs `acl:read`.
+
+    This uses the token's actual rules. Otherwise the ACLs' report mode, which allows and records what it would refuse, would list
+    `acl:read` as missing for every reader of the history.
+    """
     return identity.authorizer.actual.allows(ACL, Access.READ, "")
 
 
 class Visibility:
-    """Decisions for one request. The constructor raises `PermissionDenied` if the request names a forbidden key or prefix.
+    """Access decisions for one request. The constructor raises `PermissionDenied` if the request names a forbidden key or prefix.
 
-    `kv_prefixes` are those of the recorder.
+    `kv_prefixes` are the prefixes that this agent records. `needs_list` says whether listing keys needs the permission `list`.
     """
 
     def __init__(self, identity: Identity, request: HistoryRequest, kv_prefixes: tuple[str, ...], *, needs_list: bool) -> None:
@@ -37,7 +44,7 @@ class Visibility:
     def sees_selection(self) -> bool:
         """Return whether the token may read the node and the service that the request names.
 
-        Otherwise the rows must not even be counted, because the number of pages would confirm a guess.
+        If it may not, the caller must not search at all. Even the number of empty pages would reveal that the name exists.
         """
         names = ((NODE, self._request.node), (SERVICE, self._request.service))
         return all(self._may_read(resource, name) or self._may_read(resource, fold(name)) for resource, name in names if name)
@@ -65,7 +72,7 @@ class Visibility:
         return kind in PUBLIC_KINDS or self._authorizer.allows(*find_read_permission(kind, name))
 
     def _sees_part_of(self, table: str) -> bool:
-        """Return whether the table can have rows for this token. Only then a gap in it concerns the token."""
+        """Return whether the token could read any row of `table`. If not, the gaps of that table are hidden from it too."""
         authorizer = self._authorizer
         if authorizer.actual is not authorizer:
             return True

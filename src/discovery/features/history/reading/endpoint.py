@@ -1,4 +1,7 @@
-"""`History.Read`: any server executes it, with its own history or that of another server. It needs no leader."""
+"""The RPC method `History.Read`, which returns a page of a server's history.
+
+Any server executes it, even without a leader. A server that has no history tries the other servers in turn.
+"""
 
 import asyncio
 from typing import Final
@@ -17,18 +20,21 @@ from discovery.server.context import ServerContext
 from .reader import HistoryReader
 
 _ATTEMPT_SECONDS: Final = 10.0
-"""Time for the reply of another server, which may be suspended."""
+"""Maximum time to wait for another server, whose process may be suspended."""
 
 
 class HistoryEndpoint:
-    """Handler of one server. The agent sets `reader` while it has a history."""
+    """Handler of `History.Read` on one server. `reader` is None unless this server records a history."""
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server
         self.reader: HistoryReader | None = None
 
     async def read(self, request: HistoryRequest) -> HistoryReply:
-        """Return a page of the first history that is found. Raises `DiscoveryError` for an invalid token or request."""
+        """Return a page from the first server that has a history. If none has, the reply's `node` is empty.
+
+        Raises `DiscoveryError` for an invalid token or request.
+        """
         identity = await self._server.identities.resolve(request.token)
         own_name = self._server.agent_options.node_name
         others = {} if request.forwarded else self._find_others()
@@ -71,7 +77,7 @@ class HistoryEndpoint:
 
 
 def _order(names: list[str], request: HistoryRequest) -> list[str]:
-    """Return the servers that may reply, beginning with the one that the client has read so far."""
+    """Return the servers to try, beginning with the one whose history the client has read so far."""
     if request.required_agent:
         return [name for name in names if fold(name) == fold(request.required_agent)]
     return sorted(names, key=lambda name: name != request.preferred_agent)

@@ -1,8 +1,18 @@
-"""Periods in which the instances of a service were registered, and had problems. `find_periods` runs in the store's thread.
+"""Summary of a service's history: the periods in which its instances were registered, and those in which they had problems.
 
-A check that changes every second has far more rows than a client can use. So short periods of one instance with the same state
-are combined if they begin close together. A combined period covers all its parts, so no problem is left out.
-Long periods that begin together have no pause, so they count as one.
+A check that changes every second has far more rows than a client can use. So the requested time is divided into intervals. A
+period is *short* if it is shorter than an interval. The short periods of one instance that have the same state and begin in the
+same interval are combined into one, which covers them all. So no problem is left out.
+
+For example, a request for six hours has intervals of one minute:
+
+1. A check is critical for two seconds at 10:00:05, 10:00:20 and 10:00:50.
+2. The result has one critical period from 10:00:05 to 10:00:52, with the count 3.
+
+Long periods are combined only if they begin at the same moment, such as those of two checks that fail together. The state then
+lasted without interruption, so their count is 1.
+
+`find_periods` blocks, and runs in a thread.
 """
 
 import sqlite3
@@ -29,12 +39,12 @@ from .access import Visibility
 from .selection import format_time
 
 _INTERVALS: Final = 360
-"""Parts of the requested time, within each of which short periods are combined. They become longer if the rows are too many."""
+"""Number of intervals in the requested time. If the result has too many periods, the search repeats with longer intervals."""
 _COARSER: Final = 8
 MAX_SECONDS: Final = 10.0
-"""Time limit of a search. The recorder waits meanwhile, because the store has one connection."""
+"""Maximum duration of a search. The recorder cannot write meanwhile, because the file has only one connection."""
 _STEPS_PER_CHECK: Final = 1_000_000
-"""Instructions of SQLite between two looks at the clock, each of which waits for the interpreter's lock."""
+"""Number of SQLite's instructions between two checks of the deadline. Each check must wait for Python's global lock."""
 _ADVICE: Final = "Select a shorter one, or one instance."
 
 _IS_START: Final = f"""{AWAITS_RESULT} AND ended - time <= {MAX_START_SECONDS * SECOND}
@@ -42,7 +52,7 @@ _IS_START: Final = f"""{AWAITS_RESULT} AND ended - time <= {MAX_START_SECONDS * 
         SELECT node_key, service_id_key, state_index FROM catalog
         WHERE service_key IN names AND ended >= :since - {MAX_START_SECONDS * SECOND} AND +action = 'created'
     )"""
-"""SQL that is true for a check that came with its instance, and has waited for its first result."""
+"""SQL that is true for the row of a check that was created together with its instance, and was waiting for its first result."""
 _IN_PERIOD: Final = "ended >= :since AND time <= :until AND action != 'deleted'"
 # The plus signs make SQLite use the index of service and end.
 # The checks of an instance that has moved to this service have the former name until they are registered again.
@@ -82,7 +92,10 @@ SELECT json_group_array(json_object(
 
 
 def find_periods(connection: sqlite3.Connection, request: HistoryRequest) -> list[HealthPeriod]:
-    """Return the periods that match a request, whether or not they are visible. Raises `InvalidRequest` if they are too many."""
+    """Return the periods that match a request, without checking permissions.
+
+    Raises `InvalidRequest` if there are too many periods, or if the search takes too long.
+    """
     if not request.service:
         raise InvalidRequest("Invalid request: expected the name of a service")
     deadline, is_interrupted = runtime.monotonic() + MAX_SECONDS, False
@@ -126,7 +139,10 @@ def _combine_periods(connection: sqlite3.Connection, request: HistoryRequest) ->
 
 
 async def select_visible(periods: list[HealthPeriod], visibility: Visibility) -> list[HealthPeriod]:
-    """Return the periods that a token may read. Those of a node need a visible instance, or they would reveal a hidden one."""
+    """Return the periods that a token may read.
+
+    The periods of a node are included only if the node has a visible instance. Otherwise they would reveal a hidden instance.
+    """
     readable = [
         period
         async for batch in in_batches(periods)

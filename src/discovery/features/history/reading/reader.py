@@ -1,4 +1,9 @@
-"""Pages of this agent's history, limited in rows, bytes and time."""
+"""Reads of this agent's history, one page at a time.
+
+A token may be allowed to read only a few of millions of rows. So the search for a page ends at a maximum number of rows, of
+bytes, or of seconds, and the reply has a *cursor* from which the next request continues. A page can therefore be empty even
+though more rows follow.
+"""
 
 import asyncio
 import base64
@@ -30,17 +35,19 @@ from .selection import Selection, find_start
 T = TypeVar("T")
 
 MAX_PAGE_BYTES: Final = 2 << 20
-"""Size of the stored rows at which a page ends."""
+"""Total size of the stored rows at which a page ends."""
 MAX_PAGE_SECONDS: Final = 1.0
 """Time after which the search for visible rows ends. The next page continues it."""
 _ERASURE_SECONDS: Final = 3.0
-"""Time for which a read of values waits until the recorder has executed all erasures."""
+"""Maximum time for which a read of keys waits until the recorder has executed all erasures."""
 
 
 class Cursors:
-    """Cursors of one table in the file with the id `secret`. They end with the name of the `agent`, which servers can read.
+    """Encoding of the cursors for one table. A cursor is an encrypted row id, a dot, and the name of the agent.
 
-    They are encrypted, because the ids of rows would tell a client how many rows are hidden from it.
+    The id is encrypted, because ids would tell a client how many rows are hidden from it. The encryption key derives from
+    `secret`, so a new secret makes all cursors invalid. The name is plain text, so that a server can forward the request to that
+    agent.
     """
 
     def __init__(self, secret: str, table: str, agent: str) -> None:
@@ -59,14 +66,14 @@ class Cursors:
 
 
 class _Found(NamedTuple):
-    """Ids of the rows of a page, and the ids that later pages have to examine."""
+    """Result of a search: the ids of a page's rows, and the ids that later pages must still examine."""
 
     ids: list[int]
     remaining: range
 
 
 class HistoryReader:
-    """Reads `store` for clients. `options` are those with which the agent has started."""
+    """Reader that answers clients' queries from `store`. `options` are those with which the agent has started."""
 
     def __init__(self, store: HistoryStore, options: Options) -> None:
         self._store = store
@@ -135,7 +142,12 @@ class HistoryReader:
             ) from None
 
     async def _find_cursor_secret(self, request: HistoryRequest) -> str:
-        """Return the id of the file. For a copy of the keys it changes, so that the versions of a busy key cannot fill that."""
+        """Return the secret for the cursors of a request, which is usually the file's id.
+
+        A client that reads keys oldest first keeps a copy of the rows. It does not notice when the limits remove the versions of
+        a frequently changed key, so its copy would grow without limit. Its secret therefore changes whenever another `max_bytes`
+        of such versions have been removed. The client then gets `Reset`, and starts a new copy.
+        """
         is_copy = request.table == KV and request.is_ascending
         generation = await self._run(read_displaced_bytes) // self._max_bytes if is_copy else 0
         return f"{self._store.id}{generation or ''}"
@@ -154,7 +166,11 @@ class HistoryReader:
         return None if gap is None else int(runtime.time() - gap.start_time / SECOND)
 
     async def _search(self, selection: Selection, visibility: Visibility, ids: range, limit: int) -> _Found:
-        """Find the first visible rows. Continue up to the next one after them, so that hidden rows cause no further page."""
+        """Find the first `limit` visible rows among `ids`.
+
+        The search continues to the next visible row after them. So the reply does not announce a further page if only hidden rows
+        remain.
+        """
         deadline = runtime.monotonic() + MAX_PAGE_SECONDS
         page: list[int] = []
         size = 0
@@ -179,7 +195,7 @@ class HistoryReader:
 
 
 def _list_after(ids: range, position: int | None, *, is_ascending: bool) -> range:
-    """Return those of `ids` that follow `position`, in the order of the pages."""
+    """Return the ids that follow the cursor's `position`, in the order in which the pages list them."""
     if is_ascending:
         return range(max(ids.start, (position or 0) + 1), ids.stop)
     return range(ids.start, ids.stop if position is None else min(ids.stop, position))[::-1]

@@ -1,6 +1,10 @@
-"""SQL for one request. Its methods run in the thread of the store.
+"""SQL that selects the rows for one request. Functions that take a connection block, and run in a thread.
 
-Each statement returns its rows as one JSON text, because the thread has to wait for Python's global lock after every row.
+A page is read in three steps: `find_ids` limits the ids to examine, `scan` returns the names in the matching rows so that the
+caller can check permissions, and `encode` returns the visible rows.
+
+Each statement returns all its rows as one JSON text, because the thread would have to wait for Python's global lock after every
+single row.
 """
 
 import sqlite3
@@ -22,10 +26,14 @@ from discovery.tasks import runtime
 _Columns: TypeAlias = tuple[Any, ...]
 
 _STEP_ROWS: Final = 2000
+"""Maximum number of rows that one call of `scan` returns."""
 _STEP_IDS: Final = 100_000
-"""Rows that one step returns, and that it examines. The recorder waits meanwhile."""
+"""Maximum number of ids that one call of `scan` examines. The recorder cannot write during a call."""
 _MAX_PERIOD_IDS: Final = 20_000
-"""Rows of a period from which the whole table is searched once, instead of finding the period's bounds for each page."""
+"""Number of rows in the requested period at which `find_ids` gives up, and returns the ids of the whole table.
+
+For such a long period, one scan of the table is cheaper than finding the period's first and last id again for each page.
+"""
 _STORED_AND_OPEN_GAPS: Final = """(
     SELECT id, 200 AS bytes, start_time, end_time, reason, tables FROM gaps UNION ALL
     SELECT (SELECT coalesce(max(id), 0) + 1 FROM gaps), 200, :gap_start, :gap_end, :gap_reason, :gap_tables WHERE :gap_end
@@ -52,7 +60,11 @@ def _add_author(row: msgspec.Struct, author: list[str] | None) -> msgspec.Struct
 
 
 class Table(NamedTuple):
-    """`names` are the columns that decide whether a row is visible. `build` converts `columns` to a row of the API."""
+    """Description of how one table of the API is read.
+
+    `source` is the SQL table or subquery. `names` are the columns that decide whether a row is visible. `build` converts the
+    values of `columns` to a row of the API.
+    """
 
     source: str
     names: str
@@ -84,7 +96,10 @@ _TABLES: Final = {
 
 
 class Selection:
-    """Rows that match a request, whether or not they are visible. Its table must exist."""
+    """Rows that match a request, without a check of permissions. The caller must have validated the request's `table`.
+
+    `open_gap` is the recorder's current interruption, if any. It is not stored yet, but is listed with the stored gaps.
+    """
 
     def __init__(self, request: HistoryRequest, open_gap: Gap | None) -> None:
         self._request = request
@@ -109,7 +124,7 @@ class Selection:
         }
 
     def find_ids(self, connection: sqlite3.Connection) -> range:
-        """Return the ids among which the matching rows are."""
+        """Return a range of ids that includes all matching rows."""
         request, source = self._request, self._table.source
         since = None if request.with_start else request.since
         if request.table != GAPS and (since, request.until) != (None, None):
@@ -126,9 +141,9 @@ class Selection:
         return range(0) if low is None or high is None else range(low, high + 1)
 
     def scan(self, connection: sqlite3.Connection, ids: range) -> tuple[list[_Columns], range]:
-        """Return id, size and names of the first matching rows among `ids`, in their order, and the ids that remain.
+        """Return the id, size and names of the first matching rows among `ids`, and the ids that are not examined yet.
 
-        `ids` must not be empty, and may run backwards.
+        `ids` must not be empty. It may be descending, and the rows are returned in its order.
         """
         source, order = self._table.source, "ASC" if ids.step > 0 else "DESC"
         within = f"FROM {source} WHERE id BETWEEN min(:first, :last) AND max(:first, :last)"
@@ -162,7 +177,7 @@ class Selection:
 
 
 def find_start(connection: sqlite3.Connection, table: str) -> str:
-    """Return the time from which no row of a table has been removed, or at which the recording began."""
+    """Return the time since which a table is complete: the start of the recording, or the end of the removed rows."""
     times = " UNION ALL ".join(f"SELECT min(time) AS time FROM {name}" for name in TABLES if name != OBJECTS or name == table)
     removed = "SELECT complete_since FROM totals WHERE name = :table"
     start = f"SELECT max(coalesce(min(time), :now), coalesce(({removed}), 0)) AS start FROM ({times})"

@@ -1,1 +1,5 @@
-"""Recording of the history: a server reads changes in `source.py`, `followers.py` asks for them, and `writer.py` stores them."""
+"""Recording of the history.
+
+`source.py` reads changes from a server's store, `followers.py` requests them in loops, and `writer.py` stores them in the file.
+`recorder.py` starts these parts, and starts them again after a failure.
+"""

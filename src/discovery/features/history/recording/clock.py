@@ -1,8 +1,15 @@
-"""Times and order of the rows of the history.
+"""Times and order of the history's rows.
 
-The order is that of `time + clock_offset`, which clients get as `Sequence`. Indexes do not give the order, because a restore
-brings old ones back. A counter would tell a client how many rows are hidden from it, and would put the keys after all checks when
-the recorder catches up, because it reads them separately.
+Clients merge the rows of several tables, so they need one order for all rows. That order is the *sequence*, `time +
+clock_offset`. The offset is 0 until the recorder's clock is set back by a minute or more. For example:
+
+1. A row is stored at 12:00, with the offset 0.
+2. The clock is set back by an hour.
+3. The next row has the time 11:00 and an offset of about an hour. So it shows the corrected time, and still follows the first
+   row.
+
+State indexes cannot give the order, because a restore brings old indexes back. A counter would tell a client how many rows are
+hidden from it. It would also put all keys after all checks when the recorder catches up, because it reads them separately.
 """
 
 import sqlite3
@@ -14,13 +21,16 @@ from msgspec.structs import replace
 from discovery.features.history import records as r
 
 _LIVE_DELAY: Final = 1_200_000
-"""Time after the start of a change's second within which the recorder's own clock is more exact."""
+"""Maximum age in microseconds at which a change gets the recorder's current time. The server's time has only whole seconds."""
 _CLOCK_JUMP: Final = 60 * r.SECOND
-"""Step back of the clock from which times go back too. After a smaller one, they wait for the clock."""
+"""Minimum step back of the clock after which the times of rows go back too.
+
+After a smaller step, each row is a microsecond later than the previous one, until the clock has caught up.
+"""
 
 
 class RowClock:
-    """Clock that continues after the newest rows of a file. Its methods block, and raise `sqlite3.Error`."""
+    """Clock that gives new rows their times, so that they follow the rows in the file. It blocks, and raises `sqlite3.Error`."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -32,12 +42,17 @@ class RowClock:
             r.KV: last[r.KV][0],
             r.OBJECTS: last[r.OBJECTS][0],
         }
-        """Last sequence of each kind that the recorder reads separately."""
+        """Latest sequence for the catalog with its checks, for keys, and for objects.
+
+        The recorder reads these three separately.
+        """
 
     def stamp(self, rows: Sequence[r.Row], now: int, *, is_one_change: bool = False) -> list[r.Row]:
-        """Return new rows of keys, of objects, or of checks and catalog with their times. They must be in order.
+        """Return `rows` with their final `time` and `clock_offset`.
 
-        Checks and registrations with the same index get the same time, so that no state between them appears to have existed.
+        The rows must be oldest first, and be either all keys, all objects, or all checks and registrations. Checks and
+        registrations with the same state index get the same time, so that no state between them appears to have existed. With
+        `is_one_change`, all of them get the same time.
         """
         if not rows:
             return []

@@ -1,6 +1,8 @@
 """Removal of the values of keys from the history's file. All functions block, and raise `sqlite3.Error`.
 
-It has two steps: `remove_keys` removes the rows, and `overwrite_removed` their bytes. A mark in the file connects them.
+Deleting a row does not remove all its bytes from the file, so an erasure has two steps. `remove_keys` deletes the rows, and
+stores a mark in the same transaction. `overwrite_removed` then overwrites the bytes, and deletes the mark. If the agent stops in
+between, it finds the mark at its next start, and finishes the erasure.
 """
 
 import sqlite3
@@ -15,25 +17,28 @@ from .limits import check_free_space
 
 _MARK: Final = "has removed values"
 _SPACE_FACTOR: Final = 2
-"""Multiple of the size of the remaining rows by which the file and its log may grow for a moment."""
+"""Free disk space that `overwrite_removed` needs temporarily, as a multiple of the size of the remaining rows of keys."""
 _MOVED_ROWS: Final = 64
 _MAX_PAGES: Final = 2**30
 
 
 def remove_keys(connection: sqlite3.Connection, is_removed: Callable[[str], bool]) -> None:
-    """Remove all rows of some keys, within a transaction of the caller."""
+    """Delete all rows of the keys for which `is_removed` is true. The caller must have begun a transaction."""
     keys = [row for row in connection.execute("SELECT DISTINCT key FROM kv").fetchall() if is_removed(row[0])]
     with _preserving_start(connection):
         connection.executemany("DELETE FROM kv WHERE key = ?", keys)
-    # The mark is needed without such rows too, because expired ones may have left their bytes.
+    # The mark is needed even if no row was deleted, because rows that expired earlier may have left their bytes.
     connection.execute("INSERT OR REPLACE INTO meta VALUES (?, 1)", [_MARK])
 
 
 def overwrite_removed(store: HistoryStore, connection: sqlite3.Connection) -> None:
-    """Finish `remove_keys`, if it was called. Raises `OSError` if the disk lacks the space. Apply the limits afterwards.
+    """Overwrite the bytes of the rows that `remove_keys` has deleted, if any. Call `Limits.shrink_file` afterwards.
 
-    Even with `secure_delete`, a page may retain the bytes of a row that SQLite has moved to another page. So all pages of the
-    table are freed, which fills them with zeros. `VACUUM` would do that too, but with a copy of the whole file in memory.
+    Raises `OSError` if the disk lacks the space.
+
+    Even with `secure_delete`, a page may retain the bytes of a row that SQLite has moved to another page. So this function moves
+    all rows out of the table and back. That frees all its pages, and SQLite fills freed pages with zeros. `VACUUM` would do that
+    too, but with a copy of the whole file in memory.
     """
     if not connection.execute("SELECT 1 FROM meta WHERE name = ?", [_MARK]).fetchone():
         return
@@ -69,7 +74,7 @@ def _move_rows(connection: sqlite3.Connection, source: str, target: str) -> None
 
 @contextmanager
 def _preserving_start(connection: sqlite3.Connection) -> Iterator[None]:
-    """Keep the trigger from recording that the history of all keys now begins later."""
+    """Restore the time since which `kv` is complete, which the trigger for deletions advances. Other keys have lost nothing."""
     (start,) = connection.execute("SELECT complete_since FROM totals WHERE name = ?", [KV]).fetchone()
     yield
     connection.execute("UPDATE totals SET complete_since = ? WHERE name = ?", [start, KV])

@@ -209,7 +209,7 @@ class Followers:
     async def _read_keys(
         self, position: Position | None, start_time: int, interruption: r.Reason, part: str = ""
     ) -> AsyncIterator[tuple[r.KeyChanges, Position | None]]:
-        """Record the keys of the main group or of `part`, and yield each reply and the position that is reached."""
+        """Record the keys of the main group or of `part`, and yield each reply with the position that is stored after it."""
         is_resuming, prefixes = True, [part] if part else self._prefixes
         is_before_erasures = bool(self._writer.executed.erasures)
         while prefixes:
@@ -228,7 +228,8 @@ class Followers:
             reached = progress.position
             if position is None and start_time != FOREVER:
                 await self._submit(partial(self._writer.begin_keys, progress.now), 0)
-            # The writer takes its rows for the state at its position. After a loss, that holds only once all keys are compared.
+            # The writer assumes that its rows show the state at its position. After a loss, that is true only once all keys are
+            # compared, so the position does not advance before.
             position = position and replace(position, loss=reason) if reply.loss else reached
             if position:
                 await self._add_keys(reply.rows, replace(progress, position=position), part)
@@ -257,7 +258,7 @@ class Followers:
     async def _list_keys(
         self, prefixes: list[str], index: int, *, is_part: bool
     ) -> AsyncIterator[tuple[r.KeyValuesRequest, r.KeyValues]]:
-        """Yield the pages of the keys at `index` with their requests."""
+        """Yield each request and its page, for all keys under `prefixes` as they were at the state index `index`."""
         for prefix in prefixes:
             request = r.KeyValuesRequest(prefix=prefix, state_index=index, is_part=is_part)
             while True:

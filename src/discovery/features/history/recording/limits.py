@@ -14,16 +14,16 @@ from discovery.server.replication.disk_space import SpaceReserve
 from discovery.storage.disk import measure_space
 
 _RESERVE_FACTOR: Final = 4
-"""Multiple of Raft's reserve that the history leaves free, so that it stops long before a server refuses writes."""
+"""Disk space that the history leaves free, as a multiple of Raft's reserve. So it stops long before a server refuses writes."""
 _SPARE_BYTES: Final = 1 << 20
-"""Space for gaps, and for pages of indexes that are split."""
+"""Part of `max_bytes` that stays free for the rows of gaps, and for the growth of indexes."""
 _MAX_REMOVED_ROWS: Final = 2000
 _BUSY_SHARE: Final = 0.01
-"""Part of all rows or bytes of keys above which a key loses its versions before the others do."""
+"""Share of all rows or bytes in `kv` above which a key is *busy*. When the file is full, busy keys lose their versions first."""
 
 
 def check_free_space(directory: Path, new_bytes: int = 0) -> None:
-    """Raise `OSError` if the history must not use more of the disk, or not `new_bytes` more."""
+    """Raise `OSError` if the disk would have too little free space after the history has written `new_bytes`."""
     free, total = measure_space(directory)
     required = SpaceReserve().compute_bytes(total) * _RESERVE_FACTOR + new_bytes
     if free < required:
@@ -31,12 +31,15 @@ def check_free_space(directory: Path, new_bytes: int = 0) -> None:
 
 
 def read_displaced_bytes(connection: sqlite3.Connection) -> int:
-    """Return the size of all versions that busy keys have lost. The start of the history does not show their removal."""
+    """Return the total size of the versions that busy keys have lost.
+
+    Their removal does not change the time at which the history starts, so a client cannot detect it from that time.
+    """
     return int(connection.execute("SELECT value FROM meta WHERE name = 'displaced bytes'").fetchone()[0])
 
 
 class Limits:
-    """Removal of rows. Those whose state has ended first are removed first, so the current states remain longest."""
+    """Removal of rows that exceed the limits. Rows are removed in the order of `ended`, so current states remain longest."""
 
     def __init__(self, connection: sqlite3.Connection, options: History) -> None:
         self._connection = connection
@@ -48,7 +51,7 @@ class Limits:
         return self._read_pragma("page_count") * self._page_bytes
 
     def expire(self, now: int) -> None:
-        """Remove what has ended before the retention. Each statement is a transaction of moderate size."""
+        """Remove the rows and gaps that ended longer ago than the retention. Each statement is a transaction of moderate size."""
         cutoff = now - int(self._options.retention * SECOND)
         for table in TABLES:
             while self._remove(table, _MAX_REMOVED_ROWS, ended_before=cutoff) == _MAX_REMOVED_ROWS:
@@ -56,16 +59,17 @@ class Limits:
         self._connection.execute("DELETE FROM gaps WHERE end_time < ?", [cutoff])
 
     def shrink_file(self) -> None:
-        """Return unused pages to the file system if there are many, and forbid SQLite to exceed the limit."""
+        """Return unused pages to the file system if there are many, and forbid SQLite to grow the file beyond `max_bytes`."""
         file_bytes, max_bytes = self.file_bytes, self._options.max_bytes
         if file_bytes > max_bytes or self._measure_used_bytes() < file_bytes / 2:
             self._connection.executescript("PRAGMA incremental_vacuum; PRAGMA wal_checkpoint(TRUNCATE);")
         self._connection.execute(f"PRAGMA max_page_count = {max_bytes // self._page_bytes}")
 
     def remove_excess(self, new_bytes: int) -> Gap | None:
-        """Remove some rows if there are too many, or if `new_bytes` more would not fit. Return the time that they covered.
+        """Remove some rows if there are too many, or if `new_bytes` more would not fit. Call it again until it returns None.
 
-        The largest table loses them, so that many changes of one kind cannot displace all others. The same holds for keys.
+        Return the gap that the removal leaves. The rows come from the largest table, so that many changes of one kind cannot
+        displace all others. For the same reason, the busiest key loses its versions before other keys do.
         """
         totals = self._connection.execute("SELECT name, rows, bytes, complete_since FROM totals").fetchall()
         excess_rows = sum(total[1] for total in totals) - self._options.max_rows
@@ -86,7 +90,10 @@ class Limits:
         return Gap(start_time=start, end_time=end, reason=Reason.SIZE_LIMIT, tables=(table,))
 
     def _remove_sessions(self, count: int) -> Gap | None:
-        """Remove the oldest rows of sessions, which must not displace the rare changes of other objects. Return their time."""
+        """Remove the oldest rows of sessions, and return their gap, or None if there are no such rows.
+
+        Sessions change often, and must not displace the rare changes of other objects.
+        """
         execute = self._connection.execute
         oldest = "SELECT id, time FROM objects WHERE kind = ? ORDER BY id LIMIT ?"
         last_id, start, end = execute(f"SELECT max(id), min(time), max(time) FROM ({oldest})", [SESSION_KIND, count]).fetchone()
@@ -102,7 +109,10 @@ class Limits:
         )
 
     def _reduce_busiest_key(self, excess_rows: int, excess_bytes: int, all_rows: int, all_bytes: int) -> Gap | None:
-        """Remove the oldest versions of the key that has the most, unless its share is small. Return the time of them."""
+        """Remove the oldest versions of the key with the most rows or bytes, and return their gap.
+
+        Return None if no key is busy.
+        """
         execute = self._connection.execute
         column, total = ("bytes", all_bytes) if excess_bytes > 0 else ("rows", all_rows)
         busy = f"SELECT key, rows, bytes FROM key_totals WHERE rows > {PROTECTED_VERSIONS} AND {column} > ?"

@@ -1,4 +1,9 @@
-"""Task that records the history. After any failure it reports the cause, and starts again from the position in the file."""
+"""Task that records the history.
+
+One *run* opens the file, executes pending erasures, and starts the loops of `followers.py`. The loops queue jobs for the
+`Writer`, which executes them in a thread. A run ends with a failure or a new erasure. The next run continues from the positions
+that are stored in the file, so it needs nothing from the memory of the previous run.
+"""
 
 import asyncio
 import errno
@@ -47,18 +52,18 @@ _ADVICE: Final = {
     ),
     Reason.NO_SERVERS: "history waits for a server that sends changes",
 }
-"""Log message by the reason of an interruption."""
+"""Log message for each reason why the recording can stop."""
 
 Report = Callable[[ErasuresRequest], Awaitable[Erasures]]
-"""Function that adds the name of the agent to a report, and sends it to the leader."""
+"""Function that tells the leader which prefixes this agent records, and returns the erasures for them."""
 
 
 class _NewErasure(Exception):
-    """Ends a run of the recorder."""
+    """Signal that ends the current run, so that the next run executes a new erasure."""
 
 
 class Recorder:
-    """Recorder of one agent."""
+    """Task that writes the changes from `source` to `store`, and retries after each failure."""
 
     def __init__(self, store: HistoryStore, source: Source, options: History, metrics: Metrics, report: Report) -> None:
         self._store = store
@@ -122,7 +127,7 @@ class Recorder:
             await self._store.close()
 
     async def _execute_erasures(self, writer: Writer, followers: Followers) -> None:
-        """Tell the leader that this agent records keys, execute the erasures that it has missed, and report that."""
+        """Report this agent's prefixes to the leader, execute the erasures that it has missed, and report the new digest."""
         while self._list_prefixes() and (wanted := await self._find_erasures(writer.executed.digest, wait_ns=1)):
             if wanted.digest == writer.executed.digest:
                 break
@@ -131,11 +136,14 @@ class Recorder:
             _log.info("history has executed all erasures", extra=fields(count=len(wanted.erasures)))
         self._store.may_show_keys.set()
         if writer.executed.erasures:
-            # A server that lags behind the leader would take the changes before an erasure for later ones.
+            # If this server lagged behind the leader, it would mistake changes from before an erasure for later ones.
             await followers.wait_until_current()
 
     async def _watch_erasures(self, digest: str) -> None:
-        """Raise `_NewErasure` when the erasures differ from `digest`. The other tasks report a loss of the servers."""
+        """Raise `_NewErasure` when the digest of the leader's erasures differs from `digest`.
+
+        If no server is reachable, retry silently, because the other tasks report that.
+        """
         prefixes = self._list_prefixes()
         while True:
             try:
@@ -147,7 +155,7 @@ class Recorder:
             if wanted is None:
                 await asyncio.sleep(_RETRY_SECONDS[0])
             elif not prefixes:
-                # The report has withdrawn that of an earlier run, and no erasure can concern this one.
+                # This run records no keys, so no erasure concerns it. Its report only had to withdraw that of an earlier run.
                 return
             elif wanted.digest != digest:
                 self._store.may_show_keys.clear()
@@ -158,7 +166,10 @@ class Recorder:
         return (*self._options.kv_prefixes, *self._paused_prefixes)
 
     async def _find_erasures(self, digest: str, wait_ns: int) -> Erasures | None:
-        """Return None while a server of Consul prevents erasures."""
+        """Send this agent's report, and return the reply. The leader waits up to `wait_ns` if its erasures still have `digest`.
+
+        Return None if the cluster does not support erasures, for example because a server runs Consul.
+        """
         request = ErasuresRequest(prefixes=self._list_prefixes(), digest=digest, max_query_time=wait_ns)
         try:
             try:
@@ -210,7 +221,7 @@ class Recorder:
                 self._jobs.task_done()
 
     def _run_jobs(self, writer: Writer, jobs: list[Callable[[], None]], _connection: sqlite3.Connection) -> int:
-        """Return the size of the file afterwards. Runs in a thread."""
+        """Execute the jobs, apply the limits if that is due, and return the file's size in bytes. Runs in a thread."""
         self._check_disk()
         for job in jobs:
             job()
@@ -256,7 +267,7 @@ class Recorder:
 
 
 def _find_first(error: BaseException) -> BaseException:
-    """Return the first error of nested groups of tasks."""
+    """Return the first error in nested exception groups."""
     return _find_first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 

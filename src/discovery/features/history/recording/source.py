@@ -1,4 +1,11 @@
-"""Reads of a server that give a recorder the changes after an index, or the whole state if the change feed no longer has them."""
+"""The server's side of the recording: reads that return the changes after a state index.
+
+A *recorder* is an agent that records a history. On a server, it calls `ServerSource` directly. On a client agent, it calls the
+RPC methods that this module installs, and needs a token that may read everything that it records.
+
+The changes come from the store's change feed, which holds only the latest ones. If the feed no longer has the requested changes,
+the reply is a *loss*, and the recorder reads the whole state instead. `followers.py` has an example.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -30,9 +37,10 @@ MAX_OUTPUT_CHARACTERS: Final = 4096
 _PAGE_ROWS: Final = 1000
 _PAGE_BYTES: Final = 2 << 20
 _KEY_POLL_SECONDS: Final = 0.5
-"""Time after which a recorder gets the index of changes that it does not record as versions.
+"""Interval at which a waiting query checks whether any key has changed, even outside its prefixes.
 
-The next leader holds few of them.
+It then returns the new index without rows. The recorder's index must stay recent, because a new leader holds few earlier changes,
+and would reply to an old index with a loss.
 """
 _CATALOG_TOPICS: Final = (catalog.NODES, catalog.SERVICES, catalog.CHECKS)
 
@@ -52,7 +60,10 @@ def install_key_reads(group: GroupContext) -> None:
 
 
 def _require(group: GroupContext, check: Callable[[Call], None]) -> Rule:
-    """Return the rule for client agents. It refuses a token that cannot read everything, so that no row is missing silently."""
+    """Return the access rule for recorders on client agents.
+
+    The rule refuses a token that fails `check`. It does not filter rows, because the history would be incomplete without a gap.
+    """
     rule = Rule(filter=_hide_authors, keeps_index=True)
     return rule if group.access.report_only else replace(rule, check=check)
 
@@ -69,7 +80,7 @@ async def _hide_authors(call: Call, reply: Any) -> Any:
 
 
 async def _hide_objects(call: Call, reply: r.ObjectChanges) -> r.ObjectChanges:
-    """Report a gap to a token that cannot read all objects. A refusal would stop the rest of the history too."""
+    """Replace the reply by a loss if the token cannot read all objects. An error would stop the rest of the history too."""
     rules = call.identity.authorizer.actual
     sees_all = all(rules.allows_all(each, READ) for each in (SERVICE, INTENTION))
     if sees_all and sees_authors(call.identity) and all(rules.allows(each, READ, "") for each in (OPERATOR, MESH)):
@@ -78,7 +89,11 @@ async def _hide_objects(call: Call, reply: r.ObjectChanges) -> r.ObjectChanges:
 
 
 def require_recorder(call: Call) -> None:
-    """Refuse the token of an application. Servers hold replaced values even without a history, which Consul never shows."""
+    """Require `operator:read`, which the token of an application usually lacks.
+
+    Servers hold earlier values of keys even if no agent records a history. Consul never shows these, so the permission to read a
+    key must not be enough to get them.
+    """
     call.require(OPERATOR, READ)
 
 
@@ -102,7 +117,10 @@ def _check_prefixes(call: Call) -> None:
 
 
 async def wait_for_change(group: GroupContext, topics: Sequence[Topic], seconds: float) -> None:
-    """Wait for a change, and until the store may be read. Unlike a blocking query, this also works for the index 0."""
+    """Wait up to `seconds` for a change of `topics`, and then until no entry is half applied.
+
+    Unlike a blocking query, this also waits if the caller's index is 0.
+    """
     has_changed = asyncio.Event()
     watch = group.store.watches.watch(topics)
     watch.on_fire(has_changed.set)
@@ -116,7 +134,7 @@ async def wait_for_change(group: GroupContext, topics: Sequence[Topic], seconds:
 
 
 class ChangeSource:
-    """Changes in the store of one server, without a check of permissions."""
+    """Reads of the changes in one server's store. They do not check permissions."""
 
     def __init__(self, server: GroupContext) -> None:
         self._server = server
@@ -155,7 +173,7 @@ class ChangeSource:
         return r.ObjectChanges(index=index, rows=rows)
 
     async def _read_state(self) -> r.CatalogRows:
-        """Return all items as they are at the call. Rows never change, so copies of the tables suffice."""
+        """Return rows for the whole catalog as it is at the call. Its records are immutable, so shallow copies are enough."""
         tables = self._store.catalog
         return await run_in_steps(
             _describe_state(dict(tables.nodes.rows), dict(tables.services.rows), list(tables.checks.rows.values()))
@@ -178,7 +196,11 @@ class ChangeSource:
             has_waited = True
 
     def _read_versions(self, request: r.KeyChangesRequest) -> r.KeyChanges:
-        """Return the next page of versions. It ends before a move of keys, so that the loss by the move is short."""
+        """Return the next page of versions, or a loss.
+
+        A move of keys between Raft groups causes a loss. The page ends before the next move, so that the recorder gets all
+        versions up to it, and the gap is short.
+        """
         store, feed, after, prefixes = self._store, self._store.feed, request.min_query_index, tuple(request.prefixes)
         if request.start_time:
             # Earlier values may have been erased from the histories, or be in this one already.
@@ -200,7 +222,7 @@ class ChangeSource:
         return r.KeyChanges(index=end - 1, rows=rows, has_more=end <= store.index, last_move=max(transfers, default=0))
 
     def _read_page(self, versions: Iterable[KeyChange], end: int) -> tuple[list[r.KeyRow], int]:
-        """Return rows for the versions before the index `end`, and the index before which the page has ended."""
+        """Return one page of rows for the versions before the index `end`, and the index at which the next page begins."""
         rows, size = list[r.KeyRow](), 0
         for index, changes in groupby(versions, lambda change: change.index):
             if index >= end or len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
@@ -219,7 +241,8 @@ class ChangeSource:
         loss = self._find_loss(index, is_complete=versions.is_complete_after(index, prefixes))
         if loss := r.Reason.KEYS_MOVED.value if versions.list_transfers_after(index, prefixes) else loss:
             index = self._store.index
-        # With a later value, the versions before it could not be recorded in their order.
+        # Reconstruct the values at `index`. If the recorder stored a later value, it could not add the versions before that value
+        # in their order.
         former = {change.key: change.old for change in [*versions.iterate_after(index, prefixes)][::-1] if change.key >= start}
         next_key = end if end.startswith(request.prefix) else ""
         for key, _ in groupby(merge(self._iterate_keys(start), sorted(former))):
@@ -239,6 +262,7 @@ class ChangeSource:
             start = key + "\0"
 
     def _find_loss(self, after: int, *, is_complete: bool) -> str:
+        """Return the `Reason` why the changes after the index `after` are not available, or an empty text if they are."""
         if not self._store.feed.started_at <= after <= self._store.index:
             return r.Reason.SNAPSHOT.value
         return "" if is_complete else r.Reason.TOO_MANY_CHANGES.value
@@ -248,7 +272,7 @@ class ChangeSource:
 
 
 class ServerSource(ChangeSource):
-    """Source of a server's own recorder. It reads the keys of other Raft groups at their leaders."""
+    """Source for a recorder that runs on this server. It requests the keys of other Raft groups from their leaders."""
 
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
         if request.is_part:
@@ -284,7 +308,10 @@ def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogR
 
 
 def _split_move(transition: Transition) -> Sequence[Transition]:
-    """Return a move to another service as a deletion and a creation, because a token may read only one of the services."""
+    """Split the transition of an instance or a check that now belongs to another service into a deletion and a creation.
+
+    A token may be allowed to read only one of the two services. Any other transition is returned unchanged.
+    """
     rows = (transition.old, transition.new)
     names = {row.service for row in rows if isinstance(row, NodeService)}
     names |= {row.service_name for row in rows if isinstance(row, HealthCheck)}
@@ -339,13 +366,19 @@ def _describe_registration(node: str, row: Node | NodeService, action: str, inde
 
 
 def _select_continued(versions: Iterable[KeyChange], index: int) -> Iterator[KeyChange]:
-    """Leave out the keys that have had a version after `index` before these, for example in another Raft group."""
+    """Yield the changes of those keys whose first change in `versions` directly follows the key's state at `index`.
+
+    Any other key had a version in between that `versions` lacks, for example in another Raft group.
+    """
     is_continued: dict[str, bool] = {}
     return (each for each in versions if is_continued.setdefault(each.key, each.old is None or each.old.modify_index <= index))
 
 
 def _describe_versions(changes: Iterable[KeyChange], changed_at: int) -> Iterator[r.KeyRow]:
-    """Yield a row for each key of one command. No reader sees the values within a transaction."""
+    """Yield one row for each key that a command has changed.
+
+    If a transaction writes a key several times, only the last value counts, because no client could read the others.
+    """
     by_key: dict[str, KeyChange] = {}
     for change in changes:
         by_key[change.key] = replace(by_key[change.key], new=change.new) if change.key in by_key else change

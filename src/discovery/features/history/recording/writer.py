@@ -1,7 +1,14 @@
-"""Changes of the history's file. All methods block, and raise `sqlite3.Error`.
+"""Writes to the history's file. All methods block, and raise `sqlite3.Error`.
 
-Changes are stored in one transaction with the position after them, so each is stored once. A state is compared with the current
-rows, and only differences are added. That can be repeated, so it may take several transactions.
+The writer receives two kinds of input:
+
+- *Changes* are stored in one transaction with the *position*, the state index up to which the recorder has read. So after a
+  crash, the recorder neither repeats nor skips a change.
+- A *state* is a list of all items, which the recorder fetches after a start or a gap. The writer compares it with the current
+  rows, and adds a row for each difference. A comparison can safely be repeated, so it may take several transactions.
+
+A *part* is a prefix of keys that ranges (additional Raft groups) serve. Each part has its own position. A prefix is *paused* if
+the file has rows for it, but `history.kv_prefixes` no longer includes it.
 """
 
 import heapq
@@ -32,19 +39,23 @@ KEY_TABLES: Final = (r.KV,)
 OBJECT_TABLES: Final = (r.OBJECTS,)
 _PART_POSITIONS: Final = "positions of parts"
 _PAUSED: Final = "paused prefixes"
-"""For each prefix that has rows but is no longer configured, the time until which it was recorded."""
+"""Name of the entry in `meta` that has, for each paused prefix, the time until which it was recorded."""
 _ERASURES: Final = "erasures"
 _PASSED_ERASURES: Final = "passed erasures"
-"""For the main group and each part, the number of erasures whose values lie before its position."""
+"""Name of the entry in `meta` that has, for the main group and each part, the number of erasures that its position has passed.
+
+Until a position has passed an erasure, the changes that arrive may still have the erased values, and are dropped.
+"""
 _CHUNK_ROWS: Final = 500
 _CHUNK_BYTES: Final = 1 << 20
 _MAX_GAPS: Final = 5_000
 
 
 class Position(msgspec.Struct, frozen=True):
-    """State index up to which changes have been read, and a time before all later changes.
+    """Progress of the recording: the state index up to which changes have been read, and a time before all later changes.
 
-    `loss` is the reason why the rows of keys may be from a later state. The changes after the index must then not be read.
+    `loss` is set while the keys are compared after a loss, and has its reason. The stored rows may then be newer than `index`, so
+    the recorder must compare again after a restart, instead of reading the changes after `index`.
     """
 
     index: int
@@ -53,7 +64,7 @@ class Position(msgspec.Struct, frozen=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """Position after a reply that arrived at `now`, and the gap before it."""
+    """Position after a reply that arrived at the time `now`. `gap` is set if changes before that position were lost."""
 
     position: Position
     now: int
@@ -68,7 +79,7 @@ class Writer:
         self._options = options
         self.limits = Limits(connection, options)
         self.new_gaps: list[r.Gap] = []
-        """Gaps that were added, apart from those of the limits. The caller empties it."""
+        """Gaps that the caller has not logged yet. It empties the list. Gaps that the size limits cause are not included."""
         self.paused_prefixes: tuple[str, ...] = ()
         """Prefixes that were not configured at the start, but had rows. Readers hide these rows, and erasures remove them."""
         self._has_reported_limit = False
@@ -82,7 +93,7 @@ class Writer:
         return position
 
     def read_part_positions(self) -> dict[str, Position]:
-        """Return how far the keys of other Raft groups than the main one have been recorded, by their prefix."""
+        """Return the position of each part by its prefix."""
         return _read_meta(self._connection, _PART_POSITIONS, dict[str, Position]) or {}
 
     def has_no_keys(self) -> bool:
@@ -137,7 +148,10 @@ class Writer:
     # --- Erasures ---
 
     def erase(self, wanted: Erasures) -> None:
-        """Remove the rows of the erasures that are new. Call it only while no keys are being read, and read them anew."""
+        """Delete the rows for each erasure in `wanted` that has not been executed yet.
+
+        Call it only while no loop reads keys, and start the loops afterwards. Their pending replies could have erased values.
+        """
         known = set(self.executed.erasures)
         new = [erasure for erasure in wanted.erasures if erasure not in known]
         self.executed = Erasures(digest=wanted.digest, erasures=[*self.executed.erasures, *new])
@@ -147,11 +161,14 @@ class Writer:
             self._write_meta(_ERASURES, self.executed)
 
     def pass_erasures(self, part: str) -> None:
-        """Note that the position of `part` has caught up with the latest change, so later changes follow all erasures."""
+        """Record that `part` has caught up with the latest change, so that all further changes are newer than all erasures."""
         self._write_meta(_PASSED_ERASURES, {**self._read_passed_erasures(), part: len(self.executed.erasures)})
 
     def _drop_erased(self, rows: Sequence[r.KeyRow], part: str) -> Sequence[r.KeyRow]:
-        """Drop the rows that may precede an erasure. Their index cannot tell that, because each Raft group has its own."""
+        """Return `rows` without the keys of the erasures that the position of `part` has not passed yet.
+
+        A row's index cannot show whether it precedes an erasure, because each Raft group has its own indexes.
+        """
         ahead = self.executed.erasures and self.executed.erasures[self._read_passed_erasures().get(part, 0) :]
         return [row for row in rows if not _is_covered(ahead, row.key)] if ahead else rows
 
@@ -161,7 +178,10 @@ class Writer:
     # --- Catalog ---
 
     def add_catalog(self, reply: r.CatalogChanges, progress: Progress, previous: Position | None) -> None:
-        """Add the transitions after `previous`, and the differences to the state of the reply."""
+        """Store the reply's transitions and the new position. If the reply has the whole state, also store its differences.
+
+        `previous` is the position from which the reply was requested.
+        """
         now = progress.now
         with self._transaction():
             changes: list[r.Row] = list(heapq.merge(reply.changes.catalog, reply.changes.checks, key=lambda row: row.state_index))
@@ -190,13 +210,16 @@ class Writer:
     # --- Keys ---
 
     def begin_keys(self, now: int) -> None:
-        """Note the first reply with keys. A new history has the earlier changes of the catalog, but may lack those of keys."""
+        """Record that the table of keys is complete only from `now` on.
+
+        A new history gets earlier changes of the catalog from the server, but the server may lack those of keys.
+        """
         self._connection.execute("UPDATE totals SET complete_since = max(complete_since, ?) WHERE name = ?", [now, r.KV])
 
     def add_keys(self, rows: Sequence[r.KeyRow], progress: Progress, part: str = "") -> None:
-        """Add the rows that are new versions, and a gap if the version before one of them is missing.
+        """Store the rows that are new versions, and the new position. Add a gap if the version before one of them is missing.
 
-        `part` is the prefix to which `progress` applies, if it is not that of the main group.
+        `part` is the prefix whose position advances, or empty for the main Raft group.
         """
         rows = self._drop_erased(rows, part)
         newest = {row.key: row for chunk in _divide(rows) for row in tables.select_newest_keys(self._connection, chunk)}
@@ -232,7 +255,7 @@ class Writer:
                 self._store_gap(_describe_key_gap(position, now, r.Reason.KEYS_MOVED))
 
     def compare_keys(self, request: r.KeyValuesRequest, page: r.KeyValues, now: int) -> None:
-        """Add the differences to a page of keys."""
+        """Compare a page of keys with the current rows for the same range of keys, and store a row for each difference."""
         start, prefix = max(request.start, request.prefix), request.prefix
         # No text in UTF-8 has the byte 0xff.
         end = page.next_key.encode() or prefix.encode() + b"\xff"
@@ -243,7 +266,10 @@ class Writer:
     # --- All tables ---
 
     def _compare(self, table: str, state: Iterable[r.Row], index: int, *condition: Any) -> list[r.Row]:
-        """Return the rows that turn the current ones, as far as they meet the SQL condition, into `state`."""
+        """Return the rows that must be added so that the current rows of `table` equal `state`.
+
+        `condition` is SQL with its parameters, and limits which current rows are compared. Deletions get the state index `index`.
+        """
         found = {row.item: row for row in state}
         deleted: list[r.Row] = []
         for known in tables.select_present(self._connection, table, *condition):
@@ -295,7 +321,10 @@ class Writer:
         self.new_gaps.append(gap)
 
     def _store_gap(self, gap: r.Gap) -> bool:
-        """Add a gap and return True, or extend an equal one that reaches its start."""
+        """Store a gap, and return whether it is new.
+
+        If it overlaps one with the same reason and tables, extend that one instead.
+        """
         values = [gap.start_time, gap.end_time, gap.reason.value, " ".join(gap.tables)]
         extend = """UPDATE gaps SET start_time = min(start_time, ?), end_time = max(end_time, ?)
             WHERE reason = ? AND tables = ? AND end_time >= ?"""
@@ -318,7 +347,7 @@ class Writer:
 
 
 def find_recorded_index(connection: sqlite3.Connection, key: str) -> int:
-    """Return the state index up to which each change of a key is in its rows or in a gap."""
+    """Return the state index up to which each change of `key` is either recorded or covered by a gap."""
     parts = _read_meta(connection, _PART_POSITIONS, dict[str, Position]) or {}
     main = _read_meta(connection, f"position of {r.KV}", Position)
     return min((at.index for part, at in parts.items() if key.startswith(part)), default=main.index if main else 0)
@@ -355,7 +384,7 @@ def _describe_key_gap(start: Position, now: int, reason: r.Reason) -> r.Gap:
 
 
 def _summarize(row: r.Row | None) -> object:
-    """Return what distinguishes the states of one item."""
+    """Return a value that is equal for two rows of an item if they describe the same state. None means that it does not exist."""
     if row is None or row.action == r.DELETED:
         return None
     if isinstance(row, r.CheckRow):

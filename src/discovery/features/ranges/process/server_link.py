@@ -1,4 +1,4 @@
-"""Calls of a range process to the main group, which its server executes."""
+"""RPC calls from a range process to the main Raft group. The process sends them to its server, which executes them."""
 
 import asyncio
 import itertools
@@ -13,7 +13,10 @@ from .messages import Call, Cancel, Outcome
 
 
 class ServerLink:
-    """The process's end of these calls. Pass each `Outcome` to `receive`."""
+    """Client with which a range process calls RPC methods through the channel to its server.
+
+    The owner reads the channel, and must pass each `Outcome` to `receive`, which completes the waiting call.
+    """
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel

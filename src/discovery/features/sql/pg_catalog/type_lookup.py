@@ -33,7 +33,10 @@ def is_type_lookup(text: str) -> bool:
 
 
 def look_up_types(oids: object) -> list[Row]:
-    """Return the rows for the value of the query's parameter."""
+    """Return the result of asyncpg's type query: one row for each known array type in `oids`, with the type of its elements.
+
+    `oids` is the query's parameter, a list of PostgreSQL's type numbers. Any other value, such as NULL, gives no rows.
+    """
     found = [TYPES[oid] for oid in oids if oid in TYPES] if isinstance(oids, Iterable) else []
     nulls = [None] * len(_NULL_COLUMNS)
     return [
