@@ -1,4 +1,17 @@
-"""Service mesh: certificate authority, intentions, configuration entries, built-in proxy, Envoy and xDS."""
+"""Service mesh: certificate authority, intentions, configuration entries, built-in proxy, Envoy and xDS.
+
+In a mesh, services call each other through proxies, which encrypt the connections with mutual TLS. Each service has a *leaf
+certificate* with its name. *Intentions* say which service may call which. *Configuration entries* set routes, protocols and
+gateways. Consul's older name for the mesh is *Connect*.
+
+Where to find what:
+
+- `schema.py` has the records, log commands and RPC methods. `state/` stores them, and `entries/` defines the entries.
+- `http/` and `rpc/` have the endpoints, `leader/` the tasks of the leader, and `commands/` the command line.
+- `ca/` creates and signs certificates. `leaf_certificates.py` renews those of an agent's services.
+- `xds/` collects what a proxy needs, and sends it over Envoy's protocol xDS. `envoy/` converts it to Envoy's resources.
+- `proxy/` is the built-in proxy, a simple alternative to Envoy.
+"""
 
 from typing import Final
 

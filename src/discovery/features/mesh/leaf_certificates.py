@@ -1,7 +1,7 @@
-"""Certificates of the services on this agent (`agent/connect/ca/leaf`).
+"""Leaf certificates, with which the services on this agent prove their identity (`/v1/agent/connect/ca/leaf`).
 
-The agent creates each key itself, and only servers sign. Keys exist only in memory. While a certificate is in use, it is
-renewed before it expires and after a change of the root.
+The agent creates each private key itself and holds it only in memory. It sends a signing request to the servers. While clients
+keep requesting a certificate, the agent renews it before it expires, and after a change of the root.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ _log = logging.getLogger("discovery.http")
 UNUSED_SECONDS: Final = 3 * 86400.0
 """Time without requests after which a certificate is no longer renewed: three days, as in Consul."""
 _MAX_SLEEP_SECONDS: Final = 600.0
-"""Time after which the clock is read again. It may have been set, or the machine suspended."""
+"""Maximum wait before the clock is read again, because the clock may have been set, or the machine suspended."""
 
 
 class _Subject(NamedTuple):
@@ -41,7 +41,7 @@ class _Subject(NamedTuple):
 
 
 class _Entry:
-    """Certificate of a service. `token` is the one of the last request, which signs the next certificate.
+    """Cached certificate of a service. `token` is from the latest request, and authorizes the next renewal.
 
     `received_at` and `renew_at` are seconds since 1970. The other times are from the monotonic clock.
     """
@@ -58,7 +58,7 @@ class _Entry:
 
 
 class LeafCertificates:
-    """Certificates by the name of the service. `clock` returns seconds since 1970."""
+    """Cache of leaf certificates that renews them in the background. `clock` returns seconds since 1970."""
 
     def __init__(
         self, delegate: Delegate, cache: ReadCache, datacenter: str, rng: random.Random, clock: Callable[[], float] = runtime.time
@@ -70,7 +70,7 @@ class LeafCertificates:
         self._clock = clock
         self._entries: dict[_Subject, _Entry] = {}
         self._pending: dict[_Subject, asyncio.Task[_Entry]] = {}
-        """First certificates that are being created. Concurrent requests for the same name share one."""
+        """Tasks that are creating a certificate that the cache lacks. Concurrent requests for the same names share one task."""
 
     async def get(
         self, service: str, token: str, *, min_index: int = 0, wait_seconds: float = 0.0, dns_names: tuple[str, ...] = ()
@@ -91,7 +91,7 @@ class LeafCertificates:
         return CachedReply(entry.certificate, None if is_new else int(runtime.monotonic() - entry.issued_at))
 
     def seconds_left(self) -> float:
-        """Return the time until the first certificate expires, or 0 if there is none."""
+        """Return the seconds until the next certificate expires, or 0 if there are no certificates."""
         return min((entry.certificate.valid_before / 1e9 - self._clock() for entry in self._entries.values()), default=0.0)
 
     def seconds_overdue(self) -> float:
@@ -129,7 +129,7 @@ class LeafCertificates:
         return entry
 
     async def _issue(self, subject: _Subject, token: str) -> tuple[IssuedCertificate, str]:
-        """Return a new certificate with its key, and the id of the root that was active before."""
+        """Return a new certificate with its key, and the id of the root that was active just before it was signed."""
         roots = await self._read_roots()
         uri = service_uri(roots.trust_domain, self._datacenter, subject.service)
         certificates = await load_module("discovery.features.mesh.ca.certificates")

@@ -1,4 +1,7 @@
-"""What the settings that are not implemented (`model/support.py`) mean for one proxy."""
+"""Consequences for one proxy of the settings that are accepted but not implemented. `model/support.py` lists these settings.
+
+If such a setting would protect the service, the proxy is *closed*: it passes no traffic. Any other setting causes a warning.
+"""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -18,9 +21,10 @@ def find_kind_refusal(kind: str) -> str:
 
 
 def find_refusals(proxy: Proxy, defaults: Mapping[str, Any]) -> list[str]:
-    """Return the reasons why a proxy must pass no traffic: without these settings, it would protect less than requested.
+    """Return the reasons why a proxy must pass no traffic: the protections that it requests, but that are not implemented.
 
-    `proxy` includes the central configuration. `defaults` is the entry of its service, whose `RateLimits` are not merged.
+    `proxy` must already be merged with the configuration entries. `defaults` is the `service-defaults` entry of its service. It
+    is needed because the merge does not include `RateLimits`.
     """
     findings = (*_find_gaps(proxy), *find_gaps(SERVICE_DEFAULTS, {"RateLimits": defaults.get("RateLimits")}))
     return [f"{field} is not supported, remove it" for field, gap in findings if gap.effect is Effect.CLOSES_PROXY]

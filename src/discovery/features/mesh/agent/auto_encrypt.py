@@ -29,7 +29,7 @@ from discovery.transport.rpc.single_call import call_without_certificate
 _log = logging.getLogger("discovery.daemon")
 
 _UNKNOWN_TRUST_DOMAIN: Final = "dummy.trustdomain"
-"""Placeholder, which the server replaces. Consul's agents use the same one."""
+"""Placeholder for the trust domain, which a new agent does not know. The server replaces it. Consul uses the same text."""
 _CALL_TIMEOUT_SECONDS: Final = 10.0
 _SEARCH_SECONDS: Final = 0.1
 """Time between two attempts while gossip has not found a server."""
@@ -41,9 +41,10 @@ _TRUST_PACING: Final = Pacing(max_retry_seconds=1.0)
 
 
 class CertificateRequester:
-    """Task of a client agent. `list_servers` returns the addresses of the servers, `token` the token of the agent.
+    """Task with which a client agent gets and renews its own certificate.
 
-    `on_issued` is called when the agent has a certificate, so that it can repeat what has failed without one.
+    `list_servers` returns the servers' addresses, and `token` returns the agent's token. `on_issued` is called after each new
+    certificate, so that the agent can repeat the requests that failed without one.
     """
 
     def __init__(

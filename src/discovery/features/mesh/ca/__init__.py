@@ -1,4 +1,5 @@
-"""Certificates of Connect: names, settings, and the creation and signing of certificates. Callers pass in the time.
+"""Certificates of the mesh: their names, the settings of the authority, and creation and signing. Callers pass in the time.
 
-Only `certificates` needs the package `cryptography`, which takes long to load. Import it when it is needed, in a thread.
+Only the module `certificates` needs the package `cryptography`, which is slow to import. So import that module only when it is
+needed, in a thread.
 """

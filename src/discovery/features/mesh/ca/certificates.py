@@ -89,7 +89,7 @@ def is_same_key(first: str, second: str) -> bool:
 
 
 def create_root(private_key: str, cluster_id: str, serial: int, now: int, lifetime: int) -> CaRoot:
-    """Return a new self-signed root."""
+    """Return a new self-signed root that is valid for `lifetime` nanoseconds."""
     key = _load_key(private_key)
     public_key = key.public_key()
     identifier = _key_id(public_key)
@@ -144,9 +144,9 @@ def describe_authority(root_cert: str, cluster_id: str, name: str = _ROOT_NAME) 
 
 
 def cross_sign(new_root: str, old_root: str, old_key: str, serial: int, now: int) -> str:
-    """Return a certificate for the key of the new root that the old root signs.
+    """Return a certificate for the new root's key, signed by the old root.
 
-    Clients that only trust the old root can verify certificates of the new one with it.
+    With it, a client that still trusts only the old root can verify the certificates that the new root has signed.
     """
     new, old = x509.load_pem_x509_certificate(new_root.encode()), x509.load_pem_x509_certificate(old_root.encode())
     start = _to_datetime(now) - _CLOCK_DRIFT
@@ -167,13 +167,13 @@ def cross_sign(new_root: str, old_root: str, old_key: str, serial: int, now: int
 
 
 def select_cross_signed(root: CaRoot) -> list[str]:
-    """Return those intermediate certificates of a root that are for its own key."""
+    """Return the certificates in a root's `intermediate_certs` that certify the root's own key. `cross_sign` creates these."""
     key = x509.load_pem_x509_certificate(root.root_cert.encode()).public_key()
     return [pem for pem in root.intermediate_certs or () if x509.load_pem_x509_certificate(pem.encode()).public_key() == key]
 
 
 def join_certificates(*texts: str) -> str:
-    """Return each certificate in the texts once, in their order. Raises `RequestFailed` if a text has something else."""
+    """Return all certificates in `texts` as one text, in order and without duplicates. Raises `RequestFailed` for invalid PEM."""
     try:
         found = [each for text in texts if text for each in x509.load_pem_x509_certificates(text.encode())]
     except ValueError:
@@ -182,7 +182,7 @@ def join_certificates(*texts: str) -> str:
 
 
 def is_issued_by(certificate: str, issuer: str) -> bool:
-    """Return whether `certificate` is one, and has the signature of `issuer`."""
+    """Return whether `certificate` is a valid PEM certificate that `issuer` has signed."""
     try:
         signed = x509.load_pem_x509_certificate(certificate.encode())
         signed.verify_directly_issued_by(x509.load_pem_x509_certificate(issuer.encode()))
@@ -220,7 +220,7 @@ def create_intermediate_request(private_key: str, domain: str) -> str:
 
 
 def check_intermediate_request(request: str, cluster_id: str) -> CertificatePublicKeyTypes:
-    """Return the key in the request of an authority. Raises `RequestFailed` unless it is for this cluster."""
+    """Return the public key in the signing request for an intermediate. Raises `RequestFailed` unless it is for this cluster."""
     public_key, names = _load_signing_request(request)
     uri = authority_uri(trust_domain(cluster_id))
     if names.get_values_for_type(x509.UniformResourceIdentifier) != [uri]:
@@ -239,9 +239,9 @@ def sign_intermediate(request: str, root: CaRoot, authority: CaAuthority, serial
 
 
 def describe_intermediate(certificate: str, private_key: str, root: CaRoot, cross_signed: Sequence[str]) -> CaRoot:
-    """Return the row of an intermediate (`roots`). Raises `RequestFailed` unless `root` has signed it for this key.
+    """Return the row that stores an intermediate, as `roots.py` describes it.
 
-    `private_key` is empty if the key is in Vault.
+    `private_key` is empty if the key is in Vault. Raises `RequestFailed` unless `root` has signed the certificate for this key.
     """
     if not is_issued_by(certificate, root.root_cert):
         raise RequestFailed(f"the intermediate certificate is not from the root {root.id}, which may have been replaced")
@@ -254,7 +254,7 @@ def describe_intermediate(certificate: str, private_key: str, root: CaRoot, cros
 
 
 def create_signing_request(uri: str, dns_names: Sequence[str] = (), ip_addresses: Sequence[str] = ()) -> tuple[str, str]:
-    """Create a key. Return a request to sign a certificate for it, and the key."""
+    """Create a private key, and return a signing request for it and the key itself."""
     identity = parse_uri(uri)
     assert identity is not None
     key = ec.generate_private_key(ec.SECP256R1())
@@ -289,7 +289,7 @@ def _load_signing_request(text: str) -> tuple[CertificatePublicKeyTypes, x509.Su
 
 
 def parse_signing_request(text: str) -> SigningRequest:
-    """Check a request, including its signature. Raises `RequestFailed`."""
+    """Parse the signing request for a leaf certificate, and verify its signature. Raises `RequestFailed`."""
     public_key, names = _load_signing_request(text)
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     identity = parse_uri(uris[0]) if len(uris) == 1 else None
@@ -313,9 +313,9 @@ def list_names(request: SigningRequest) -> tuple[str, Sequence[str], Sequence[st
 
 
 def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, now: int, lifetime: int) -> IssuedCertificate:
-    """Sign a certificate. It is valid for `lifetime` nanoseconds, but not longer than the root.
+    """Return a leaf certificate that is valid for `lifetime` nanoseconds, but not longer than `root`.
 
-    After a rotation, `cert_pem` also has the certificates that connect the root with the one before.
+    After a rotation, `cert_pem` also has the certificates that connect the root with the previous root.
     """
     issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
     certificate = (

@@ -1,4 +1,8 @@
-"""Names in certificates of Connect: SPIFFE ids, and common names."""
+"""Names in the mesh's certificates.
+
+A certificate identifies its owner by a URI in the format of SPIFFE, such as `spiffe://ID.consul/ns/default/dc/dc1/svc/web`. The
+host of that URI is the *trust domain*, which is the same in all datacenters of a cluster.
+"""
 
 import re
 from typing import Final
@@ -15,7 +19,7 @@ _MAX_COMMON_NAME: Final = 64
 
 
 class ServiceIdentity(msgspec.Struct, frozen=True):
-    """Service in the URI of its certificate."""
+    """Parts of the URI in a service's certificate."""
 
     trust_domain: str
     namespace: str
@@ -24,7 +28,7 @@ class ServiceIdentity(msgspec.Struct, frozen=True):
 
 
 class AgentIdentity(msgspec.Struct, frozen=True):
-    """Client agent in the URI of its certificate."""
+    """Parts of the URI in a client agent's certificate."""
 
     trust_domain: str
     datacenter: str
@@ -58,7 +62,7 @@ def service_uri_prefix(domain: str) -> str:
 
 
 def service_uri_suffix(service: str) -> str:
-    """Return the end of the URIs of a service in all datacenters."""
+    """Return the end of a service's URI, which is the same in all datacenters."""
     return f"/svc/{_escape(service)}"
 
 
@@ -100,7 +104,7 @@ def common_name(identity: ServiceIdentity | AgentIdentity) -> str:
 
 
 def _shorten(name: str, suffix: str) -> str:
-    """Return `<name>.<suffix>`, with only the letters and digits of the name, as many as a common name can have."""
+    """Return `<name>.<suffix>`. Only the name's letters and digits are used, and only as many as fit into a common name."""
     return f"{_NOT_ALPHANUMERIC.sub('', name.lower())[: _MAX_COMMON_NAME - len(suffix) - 1]}.{suffix}"
 
 

@@ -8,13 +8,13 @@ from discovery.features.mesh.schema import IssuedCertificate
 _EARLIEST: Final = 0.6
 _LATEST: Final = 0.9
 ROTATION_SECONDS: Final = 30.0
-"""Time within which all certificates are renewed after a change of the root, and the time between two failed attempts."""
+"""Maximum random delay before a certificate is renewed after a change of the root, or after a failed attempt."""
 
 
 def choose_renewal_time(certificate: IssuedCertificate, rng: random.Random) -> int:
-    """Return a random time between 60% and 90% of the lifetime, in nanoseconds since 1970.
+    """Return a random time between 60% and 90% of the certificate's lifetime, in nanoseconds since 1970.
 
-    So certificates that were created together are not renewed together.
+    The time is random so that certificates that were created together are not all renewed together.
     """
     lifetime = certificate.valid_before - certificate.valid_after
     return int(certificate.valid_after + lifetime * rng.uniform(_EARLIEST, _LATEST))

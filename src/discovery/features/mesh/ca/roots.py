@@ -1,7 +1,15 @@
-"""Stored list of roots, and the list that clients see.
+"""The stored list of the authority's certificates, and its conversion to the list of roots that clients see.
 
-The active row is always the certificate that signs. In a secondary datacenter this is the intermediate certificate, and the
-roots of the primary datacenter are inactive rows. With Vault, the primary datacenter has such rows too.
+A *root* is a certificate that proxies trust. An *intermediate* is a certificate that a root has signed, and that signs leaf
+certificates in its place. The *signer* is the certificate that signs leaf certificates in this datacenter. It is the root in a
+primary datacenter with the built-in authority, and an intermediate in a secondary datacenter or with Vault.
+
+The store has one row for each certificate, and only the signer's row is `active`. Consul's API instead lists only roots, and
+shows an intermediate as a part of its root. For example, in a secondary datacenter:
+
+1. The store has the inactive row `ab:cd`, the primary datacenter's root, and the active row `ab:cd/intermediate`.
+2. `to_public` returns one active root `ab:cd`, with the intermediate in `intermediate_certs`.
+
 Times are nanoseconds since 1970.
 """
 
@@ -15,7 +23,7 @@ from discovery.model.redaction import remove_private_keys
 from discovery.model.timestamp import Timestamp
 
 _INTERMEDIATE_SUFFIX: Final = "/intermediate"
-"""End of the id of an intermediate. The rest is the id of its root."""
+"""Suffix that turns the id of a root into the id of its intermediate."""
 
 
 def find_signer(rows: Iterable[CaRoot]) -> CaRoot | None:
@@ -31,12 +39,15 @@ def intermediate_id(root: CaRoot) -> str:
 
 
 def renewal_time(intermediate: CaRoot) -> int:
-    """Return the middle of the lifetime."""
+    """Return the time at which an intermediate is renewed, which is the middle of its lifetime."""
     return (intermediate.not_before + intermediate.not_after) // 2
 
 
 def needs_intermediate(signer: CaRoot | None, root: CaRoot, now: int) -> bool:
-    """Return whether a secondary datacenter must request a certificate from `root`, the active one of the primary datacenter."""
+    """Return whether this datacenter must request a new intermediate from the active root `root`.
+
+    That is the case if `signer` is not an intermediate of that root, or if its renewal is due and a new one could last longer.
+    """
     if signer is None or signer.id != intermediate_id(root):
         return True
     return now >= renewal_time(signer) and signer.not_after < root.not_after
@@ -61,17 +72,21 @@ def _attach(root: CaRoot, intermediate: CaRoot) -> CaRoot:
 
 
 def retire(row: CaRoot, now: int) -> CaRoot:
-    """Return an inactive row that was replaced at `now` or earlier."""
+    """Return `row` as an inactive row whose `rotated_out_at` is no later than `now`."""
     return replace(row, active=False, rotated_out_at=Timestamp(min(row.rotated_out_at or now, now)))
 
 
 def without_unused(rows: Iterable[CaRoot], leaf_ttl: int, now: int) -> list[CaRoot]:
-    """Drop the roots that were replaced so long ago that no certificate of them is valid."""
+    """Return `rows` without the roots that were replaced so long ago that all their leaf certificates have expired."""
     return [row for row in rows if row.active or (row.rotated_out_at or 0) > now - 2 * leaf_ttl]
 
 
 def merge(rows: Sequence[CaRoot], primary_roots: Iterable[CaRoot], signer: CaRoot, now: int) -> list[CaRoot]:
-    """Return the rows of a secondary datacenter that signs with `signer`, sorted by id. Other roots than these are retired."""
+    """Return the rows, sorted by id, of a datacenter that signs with the intermediate `signer`.
+
+    `primary_roots` and the signer's own root stay trusted. All other roots in `rows` are retired, and earlier intermediates are
+    dropped.
+    """
     listed = {root.id: root for root in primary_roots}
     merged = {}
     for row in (*listed.values(), *rows):

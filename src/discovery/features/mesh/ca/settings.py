@@ -64,7 +64,7 @@ _RSA_BITS: Final = (2048, 4096)
 
 
 class Mount(NamedTuple):
-    """Path in Vault, without slashes at its ends."""
+    """Location of a secrets engine in Vault. `path` has no leading or trailing slash."""
 
     path: str
     namespace: str
@@ -100,7 +100,10 @@ class VaultSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AuthoritySettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Checked settings. `csr_max_per_second` 0: no limit. `root_ttl` is the lifetime of new roots."""
+    """Validated settings of the authority.
+
+    `root_ttl` is the lifetime of new roots, and a limit `csr_max_*` of 0 means no limit.
+    """
 
     leaf_ttl: Duration = Duration(72 * _HOUR)
     intermediate_ttl: Duration = Duration(8760 * _HOUR)
@@ -119,14 +122,14 @@ class AuthoritySettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class InvalidSettings(InvalidRequest):
-    """Settings that Consul refuses. The text never contains the value of a secret."""
+    """Error for settings of the authority that cannot be used. The text never contains a secret."""
 
     def __init__(self, text: str) -> None:
         super().__init__(f"error configuring provider: {text}")
 
 
 class VaultUnavailable(RequestFailed):
-    """Vault that is sealed or does not respond."""
+    """Error for a Vault that is sealed or does not respond."""
 
     status = 503
 
@@ -138,7 +141,7 @@ class VaultUnavailable(RequestFailed):
 
 
 class VaultRefused(RequestFailed):
-    """Request that Vault has refused, or that the settings do not allow to send."""
+    """Error for a request that Vault has refused, or that cannot be sent with the current settings."""
 
 
 def to_api_names(config: Mapping[str, object]) -> dict[str, Any]:
@@ -147,7 +150,7 @@ def to_api_names(config: Mapping[str, object]) -> dict[str, Any]:
 
 
 def find_unknown(config: Mapping[str, object], provider: str = PROVIDER) -> list[str]:
-    """Return the names that have no effect."""
+    """Return the names of the settings that `provider` does not know, and that therefore have no effect."""
     known = {name.lower() for name in _NAMES.values()}
     if provider == VAULT:
         known |= {name.lower() for pair in (_NAMES | _VAULT_NAMES).items() for name in pair}
@@ -161,12 +164,15 @@ def find_long_durations(config: Mapping[str, object]) -> list[str]:
 
 
 def _fold_names(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings by names that are equal for both spellings."""
+    """Return the settings with their names in lower case and without underscores, so that `CAFile` equals `ca_file`."""
     return {name.lower().replace("_", ""): value for name, value in config.items()}
 
 
 def hide_private_key(config: Mapping[str, Any], *, is_set: bool) -> dict[str, Any]:
-    """Return the settings as clients see them. A client may send the replacement of the key back, to keep the key."""
+    """Return the settings as clients see them. If `is_set`, `PrivateKey` has the placeholder `HIDDEN`.
+
+    A client that writes the placeholder back keeps the stored key.
+    """
     shown = {name: remove_private_keys(value) if isinstance(value, str) else value for name, value in config.items()}
     return {**shown, PRIVATE_KEY: HIDDEN} if is_set else shown
 

@@ -1,6 +1,8 @@
 """Tasks of the leader for the mesh.
 
-The certificate authority is part of the replicated state. `connect_ca.py` creates it soon after the first election, replaces its
-root and signs. The leader of a secondary datacenter follows the primary one with blocking queries (`primary.py`). It stores the
-roots with its intermediate, and copies intentions and configuration entries (`entry_replication.py`).
+`connect_ca.py` runs the certificate authority: it creates the first root soon after the first election, replaces the root, and
+signs certificates. `virtual_ips.py` assigns virtual IPs, and `entry_writer.py` writes configuration entries.
+
+The leader of a secondary datacenter watches the primary datacenter with blocking queries (`primary.py`). It copies the roots
+(`connect_ca.py`), and the intentions and configuration entries (`entry_replication.py`).
 """

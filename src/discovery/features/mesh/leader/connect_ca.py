@@ -1,8 +1,20 @@
-"""Certificate authority of Connect on the leader: creation, changes of its settings, rotation of the root, and signatures.
+"""The mesh's certificate authority, which runs on the leader: its creation, its settings, the rotation of its root, and signing.
 
-Its state is in the log, so every later leader can continue. Work with keys runs in threads, and the package for it is loaded at
-the first use, because it takes long. A secondary datacenter has no root of its own: the primary one signs its key.
-With the provider `vault`, the keys are in Vault (`vault.py`), and the log has only the settings and the certificates.
+Its state is in the log, so every later leader can continue. It has three forms:
+
+- In the primary datacenter, the built-in authority has a root certificate, and signs with the root's key.
+- A secondary datacenter has no root of its own. It signs with an *intermediate* certificate, which the primary datacenter signs.
+- With the provider `vault`, the keys are in Vault (`vault.py`), and the log has only the settings and the certificates.
+
+A *rotation* replaces the root. Proxies learn of it at different times, and must accept each other meanwhile. For example:
+
+1. An operator changes the key type. The leader creates a new root.
+2. The old root *cross-signs* the new one: it signs a certificate for the new root's key. New leaf certificates include that
+   certificate, so a proxy that still trusts only the old root accepts them.
+3. The old root stays in the list of roots, so the old leaf certificates remain valid while agents renew them.
+4. After twice the lifetime of a leaf certificate, the leader removes the old root.
+
+Work with keys runs in threads. The package `cryptography` is slow to import, so it is loaded at its first use.
 """
 
 import asyncio
@@ -60,7 +72,7 @@ if TYPE_CHECKING:
 
 _limited_log = RateLimitedLog(logging.getLogger(__name__))
 _CREATION_DELAY_SECONDS: Final = 0.5
-"""Time after an election at which the first root is created, so that it does not delay the start. Requests do not wait for it."""
+"""Delay between an election and the creation of the first root, so that it does not slow the start. A request ends the delay."""
 _RETRY_SECONDS: Final = 0.1
 _RETRY_SETTINGS_SECONDS: Final = 60.0
 _WARN_AFTER_SECONDS: Final = 60.0
@@ -68,18 +80,18 @@ _PRUNE_INTERVAL_SECONDS: Final = 3600.0
 _VAULT_CHECK_SECONDS: Final = 600.0
 _VAULT_RETRY_SECONDS: Final = 2.0
 _VAULT_SIGN_SECONDS: Final = 7.0
-"""Time for a signature of Vault. A client agent waits 10 seconds for its own certificate."""
+"""Maximum time for Vault to sign a certificate. It is below the 10 seconds that a client agent waits for its own certificate."""
 _CLUSTER_ID: Final = "ClusterID"
 _NO_OWN_ROOT: Final = (
     "this datacenter has only an intermediate certificate: correct primary_datacenter, or create a root with "
     '"PUT /v1/connect/ca/configuration" in the primary datacenter'
 )
 _MAX_DELAY_SECONDS: Final = 0.5
-"""Time for which a request above the limit waits before it is refused."""
+"""Maximum time for which `SigningLimit` delays a request. A request that would wait longer is refused."""
 
 
 class SigningLimit:
-    """Limit for signatures per second or else for concurrent ones, so that a rotation leaves processor time. 0 means none."""
+    """Limit for signing, so that the renewals after a rotation do not take all the leader's processor time."""
 
     def __init__(self) -> None:
         self._next_start = 0.0
@@ -88,7 +100,10 @@ class SigningLimit:
 
     @asynccontextmanager
     async def acquire(self, max_per_second: float, max_concurrent: int) -> AsyncIterator[None]:
-        """Wait until the next signature may start. Raises `CertificateRateExceeded`."""
+        """Wait until the next signature may start. Raises `CertificateRateExceeded`.
+
+        A limit of 0 means no limit. `max_concurrent` applies only if `max_per_second` is 0.
+        """
         if max_per_second > 0:
             await self._wait_for_start(max_per_second)
         elif max_concurrent > 0:
@@ -118,9 +133,11 @@ class SigningLimit:
 
 
 class CertificateAuthority:
-    """The authority, as the leader uses it. `provider` and `config` are the initial settings, with the names of the HTTP API.
+    """Operations of the certificate authority on the leader.
 
-    `primary` is None in the primary datacenter."""
+    `provider` and `config` are the initial settings from the configuration file, with the names of the HTTP API. `primary` is
+    None in the primary datacenter.
+    """
 
     def __init__(
         self, server: ServerContext, provider: str, config: Mapping[str, Any], primary: PrimaryDatacenter | None
@@ -141,7 +158,7 @@ class CertificateAuthority:
         self._check_requested = asyncio.Event()
         """Set when the mounts in Vault may need a repair."""
         self.failure: RequestFailed | None = None
-        """Error of the last attempt of this leader to set up Vault."""
+        """Error of this leader's last attempt to set up the authority, for example in Vault, or None if it succeeded."""
         self._warn_at: dict[str, float] = {}
         self._replication = (
             None
@@ -210,7 +227,11 @@ class CertificateAuthority:
                     await self._check_requested.wait()
 
     def _needs_initial_settings(self) -> bool:
-        """Return whether the file decides. It can correct the address or the token of Vault until there is a root."""
+        """Return whether the settings of the configuration file must be stored.
+
+        Usually they are stored only once. With Vault, the file also replaces them until there is a root, so that an operator can
+        correct a wrong address or token there.
+        """
         tables = self._store.feature(MeshState).connect_ca
         stored = tables.authority().value
         if stored is None:
@@ -224,7 +245,7 @@ class CertificateAuthority:
         }
 
     async def _attempt(self, work: Callable[[], Awaitable[None]]) -> bool:
-        """Return whether `work` has succeeded. If not, log the reason and pause."""
+        """Run `work`, and return whether it has succeeded. After a failure, log the reason and pause."""
         try:
             await work()
         except RequestFailed as error:
@@ -309,7 +330,7 @@ class CertificateAuthority:
         return self._read_settings(), self._store.feature(MeshState).connect_ca.roots().value
 
     async def _store_change(self, authority: schema.CaAuthority, roots: list[schema.CaRoot]) -> None:
-        """Replace the authority whose `version` the new one still has."""
+        """Store new settings and roots. The command fails unless the stored authority still has `authority.version`."""
         command = schema.VaultCaChange if authority.provider == VAULT else schema.CaChange
         await self._propose(command(authority, roots, authority.version))
 
@@ -356,7 +377,11 @@ class CertificateAuthority:
     async def _open_vault(
         self, authority: schema.CaAuthority, current: schema.CaAuthority, rows: list[schema.CaRoot]
     ) -> list[schema.CaRoot]:
-        """Return the rows of a primary datacenter that signs with the Vault of `authority`."""
+        """Set up the Vault of the settings `authority` in a primary datacenter, and return the certificate rows to store.
+
+        `current` and `rows` are the stored settings and rows. If the new settings have a different root, the old root cross-signs
+        it.
+        """
         vault, certificates = await self._connect(authority), await load_certificates()
         root: schema.CaRoot = await vault.run(vault.open_root, authority.cluster_id)
         old, cross_signed = find_signer(to_public(rows)), []
@@ -387,7 +412,7 @@ class CertificateAuthority:
     # --- Secondary datacenter -----------------------------------------------------------------------------------------
 
     async def _store_roots(self, primary: PrimaryDatacenter, remote: schema.CaRoots) -> None:
-        """Store the roots, and renew the intermediate if it is due."""
+        """Store the primary datacenter's roots, and renew this datacenter's intermediate if it is due."""
         root = find_signer(remote.roots or ())
         if root is None:
             raise RequestFailed("the primary datacenter has no active root")
@@ -408,7 +433,7 @@ class CertificateAuthority:
                 await self._renew_intermediate(primary, remote, self._read_settings())
 
     async def _renew_intermediate(self, primary: PrimaryDatacenter, remote: schema.CaRoots, wanted: schema.CaAuthority) -> None:
-        """Store the settings `wanted` with a new intermediate."""
+        """Request a new intermediate from the primary datacenter, and store it together with the settings `wanted`."""
         await self._replica.finish_entry()
         current, rows = self._read()
         root, previous = _find_active(remote.roots or ()), find_signer(rows)
@@ -513,7 +538,7 @@ class CertificateAuthority:
         return bool(settings.root_cert) and wanted != present
 
     async def _create_root(self, settings: AuthoritySettings, cluster_id: str) -> tuple[str, schema.CaRoot]:
-        """Return the private key and the new root, created as far as the settings do not contain them."""
+        """Return a private key and a root for it. Each is taken from `settings` if it is there, and is created otherwise."""
         serial = await self._propose(schema.CaSerial())
         certificates = await load_certificates()
         key = settings.private_key or await asyncio.to_thread(certificates.create_key, settings.key_type, settings.key_bits)
@@ -525,7 +550,7 @@ class CertificateAuthority:
     async def _rotate(
         self, roots: list[schema.CaRoot], new: schema.CaRoot, current: schema.CaAuthority, is_forced: bool
     ) -> list[schema.CaRoot]:
-        """Return all roots with `new` as the active one. The old root signs it, so that clients accept both at any time."""
+        """Return all roots with `new` as the active one. The old root cross-signs it, so that proxies accept both at any time."""
         if any(root.id == new.id for root in roots):
             raise InvalidSettings("this root certificate was used before: create a new one")
         old = find_signer(roots)
@@ -535,7 +560,11 @@ class CertificateAuthority:
     async def _cross_sign(
         self, new: schema.CaRoot, old: schema.CaRoot, current: schema.CaAuthority, is_optional: bool
     ) -> list[str]:
-        """Return the signature of the current root for `new`, if there can be one. `old` is the active row."""
+        """Let the current authority sign the key of `new`, and return a list with that certificate, or an empty list.
+
+        `old` is the active row. An intermediate cannot sign a root. If Vault fails, raise `RequestFailed` unless `is_optional` is
+        true.
+        """
         if current.provider == VAULT:
             try:
                 vault = await self._connect(current)

@@ -24,7 +24,7 @@ _PACING: Final = Pacing(max_retry_seconds=4.0)
 
 
 class PrimaryDatacenter:
-    """The primary datacenter, as another one sees it. All requests raise `DiscoveryError`."""
+    """Client with which a secondary datacenter calls the primary one. All requests can raise `DiscoveryError`."""
 
     def __init__(self, server: ServerContext, primary: Primary) -> None:
         self.name = primary.name
@@ -32,7 +32,7 @@ class PrimaryDatacenter:
         self._primary = primary
 
     async def forward(self, method: Method[Any, Reply], request: Request) -> Reply:
-        """Execute the request of a client, with its token."""
+        """Execute a client's request in the primary datacenter, with the client's token."""
         return await self._primary.call(method, request)
 
     async def call(self, method: Method[Any, Reply], request: Request) -> Reply:
@@ -46,23 +46,28 @@ class PrimaryDatacenter:
     def add_replication(
         self, kind: str, read: Callable[[int], Awaitable[Any]], store: Callable[[Any], Awaitable[None]], warning: str
     ) -> Replication:
-        """Return the replication of a `Copier` with these fields."""
+        """Register a loop that copies one `kind` of data from the primary datacenter, and return it.
+
+        `Copier` explains the arguments.
+        """
         return self._primary.add_replication(Copier(kind, read, store, warning, _PACING))
 
 
 class MeshTrustDomains:
-    """Trust domains of this datacenter and of the primary one (`server.leader.primary.TrustDomains`)."""
+    """Trust domains by which a secondary datacenter recognizes its primary (`server.leader.primary.TrustDomains`)."""
 
     def __init__(self, store: StateStore, primary: Primary) -> None:
         self._store = store
         self._primary = primary
 
     def get_copied(self) -> str:
+        """Return the trust domain that this datacenter has copied from the primary one, or an empty text."""
         tables = self._store.feature(MeshState).connect_ca
         authority, signer = tables.authority().value, find_signer(tables.roots().value)
         return trust_domain(authority.cluster_id) if authority and signer and is_intermediate(signer) else ""
 
     async def fetch(self) -> str:
+        """Return the primary datacenter's current trust domain, or an empty text if its mesh is disabled."""
         try:
             return (await self._primary.call_unchecked(CONNECT_CA_ROOTS, DCSpecificRequest())).trust_domain
         except DiscoveryError as error:

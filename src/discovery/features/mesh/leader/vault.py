@@ -1,7 +1,8 @@
-"""Vault as certificate authority: its PKI mounts have the keys, and sign. Only this module needs the extra `vault`.
+"""Client for HashiCorp Vault as the certificate authority. Only this module needs the extra `vault`.
 
-The root mount signs the certificate of the intermediate mount, which signs the leaf certificates. Paths and permissions are
-those of Consul's provider. Source: Vault's HTTP API of the PKI secrets engine.
+A *mount* is one instance of Vault's PKI secrets engine. It holds a private key, and signs with it. The root mount signs the
+certificate of the intermediate mount, which signs the leaf certificates. Paths and permissions are those of Consul's provider.
+Source: Vault's HTTP API of the PKI secrets engine.
 """
 
 import asyncio
@@ -29,17 +30,20 @@ from discovery.tasks import runtime
 T = TypeVar("T")
 
 _ROLE: Final = "discovery-leaf"
-"""Consul's role `leaf-cert` copies all names from the request, so a service could get the name of a server."""
+"""Name of the Vault role that signs leaf certificates.
+
+Consul's role `leaf-cert` is not used, because it copies all names from the request, so a service could get a server's name.
+"""
 _ROOT_NAME: Final = "Vault CA Primary Cert"
 _KUBERNETES_TOKEN: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/token")
 _REQUEST_SECONDS: Final = 5.0
 _KEY_SECONDS: Final = 60.0
-"""Time for a request that creates a key."""
+"""Timeout of a request that creates a key."""
 _MAX_RENEWAL_SECONDS: Final = 3600.0
 _THREADS: Final = 8
 _UNAVAILABLE: Final = (412, 429, 501, 502, 503, 504)
 _executor: Final = ThreadPoolExecutor(_THREADS, "vault")
-"""Threads apart from those of the event loop, which a Vault that does not respond would all occupy."""
+"""Threads for requests to Vault. If they used the event loop's threads, a Vault that does not respond would occupy them all."""
 
 
 class _TlsAdapter(HTTPAdapter):
@@ -127,7 +131,10 @@ class Vault:
         return self._send(method, path, namespace, body, self._token)
 
     def _call(self, mount: Mount, path: str, body: object = None, *needed: str) -> dict[str, Any]:
-        """Write `body`, or read without one. Return the data of the response, in which the `needed` fields are text."""
+        """Send `body` to a path of a mount, or read the path if there is no body, and return the data of the response.
+
+        Raises `VaultRefused` unless each field in `needed` is a text.
+        """
         path = f"{mount.path}/{path}"
         return self._decode(self._request("GET" if body is None else "POST", path, mount.namespace, body), path, *needed)
 
@@ -181,7 +188,7 @@ class Vault:
     # --- Mounts -------------------------------------------------------------------------------------------------------
 
     def _read_pem(self, mount: Mount, name: str) -> str | None:
-        """Return None if the mount is missing, and an empty text if it has no certificate."""
+        """Return the PEM text at the path `name` of a mount: None if the mount is missing, and empty if it has no certificate."""
         response = self._request("GET", f"{mount.path}/{name}", mount.namespace)
         if response.status_code == 404:
             return None
@@ -206,7 +213,10 @@ class Vault:
     # --- Root ---------------------------------------------------------------------------------------------------------
 
     def open_root(self, cluster_id: str) -> CaRoot:
-        """Return the root, and create it if there is none. If another authority has signed it, the chain follows it."""
+        """Return the root, and create it if there is none.
+
+        If another authority has signed it, `root_cert` includes that chain.
+        """
         mount, lifetime = self._vault.root, self.settings.root_ttl
         certificate = self._open_mount(mount, lifetime)
         if not certificate:
@@ -216,7 +226,7 @@ class Vault:
         return certificates.describe_authority(chain, cluster_id, _ROOT_NAME)
 
     def cross_sign(self, new_root: str) -> str:
-        """Return a certificate for the key of another root."""
+        """Return a certificate for the key of `new_root`, signed by the root in Vault."""
         body = {"certificate": new_root}
         return certificates.join_certificates(
             self._call(self._vault.root, "root/sign-self-issued", body, "certificate")["certificate"]

@@ -1,4 +1,11 @@
-"""Assignment of virtual IPs by the leader, and the check by which a follower notices that it has lost them in a rollback."""
+"""Task that keeps the table of virtual IPs in agreement with the catalog and the configuration entries.
+
+A *virtual IP* is an address that stands for a service, so that a transparent proxy can tell which service a connection is for.
+Every server compares the table with the services that need an address. The leader writes the differences to the log.
+
+A follower can lack rows that the leader has, because it skipped their commands while it ran an older release. So if a difference
+remains on a follower after a pause, the follower asks the leader to write the whole table to the log again.
+"""
 
 import asyncio
 import logging
@@ -24,7 +31,7 @@ PAUSE_SECONDS: Final = 2.0
 
 
 class VirtualIpAllocator:
-    """Writer of all changes of virtual IPs. One at a time is in the log, because each depends on the result of the last."""
+    """Writer of all changes of virtual IPs. It proposes one command at a time, because each depends on the previous result."""
 
     def __init__(self, server: ServerContext) -> None:
         self._server = server
@@ -45,7 +52,7 @@ class VirtualIpAllocator:
         return self._comparison is None or self._comparison.has_work
 
     def notice_changes(self) -> None:
-        """Wake `run` if the table may be wrong. Call it after each pass of apply."""
+        """Wake `run` if the table may be outdated. Call it whenever the replica has applied entries."""
         if self._has_work:
             self._is_due.set()
 
@@ -74,13 +81,17 @@ class VirtualIpAllocator:
             watch.cancel()
 
     async def assign(self) -> None:
-        """Return when the table agrees with the writes so far, or when the attempt has failed. `run` then repeats it."""
+        """Update the table for all writes so far. If that fails, return anyway, and leave the retry to `run`."""
         if self._has_work and runtime.monotonic() >= self._retry_at:
-            # If the request ended with its command in the log, the next command would be planned without that one.
+            # The update must outlive a cancelled request. Otherwise its command could still be pending while the next one is
+            # planned.
             await asyncio.shield(self._server.tasks.spawn(self._update()))
 
     async def set_manual(self, service: str, addresses: Sequence[str]) -> list[str] | None:
-        """Return the services that have lost one of the addresses, or None if `service` has no virtual IP."""
+        """Set the manual addresses of a service, and return the other services from which one of them was taken.
+
+        Return None if `service` has no virtual IP.
+        """
         await self.assign()
         async with self._lock:
             while True:
@@ -120,7 +131,11 @@ class VirtualIpAllocator:
                 _log.debug("failed to assign virtual IPs, will retry", extra=fields(error=error, retry_seconds=PAUSE_SECONDS))
 
     async def _check_copy(self, wrong_before: set[str]) -> set[str]:
-        """Return some services whose rows are wrong. Request the whole table if the leader has not corrected the last ones."""
+        """Return some services whose rows are wrong on this follower. `wrong_before` is the result of the previous call.
+
+        If a service is wrong both times, the leader is not about to correct it. Then request the whole table, and return an empty
+        set.
+        """
         pauses = Pauses()
         command: VirtualIpChange | None = None
         while command is None and self._has_work:

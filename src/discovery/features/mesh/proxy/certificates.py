@@ -17,7 +17,7 @@ from .watches import Watch
 _log = logging.getLogger("discovery.cli")
 
 _DEFAULT_CIPHER_SUITES: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
-"""Those of Envoy."""
+"""Envoy's default cipher suites, in OpenSSL's notation."""
 
 
 class Certificates:

@@ -1,4 +1,7 @@
-"""Instances of an upstream that accept mutual TLS. The last known ones apply while the agent is unavailable."""
+"""Instances to which the proxy can send the connections for an upstream.
+
+While the agent is unavailable, the proxy uses the last known instances.
+"""
 
 import asyncio
 import logging
@@ -15,7 +18,7 @@ _log = RateLimitedLog(logging.getLogger("discovery.cli"))
 
 
 class Instance(NamedTuple):
-    """Proxy or native service, and the names that its certificate must contain."""
+    """Address that accepts mutual TLS for an upstream, and the names that its certificate must have."""
 
     address: Address
     service: str
@@ -54,7 +57,7 @@ class Instances:
             self._loaded.set()
 
     def _read_with_failed_agent(self, path: str) -> list[Any]:
-        """Return the instances that were healthy when their agent failed. Their proxies work without it."""
+        """Return the instances that are unhealthy only because their agent has failed. Their proxies work without the agent."""
         return [
             entry
             for entry in self._client.get(path, self._params).json() or ()

@@ -17,7 +17,7 @@ _log = logging.getLogger("discovery.cli")
 
 _PATH: Final = "/v1/connect/intentions/match"
 _UNKNOWN_SOURCE: Final = "spiffe://unknown.consul/ns/*/dc/unknown/svc/*"
-"""Source that no intention names, so that the agent responds with its default decision."""
+"""URI of a client that no intention names. The agent's decision about it is the default decision."""
 
 
 class Intentions:
@@ -36,7 +36,10 @@ class Intentions:
         self.loaded = asyncio.Event()
 
     def allows(self, uri: str) -> bool:
-        """Return whether the owner of a verified certificate may connect. An intention with HTTP permissions denies."""
+        """Return whether the client whose verified certificate has this URI may connect.
+
+        An intention with HTTP permissions counts as a denial, because this proxy does not read HTTP.
+        """
         source = parse_uri(uri)
         if self._requires_jwt or not isinstance(source, ServiceIdentity):
             return False
@@ -71,7 +74,10 @@ class Intentions:
         return body[self._service] or []
 
     async def _check_jwt(self, matches: list[dict[str, Any]]) -> None:
-        """Read the entries of changed intentions, so that none takes effect before its JWT requirement."""
+        """Find out whether the intentions require a JWT. The proxy cannot verify one, so it then refuses all connections.
+
+        The requirement is only in the `service-intentions` entries. So read them before changed intentions take effect.
+        """
         if self._checked == (self._index, matches):
             return
         try:

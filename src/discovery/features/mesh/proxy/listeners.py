@@ -1,4 +1,4 @@
-"""Listeners of a proxy: one for other proxies, and one for each upstream. Closing one leaves its connections open."""
+"""Listeners of a proxy: one for other proxies, and one for each upstream. Closing a listener leaves its connections open."""
 
 import asyncio
 import logging
@@ -158,7 +158,10 @@ def _admit(client: Stream, open_streams: set[Stream], limit: int | None, certifi
 
 @asynccontextmanager
 async def _listen(address: Address, create_stream: Callable[[], Stream]) -> AsyncIterator[None]:
-    """Wait until the address is available, so that one occupied port does not stop the other listeners."""
+    """Listen on `address` during the `with` block.
+
+    If the address is not available, retry instead of failing, so that one occupied port does not stop the other listeners.
+    """
     while True:
         try:
             server = await _create_server(address, create_stream)

@@ -24,7 +24,7 @@ from .watches import Watch, run_in_thread
 _log = logging.getLogger("discovery.cli")
 
 _COLLECTION_THRESHOLD: Final = 2000
-"""Replaces the threshold of short commands, with which the memory of failed connections would be freed very late."""
+"""Threshold of the garbage collector. With that of short commands, the memory of failed connections would be freed very late."""
 
 
 class Proxy:

@@ -1,4 +1,8 @@
-"""Protections that config entries and the registration request. The proxy refuses connections for those that it lacks."""
+"""Security settings and connection limits that the configuration entries and the registration request from the proxy.
+
+The built-in proxy implements fewer of them than Envoy does. If it cannot enforce one, it refuses the affected connections instead
+of passing them unprotected.
+"""
 
 import asyncio
 import logging
@@ -25,7 +29,10 @@ _UNKNOWN_KIND_SECONDS: Final = 30.0
 
 
 class Protections:
-    """Limits for the open connections of one proxy. 0 refuses all, and None is unlimited. They apply once `loaded` is set."""
+    """Maximum numbers of open connections of one proxy, which are valid once `loaded` is set.
+
+    A limit of 0 refuses all connections, and None means no limit.
+    """
 
     def __init__(self, client: Client, service: str, certificates: Certificates) -> None:
         self._client = client
@@ -101,7 +108,7 @@ class Protections:
 
 
 def is_unknown_kind(error: RequestError) -> bool:
-    """Return whether the agent is of a release that cannot store the requested entry."""
+    """Return whether an error says that the agent's release does not know the requested kind of entry."""
     return isinstance(error, StatusError) and error.kind is ErrorKind.UNKNOWN_ENTRY_KIND
 
 

@@ -27,7 +27,7 @@ def run_tcp_checks(client: Client, proxy_id: str) -> None:
 
 
 class Registration:
-    """Registration of `-register`, with the names that Consul uses."""
+    """Service that the proxy registers for itself with the flag `-register`. Its ID, name and check are named as in Consul."""
 
     def __init__(self, client: Client, service: str, address: Address, suffix: str) -> None:
         self._client = client
@@ -49,7 +49,7 @@ class Registration:
         }
 
     async def maintain(self) -> None:
-        """Register the proxy, even after the agent has lost it. Deregister it when the task is cancelled."""
+        """Register the proxy periodically, in case the agent has lost it. Deregister it when the task is cancelled."""
         try:
             while True:
                 await run_in_thread(self._renew)

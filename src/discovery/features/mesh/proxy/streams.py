@@ -18,7 +18,7 @@ from .settings import Address
 _log = RateLimitedLog(logging.getLogger("discovery.cli"))
 
 _MAX_RECORD_BYTES: Final = 16384
-"""Largest content of a TLS record (RFC 8446, section 5.1)."""
+"""Maximum size of the content of a TLS record (RFC 8446, section 5.1)."""
 
 
 class Stream(asyncio.Protocol):
@@ -34,7 +34,10 @@ class Stream(asyncio.Protocol):
         self._group: set[Stream] = set()
 
     def join(self, group: set["Stream"], limit: int | None) -> bool:
-        """Stay in a set of open connections until this one is closed. Return False if it has `limit` members already."""
+        """Add this connection to `group` until it closes, and return True.
+
+        Return False if `group` already has `limit` members.
+        """
         if limit is not None and len(group) >= limit:
             return False
         if not self._transport.is_closing():
@@ -135,7 +138,7 @@ class Stream(asyncio.Protocol):
 
 
 class TlsStream(Stream):
-    """Encrypted connection, for the side that the protocol of `context` names."""
+    """Encrypted connection. It is the server or the client of TLS, depending on the protocol of `context`."""
 
     def __init__(
         self,
@@ -152,9 +155,10 @@ class TlsStream(Stream):
         self._peer_uri = ""
 
     async def read_peer_uri(self) -> str:
-        """Wait for the handshake, and return the URI in the verified certificate. Empty unless it has exactly one.
+        """Wait for the handshake, and return the URI in the peer's verified certificate.
 
-        Raises `ConnectionResetError` if the peer closes the connection, and `OSError` if the handshake fails.
+        Return an empty text unless the certificate has exactly one URI. Raises `ConnectionResetError` if the peer closes the
+        connection, and `OSError` if the handshake fails.
         """
         await self._handshake_ended.wait()
         if self._handshake_error:

@@ -26,7 +26,7 @@ _TIMEOUT_SECONDS: Final = _WAIT_SECONDS + 30
 
 
 async def run_in_thread(function: Callable[..., T], *arguments: object) -> T:
-    """Call `function` in a new thread. Unlike those of `asyncio.to_thread`, it does not delay the exit of the process."""
+    """Call `function` in a new daemon thread, which does not delay the exit of the process as `asyncio.to_thread` would."""
     result: Future[T] = Future()
 
     def run() -> None:
@@ -41,9 +41,10 @@ async def run_in_thread(function: Callable[..., T], *arguments: object) -> T:
 
 
 class Watch:
-    """Repeated query for one path. `by_hash`: whether it blocks on `ContentHash` instead of the index.
+    """Repeated blocking query for one path.
 
-    `is_optional`: whether the status 404 counts as an empty object.
+    With `by_hash`, it waits for a new `ContentHash` instead of a new index. With `is_optional`, the status 404 counts as an empty
+    object.
     """
 
     def __init__(
@@ -78,7 +79,10 @@ class Watch:
         return body
 
     def record_failure(self, error: RequestError) -> None:
-        """Delay the next read. It does not block, because a restarted agent may have different data for the same index."""
+        """Log a failure, and delay the next read.
+
+        That read does not block, because a restarted agent may have different data for the same index.
+        """
         self._version = None
         self._not_before = asyncio.get_running_loop().time() + RETRY_SECONDS
         if str(error) != self._last_error:

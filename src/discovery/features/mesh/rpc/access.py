@@ -1,4 +1,8 @@
-"""Rules for config entries, discovery chains and intentions."""
+"""Access rules for configuration entries, discovery chains and intentions.
+
+ACL rules distinguish letter case, but the store does not. So a request for `Web` could reach the data of `web`. Several rules
+therefore also require the permission for the name as it is stored.
+"""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -25,7 +29,11 @@ _CYCLE: Final = re.compile(r"^(detected circular [a-z ]+: )\[.*", re.DOTALL)
 
 
 def check_entry_change(call: Call) -> None:
-    """Require write access to the service of an entry, and read access to the others that it names."""
+    """Require the permissions to write or delete an entry.
+
+    An entry that belongs to a service needs write access to that service. A router, splitter or resolver also needs read access
+    to the other services that it names. The other kinds need write access to intentions, `mesh` or `operator`.
+    """
     request: r.ConfigEntryRequest = call.request
     if request.kind == SERVICE_INTENTIONS:
         _require_destination_write(call, request.name)
@@ -45,13 +53,19 @@ def check_entry_change(call: Call) -> None:
 
 
 def _claims_addresses(entry: Mapping[str, Any], stored: Mapping[str, Any]) -> bool:
-    """Return whether an entry gives its service further addresses in transparent proxies. Its owner may keep the stored ones."""
+    """Return whether an entry makes transparent proxies send the traffic for further addresses to its service.
+
+    That needs `mesh:write`. Settings that are already in the `stored` entry do not count, so the service's owner may keep them.
+    """
     has_new_destination = entry.get("Destination") not in (None, stored.get("Destination"))
     return has_new_destination or (is_dialed_directly(entry) and not is_dialed_directly(stored))
 
 
 def redact_entry_error(call: Call, text: str) -> str:
-    """Remove hidden services from an error. A change is also refused if it makes the entries of other services invalid."""
+    """Return an error text without the names of the services that the token may not read.
+
+    An error can name other services, because a change is also refused if it makes their entries invalid.
+    """
     request: r.ConfigEntryRequest = call.request
     if request.kind in GATEWAY_KINDS or call.sees_all((SERVICE,)):
         return text
@@ -134,7 +148,10 @@ def _require_destination_write(call: Call, destination: str) -> None:
 
 
 def check_intention_change(call: Call) -> None:
-    """Require write access to the new destination and the current one. The store refuses to delete an unknown intention."""
+    """Require write access to the intention's new destination and to its current one.
+
+    The deletion of an unknown ID needs no permission, because the store refuses it.
+    """
     intention: schema.Intention | None = call.request.intention
     if intention is None:
         return
@@ -166,7 +183,10 @@ def check_match(call: Call) -> None:
 
 
 async def filter_matches(call: Call, reply: schema.IndexedIntentionMatches) -> schema.IndexedIntentionMatches:
-    """Refuse a reply with a hidden intention that matches in another letter case. Omitting it could remove a denial."""
+    """Refuse a reply with an intention that the token may not read, and that matches only if letter case is ignored.
+
+    Leaving that intention out would not be safe, because it could be a denial.
+    """
     match: schema.IntentionQueryMatch = call.request.match
     for entry, intentions in zip(match.entries, reply.matches, strict=True):
         for intention in intentions:

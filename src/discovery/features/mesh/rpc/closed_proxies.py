@@ -42,7 +42,7 @@ async def _read(server: ServerContext, request: DCSpecificRequest) -> schema.Ind
 
 
 def _find_central_reason(entries: ConfigEntries, kind: str, name: str) -> str:
-    """Return why the entries close the proxies of the service `name`, or an empty text."""
+    """Return why the configuration entries make the proxies of the service `name` refuse traffic, or an empty text."""
     service = NodeService(service=name)
     defaults = {key: entries.find(*key) or {} for key in list_entry_names(service)}
     if reasons := find_refusals(merge_defaults(service, defaults), dict(defaults[SERVICE_DEFAULTS, name])):

@@ -1,4 +1,4 @@
-"""Endpoints of the certificate authority of Connect. Without it, they return the error of a Consul server."""
+"""RPC endpoints of the certificate authority. If the mesh is disabled, they return the same error as a Consul server."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from discovery.features.mesh.ca.certificates import SigningRequest
 
 _CREATION_TIMEOUT: Final = 10.0
-"""Seconds for which a request waits until the authority is created."""
+"""Maximum number of seconds for which a request waits until the authority is created."""
 
 
 async def _refuse(_request: Any) -> Any:
@@ -58,7 +58,7 @@ class ConnectCaEndpoints:
         # The handler finds the name of the service or the agent in the certificate.
         add(schema.CONNECT_CA_SIGN, self._sign, SELF_CHECKED)
         add(schema.CONNECT_CA_SIGN_INTERMEDIATE, self._sign_intermediate, OPERATOR_WRITE)
-        # Consul requires this also for reads, because the settings may contain a private key.
+        # Consul requires write access even for reads, because the settings may contain a private key.
         add(schema.CONNECT_CA_CONFIGURATION_GET, self._read_configuration, OPERATOR_WRITE)
         add(schema.CONNECT_CA_CONFIGURATION_SET, self._configure, OPERATOR_WRITE)
         if server.tls is not None:

@@ -1,4 +1,13 @@
-"""Neighbours of a service in the mesh: its callers and the services that it calls, with the decisions of the intentions."""
+"""`Internal.Topology`: the neighbours of a service in the mesh, with their health and the decisions of the intentions.
+
+A *neighbour* is a *caller*, which connects to the service, or an *upstream*, to which the service connects. Neighbours come from
+the upstreams of registered proxies, from gateways, and from intentions. A neighbour *is used* if a proxy or gateway is configured
+for the connection, and not only mentioned by an intention.
+
+Routers, splitters and resolvers can send the requests for one name to other services. The *discovery chain* of a name combines
+these entries. For example, the proxy of `web` has the upstream `api`, and a splitter sends half of its requests to `api-v2`. Then
+`web` is a caller of `api-v2`, with `via` set to `api`.
+"""
 
 import asyncio
 from collections import Counter
@@ -31,7 +40,7 @@ from discovery.state.config_entries import list_linked_services
 from discovery.tasks import Pauses
 
 MAX_NEIGHBOURS: Final = 500
-"""Limit for each side of a reply."""
+"""Maximum number of callers in a reply, and also of upstreams."""
 _MAX_OUTPUT: Final = 512
 _NAMESPACE: Final = "default"
 _PREPARED_QUERY: Final = "prepared_query"
@@ -66,7 +75,10 @@ class _Target(NamedTuple):
 
 
 class _TopologyReader:
-    """One read with pauses. The store may change during them, so the result is not that of a single index."""
+    """Reader for one request.
+
+    It pauses for other work, and the store may change meanwhile, so the result may mix several states.
+    """
 
     def __init__(self, server: ServerContext, authorizer: Authorizer, request: schema.TopologyRequest) -> None:
         self._server, self._authorizer, self._name, self._token = server, authorizer, request.name, request.token
@@ -148,7 +160,7 @@ class _TopologyReader:
         return callers
 
     async def _list_names_leading_here(self) -> list[str]:
-        """Return the name of the service, and those whose routers, splitters and resolvers may send requests to it."""
+        """Return the service's name, and the names whose routers, splitters and resolvers may send requests to it."""
         names, expanded = [self._name], set()
         for name in names:
             if fold(name) not in expanded:
@@ -203,7 +215,7 @@ class _TopologyReader:
         yield from (Upstream(destination_name=name) for name in self._list_routed(self._name))
 
     def _find_modes(self, upstream: Upstream) -> dict[_Target, str]:
-        """Return local or remote for each target of an upstream whose connections pass mesh gateways."""
+        """Return the mode, `local` or `remote`, for each target of an upstream that is reached through mesh gateways."""
         chain = self._compile(upstream.destination_name, upstream.datacenter, upstream.mesh_gateway)
         return {
             _Target(each.service, each.datacenter): each.mesh_gateway.mode
@@ -212,7 +224,10 @@ class _TopologyReader:
         }
 
     async def _add_mesh_gateways(self, upstreams: list[Neighbour]) -> list[Neighbour]:
-        """Add the numbers of healthy mesh gateways. In the mode local, a connection passes those of both datacenters."""
+        """Return `upstreams` with the number of healthy mesh gateways in each datacenter whose gateways their connections pass.
+
+        In the mode `local`, these are both datacenters. In the mode `remote`, it is only that of the upstream.
+        """
 
         def list_datacenters(upstream: Neighbour) -> list[str]:
             own = self._server.options.datacenter
@@ -227,7 +242,10 @@ class _TopologyReader:
         ]
 
     async def _count_mesh_gateways(self, datacenter: str) -> int | None:
-        """Return the number of gateways that are not critical. None: there is no reply, or the token could miss all of them."""
+        """Return the number of mesh gateways in a datacenter that are not critical.
+
+        Return None if the datacenter does not reply, or if none was found but the token might not be allowed to see them.
+        """
         request = ServiceDumpRequest(
             datacenter=datacenter, token=self._token, allow_stale=True, service_kind=_MESH_GATEWAY, use_service_kind=True
         )
@@ -254,7 +272,10 @@ class _TopologyReader:
         return replace(upstream, kind=kind, gateway=gateway, health=await self._read_health(name, gateway))
 
     async def _read_health(self, name: str, gateway: str) -> EndpointHealth | None:
-        """Return the health of the instances that accept connections for a service. None: the token may read too few of them."""
+        """Return the health of the instances that accept connections for a service, or of its terminating `gateway`.
+
+        Return None if the token may read none of the instances that decide the result.
+        """
         services = self._catalog.services
         keys = services.by_name[fold(gateway)] if gateway else services.by_connect_name[fold(name)]
         checks = await self._list_worst_checks(keys)
@@ -273,7 +294,10 @@ class _TopologyReader:
         return EndpointHealth(passing=counts[PASSING], warning=counts[WARNING], critical=counts[CRITICAL], problem=problem)
 
     async def _list_worst_checks(self, keys: Iterable[Key]) -> list[HealthCheck | None]:
-        """Return the worst check of each readable instance, or None if all pass. A proxy also has those of its instance."""
+        """Return the worst check of each readable instance, with None for an instance whose checks all pass.
+
+        For a proxy, the checks of the instance behind it count too.
+        """
         worst = []
         for key, service in (await self._list_instances(keys)).items():
             await self._pause()
@@ -303,7 +327,10 @@ class _TopologyReader:
         return [each._replace(datacenter="") if each.datacenter == local else each for each in targets]
 
     def _compile(self, name: str, datacenter: str, mode: MeshGateway = _NO_MODE) -> Chain | None:
-        """Return None if the chain is invalid or above a limit, which must not hide the other neighbours."""
+        """Return the discovery chain of a name, or None if it is invalid or too large.
+
+        An error would hide all other neighbours.
+        """
         overrides = ChainOverrides(override_mesh_gateway=mode)
         try:
             return self._chains.compile(name, datacenter or self._server.options.datacenter, overrides, NO_TRUST_DOMAIN).value
@@ -422,7 +449,10 @@ def _add_status(neighbour: Neighbour) -> Neighbour:
 
 
 def _select_first(neighbours: list[Neighbour]) -> list[Neighbour]:
-    """Return at most `MAX_NEIGHBOURS`: problems first, then the connections in use, and always the wildcard at the end."""
+    """Return at most `MAX_NEIGHBOURS` neighbours: first those with problems, then the used ones.
+
+    The wildcard is kept, and is last.
+    """
     others = [each for each in neighbours if each.name == WILDCARD and not each.peer]
     named = [each for each in neighbours if each.name != WILDCARD or each.peer]
     named.sort(key=lambda each: (_URGENCY[each.status], not each.is_used, each.name, each.datacenter, each.peer))
