@@ -8,9 +8,20 @@ import pytest
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import to_json
 from discovery.http.response.views import CheckView, ProxyView, ServiceView
+from discovery.model.agent import AgentService
 from discovery.model.duration import Duration
 from discovery.model.filters.evaluation import compile_filter
-from discovery.model.records import CheckDefinition, CheckServiceNode, HealthCheck, Node, NodeService, Proxy, Record, Upstream
+from discovery.model.records import (
+    CheckDefinition,
+    CheckServiceNode,
+    HealthCheck,
+    Node,
+    NodeService,
+    Proxy,
+    Record,
+    ServiceNode,
+    Upstream,
+)
 from discovery.model.requests import NodeInfo, NodeServices, TxnResponse, TxnResult
 
 SERVICE = NodeService(id="w", service="w", proxy=Proxy(upstreams=[Upstream(destination_name="db")]))
@@ -21,6 +32,14 @@ INSTANCE = CheckServiceNode(Node(), SERVICE, [CHECK])
 @pytest.mark.parametrize(("record", "view"), [(HealthCheck, CheckView), (NodeService, ServiceView), (Proxy, ProxyView)])
 def test_views_have_all_fields_of_their_records(record: type[Record], view: type[Record]) -> None:
     assert set(record.__struct_fields__) - set(view.__struct_fields__) <= {"locally_registered_as_sidecar"}
+
+
+def test_other_forms_of_a_service_have_all_its_fields() -> None:
+    """A new field must reach each form, or be named here. "Add a field" in docs/changing-formats.md lists the places."""
+    stored = set(NodeService.__struct_fields__) - {"locally_registered_as_sidecar"}
+    assert stored - set(AgentService.__struct_fields__) == {"create_index", "modify_index"}
+    renamed = {"service": "service_name", "create_index": "create_index", "modify_index": "modify_index"}
+    assert {name for name in stored if renamed.get(name, f"service_{name}") not in ServiceNode.__struct_fields__} == {"ai"}
 
 
 def test_empty_fields_are_shown_and_omitted_as_in_consul() -> None:
