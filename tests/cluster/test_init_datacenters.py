@@ -81,7 +81,7 @@ def test_later_run_follows_the_cluster_or_names_the_difference(tmp_path: Path, s
     assert "cluster.json" in init(tmp_path, f"-client={web}", first)["Different"]
     assert read_setting(tmp_path / web / "secrets.hcl", "encrypt") == key
 
-    # The policy as release 0.3.0 creates it, a revoked token, and a management token that is only in the operator's file.
+    # A policy that lacks newer permissions, a revoked token, and a management token that is only in the operator's file.
     policy = admin("GET", "acl/policy/name/metrics")[1]
     admin("PUT", f"acl/policy/{policy['ID']}", {"Name": "metrics", "Rules": 'agent_prefix "" { policy = "read" }'})
     management = admin("PUT", "acl/token", {"Policies": [{"Name": "global-management"}]})[1]["SecretID"]

@@ -198,7 +198,7 @@ def test_first_server_of_a_grown_cluster_does_not_continue_alone(tmp_path: Path,
 
 
 def test_start_protects_a_cluster_that_has_grown_without_a_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Release 0.3.0 leaves such files, and so does a crash just after the second server was added."""
+    """A crash just after the second server was added leaves such files."""
     own, other = (Server(ServerId(name), Address(f"{name}:8300")) for name in "ab")
     directory = tmp_path / "raft"
     for index, servers in enumerate([(own,), (own, other)], 1):

@@ -1,4 +1,4 @@
-"""Definitions that release 0.3.0 has accepted: the API refuses them, but those in files and in the data directory stay."""
+"""Definitions with mistakes: the API refuses them, but those in files and in the data directory stay."""
 
 import logging
 from pathlib import Path

@@ -451,7 +451,7 @@ def test_invalid_restore_is_refused_without_changes() -> None:
         assert harness.apply(command) is None
 
 
-def test_restore_continues_from_a_snapshot_of_release_0_2_0() -> None:
+def test_restore_continues_from_an_old_snapshot_with_its_chunks() -> None:
     source = encode_snapshot(create_full_store().store)
     first, *rest = restore_commands(source, len(source) // 3)
     rows = frame(14, [{"restore_id": first.restore_id, "data": first.data}])

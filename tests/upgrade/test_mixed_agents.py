@@ -1,6 +1,8 @@
 """Requests through a client agent whose server has the other release."""
 
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from dnslib import RCODE
@@ -33,6 +35,21 @@ def test_mesh_data_and_autopilot_keep_our_bodies(cluster: Cluster) -> None:
     health = until(lambda: client.http("GET", "/v1/operator/autopilot/health"), "a healthy server")
     assert health["Servers"][0]["SerfStatus"] == "alive"
     assert [each["Name"] for each in client.http("GET", "/v1/operator/autopilot/state")["Servers"].values()] == [server.name]
+
+
+def test_previous_release_is_not_reported(cluster: Cluster) -> None:
+    assert [agent.name for agent in cluster.agents if "too old" in agent.log()] == []
+
+
+def test_member_of_an_earlier_release_is_reported(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1, clients=1)
+    server, client = cluster.agents
+    code = "import discovery; discovery.__version__ = '0.1.0'; from discovery.__main__ import main; raise SystemExit(main())"
+    client.program = [sys.executable, "-c", code]
+    with running(cluster):
+        line = until(lambda: next((each for each in server.log().splitlines() if "too old" in each), ""), "the report")
+    assert "[ERROR]" in line
+    assert f"member={client.name} release=0.1.0" in line
 
 
 def test_client_subscribes_to_the_other_release(cluster: Cluster) -> None:

@@ -137,7 +137,7 @@ def _find_ip_version(text: str) -> int:
 
 
 def find_mistakes(definition: NodeService | CheckSpec) -> Iterator[str]:
-    """Yield a message for each mistake in a definition that release 0.3.0 still accepted.
+    """Yield a message for each mistake in a definition that existing files and data directories may contain.
 
     The API refuses such a definition. In a configuration file it only causes a warning, so that the agent starts after an
     upgrade.

@@ -73,11 +73,11 @@ class SavedState(Record, frozen=True, kw_only=True):
     status: str = always(str)
     expires: int = always(int)
     service_id: str | None = None
-    """ID of the check's service, or empty for a check of the node. None in files of Consul and of release 0.2.0."""
+    """ID of the check's service, or empty for a check of the node. None in Consul's files and in old ones."""
     target: int | None = None
     """Checksum of what the check examines (`states.hash_target`).
 
-    None for TTL checks, and in files of Consul and of release 0.2.0.
+    None for TTL checks, in Consul's files and in old ones.
     """
 
 

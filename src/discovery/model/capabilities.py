@@ -3,7 +3,7 @@
 During a rolling upgrade, old and new servers run together. If a new leader wrote a new kind of command, the old servers could not
 apply it. They cannot simply skip unknown commands either, because their data would then silently differ.
 
-A *capability* is a named group of commands, snapshot sections and RPC methods that were added after release 0.2.0. Each server
+A *capability* is a named group of commands, snapshot sections and RPC methods that a release has added. Each server
 announces its capabilities in a gossip tag. The rule: servers refuse the commands and methods of a capability until all servers
 announce it (`server.replication.capability_gate`). A failed server counts while it is in the Raft configuration, because it will
 read the log when it returns.

@@ -114,7 +114,7 @@ class RestoreChunk(msgspec.Struct, array_like=True, tag=12, frozen=True):
     data: bytes
     last: bool = False
     unix_seconds: float = 0.0
-    """The leader's time when it wrote the last chunk. It is 0 in entries of release 0.2.0, which a log may still have."""
+    """The leader's time when it wrote the last chunk. It is 0 in old entries, which a log may still have."""
 
 
 class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
@@ -132,8 +132,7 @@ class RegisterMany(msgspec.Struct, array_like=True, tag=13, frozen=True):
 class AclSet(msgspec.Struct, array_like=True, tag=14, frozen=True):
     """Command that creates or replaces ACL objects, either all of them or none.
 
-    Servers of releases without ACLs cannot read `AclSet`, `AclDelete` and `AclBootstrap`. So the leader writes these commands
-    only when all servers announce ACLs in their gossip tags (`server.leader.access`).
+    The leader writes `AclSet`, `AclDelete` and `AclBootstrap` only when all servers have ACLs enabled (`server.leader.access`).
     """
 
     tokens: list[TokenRow] = []

@@ -60,7 +60,7 @@ class NewerFormat(RequestFailed):
 class RemoteError(RequestFailed):
     """Error that another server returned, with the prefix that Consul adds to errors of forwarded calls.
 
-    Consul and release 0.3.0 send no `kind`. The kind is then derived from the text.
+    Consul sends no `kind`. The kind is then derived from the text.
     """
 
     def __init__(self, text: str, *, status: int | None = None, kind: ErrorKind | None = None) -> None:
@@ -71,7 +71,7 @@ class RemoteError(RequestFailed):
 class Moved(RequestFailed):
     """Request that was not executed, because its Raft group does not currently serve one of its keys. It is safe to repeat.
 
-    After an RPC call, recognize this error by its status (`is_moved`), because release 0.3.0 sends the status but no kind.
+    After an RPC call, recognize this error by its status (`is_moved`), because it has no `ErrorKind` of its own.
     """
 
     status = 421

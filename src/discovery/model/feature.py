@@ -190,7 +190,7 @@ class Schema:
         self.capability_of: dict[object, Capability] = {
             part: each for each in self.capabilities.values() for part in (*each.commands, *each.methods)
         }
-        """Capability that each type of command and each RPC method needs. Commands and methods of release 0.2.0 need none."""
+        """Capability that each type of command and each RPC method needs. The oldest commands and methods need none."""
         self.sections = dict(sorted(_unique("section number", (pair for f in whole for pair in f.sections.items())).items()))
         """Name and row type of each snapshot section by its number, in the order of the snapshot."""
         _unique("section", self.sections.values())

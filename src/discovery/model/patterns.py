@@ -54,8 +54,8 @@ class PatternBudget:
 def compile_pattern(pattern: str, *, ignore_case: bool = False, is_stored: bool = False) -> Any:
     """Compile a regular expression to an object with `search(text)` and `groups`. Raises `InvalidPattern`.
 
-    Set `is_stored` for a pattern from the Raft log or the state, which turns off our memory limit. Release 0.2.0 stored patterns
-    above that limit, and servers of all releases must get the same result for them.
+    Set `is_stored` for a pattern from the Raft log or the state, which turns off our memory limit. Stored patterns may be
+    older than that limit, and all servers must get the same result for them.
     """
     import re2
 

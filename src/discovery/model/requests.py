@@ -152,8 +152,7 @@ class DCSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
     """Query about a whole datacenter."""
 
     node_suffix: str = ""
-    """Suffix in lower case. `Catalog.ListNodes` returns only the nodes whose names end with it. Older servers ignore this field.
-    """
+    """Suffix in lower case. `Catalog.ListNodes` returns only the nodes whose names end with it. Consul ignores this field."""
 
 
 class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):

@@ -98,7 +98,7 @@ class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     - Almost all recent writes to its log took between `min_write_seconds` and `max_write_seconds`. The maximum is None if it is
       unknown.
     - If the follower's state is out of date, `condition` names the reason, and `since` is the Unix time when this began.
-      Otherwise `condition` is empty. Release 0.3.0 always leaves it empty.
+      Otherwise `condition` is empty.
     """
 
     can_lead: bool = False

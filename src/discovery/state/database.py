@@ -217,7 +217,7 @@ class SnapshotLoader:
     def __init__(self, schema: Schema, changes: Changes) -> None:
         self.database = Database(schema, changes)
         self.restore: list[RestoreRow] = []
-        """Chunks of a restore that was unfinished when release 0.2.0 took the snapshot."""
+        """Chunks of a restore that was unfinished when the snapshot was taken. Only old snapshots have them."""
         self.scopes: list[ScopeRow] = []
         """Description of the data that a partial snapshot replaces. The list is empty for a full snapshot."""
         # A reference cycle would keep the database in memory. So the functions of the sections are not stored either.

@@ -5,8 +5,8 @@ upgraded. A hash of the snapshot file does not work, because their snapshots do 
 out what may differ:
 
 - The order of the entries in maps. Instances with equal metadata share one map, and the order of past writes decides which.
-- Disposable sections (data that a rollback may drop), and the fields `Interval` and `Timeout` of checks. A server lacks any such
-  data that arrived while it ran release 0.2.0.
+- Disposable sections (data that a rollback may drop), and the fields `Interval` and `Timeout` of checks. An old data directory
+  may lack such data for good, while those of the other servers have it.
 - Topics and tombstones. They are not client data, and only give reads their index.
 """
 

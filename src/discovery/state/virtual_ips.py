@@ -1,6 +1,7 @@
 """Table of the virtual IPs. The core reads it, and only the mesh changes it.
 
-Instances do not store their virtual IPs, because servers of release 0.3.0 would then have different rows. Reads add them.
+Instances do not store their virtual IPs, because that table is disposable, and instances must be equal on all servers.
+Reads add them.
 """
 
 from typing import Final

@@ -6,7 +6,7 @@ power failure it may be too low. This never causes a false alarm, but damage to 
 
 The count 0 is durable before the first write of the log, and later counts overwrite it in place. So no crash leaves a used log
 without a valid count. If the count is missing, it may have disappeared together with the write-ahead log, and the log counts as
-damaged. Releases 0.2.0 and 0.3.0 write the same file, but do not sync its first content.
+damaged.
 """
 
 from __future__ import annotations

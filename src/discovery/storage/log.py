@@ -87,7 +87,7 @@ PAGE_SIZE = 4096
 OWNER = "server-id"
 _FORMAT = "format"
 CHECKSUM_SUFFIX = "-crc"
-"""Suffix for checksum keys in the table `meta`: `server-id-crc` has the checksum of `server-id`. Release 0.2.0 stores none."""
+"""Suffix for checksum keys in the table `meta`: `server-id-crc` has the checksum of `server-id`. Old logs may have none."""
 
 _DISK_ERRORS = frozenset(
     {

@@ -25,7 +25,7 @@ _MEMBERS: Final = (_META, _STATE, _CHECKSUMS)
 _SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 1 << 63, _CHECKSUMS: 4096}
 """Maximum size in bytes of each file in the archive."""
 VERSION: Final = 1
-"""Highest archive version that can be read. The archives of Consul and of release 0.2.0 have this version."""
+"""Highest archive version that can be read. Consul's archives and our oldest ones have this version."""
 OWN_VERSION: Final = -1
 """Version of the archives that our servers write. It is chosen so that Consul refuses to restore them.
 

@@ -55,7 +55,7 @@ class ReplyHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """Header of a reply. `seq` and `service_method` are those of the request, and `error` is empty if it succeeded.
 
     `status` is the HTTP status of an error (`is_client_status`), and `kind` the name of its `ErrorKind`. Consul neither sends
-    nor reads them. Release 0.3.0 has only the status.
+    nor reads them.
     """
 
     error: str = msgspec.field(name="Error")

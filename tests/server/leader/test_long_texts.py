@@ -1,4 +1,4 @@
-"""Sessions, prepared queries and settings above a limit, as release 0.3.0 has written them to the log."""
+"""Sessions, prepared queries and settings above a limit, as old logs and backups have them."""
 
 import asyncio
 from pathlib import Path

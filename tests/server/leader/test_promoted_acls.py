@@ -80,7 +80,7 @@ async def test_promoted_secondary_refuses_the_bootstrap(
     ],
 )
 async def test_restored_copies_without_bootstrap_index_refuse_the_bootstrap(tmp_path: Path, copies: c.AclSet) -> None:
-    """Secondary datacenters of Consul and of release 0.2.0 have such states."""
+    """Consul's secondary datacenters and old backups have such states."""
     file, former = tmp_path / "reset", StateStore(SCHEMA)
     apply(former, copies)
     async with start_cluster(tmp_path, 1, access=ENABLED, bootstrap_reset_file=file) as cluster:

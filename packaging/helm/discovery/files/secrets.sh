@@ -99,7 +99,7 @@ create_from_authority() {
     create_missing "$RELEASE-prometheus" prometheus/discovery.token prometheus/tls/*
 }
 
-# The chart of release 0.3.0 stored the operator's certificate beside the management token.
+# An old Secret may have the operator's certificate beside the management token.
 copy_operator_certificate() {
     exists "$RELEASE-operator" && [[ $(read_key agent.pem) ]] || return 0
     for file in ca.pem agent.pem agent-key.pem; do read_key $file >$file; done

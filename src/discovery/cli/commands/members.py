@@ -43,7 +43,7 @@ def _sort_key(member: dict[str, Any]) -> tuple[str, str]:
 
 
 def get_build(member: dict[str, Any]) -> str:
-    """Return the release of a member for people, such as `discovery-0.3.0`, or `1.16.4` for Consul."""
+    """Return the release of a member for people, such as `discovery-0.4.0`, or `1.16.4` for Consul."""
     tags: dict[str, str] = member["Tags"]
     return f"discovery-{tags[RELEASE_TAG]}" if RELEASE_TAG in tags else tags.get("build", "").partition(":")[0]
 

@@ -68,7 +68,7 @@ def find_critical_checks(entries: Iterable[HealthEntry]) -> set[CriticalCheck]:
 def find_critical_since(entries: Sequence[HealthEntry]) -> dict[CriticalCheck, float] | None:
     """Return the Unix time at which each critical check became critical, or None if no check has such a time.
 
-    Servers of older releases did not store these times. So a check without a time changed before all checks that have one, and it
+    Old data and Consul's data lack these times. So a check without a time changed before all checks that have one, and it
     gets the oldest known time.
     """
     times = {

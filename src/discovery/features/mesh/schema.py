@@ -398,7 +398,7 @@ class IndexedIntentions(QueryMeta, frozen=True, kw_only=True):
 class IndexedIntentionMatches(QueryMeta, frozen=True, kw_only=True):
     matches: list[list[Intention]] = always(new_list)
     denies_by_default: bool = False
-    """Whether the server denies connections without an intention. Consul and release 0.3.0 do not say."""
+    """Whether the server denies connections without an intention. Consul does not say."""
 
 
 class IntentionCheckResponse(QueryMeta, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Warnings about stored objects with texts above our size limits. Release 0.3.0 or Consul may have stored such objects."""
+"""Warnings about stored objects with texts above our size limits. They are older than the limits, or come from Consul."""
 
 import asyncio
 import logging

@@ -231,7 +231,7 @@ class Primary:
         self._log.warning("primary datacenter accepted, its data replaces the copies", extra=fields(datacenter=self.name))
 
     def _list_known_marks(self) -> list[str]:
-        # Copies from release 0.2.0 or from Consul have no stored origin.
+        # Copies from Consul or from an old backup have no stored origin.
         return self._store.origin.get().marks or list_token_marks(self._store)
 
     async def _check(self) -> None:

@@ -13,8 +13,8 @@ A *record* is a role without permissions, whose ID is a hash of the secret. Its 
 still allowed to have this secret, if there is one. Clients cannot create, change or delete such a role, and the HTTP API does not
 list it.
 
-A table of its own would not work: servers of release 0.3.0 would drop it, or could not read the log. A role stays in their
-snapshots, is copied to each secondary datacenter, and is part of an export to Consul.
+Roles are used because they are copied to each secondary datacenter, also one that runs Consul, and are part of an export to
+Consul. A table of its own would need code for both, and a conversion of the stored records that ends the rollback.
 
 Records of secrets that are known to be configured are permanent. Of the other records only the newest are kept, because programs
 such as Vault may create and delete management tokens all day.
@@ -167,8 +167,8 @@ class Revocations:
     async def enforce(self) -> None:
         """Write again the revocation records that a restore has dropped, and delete configured tokens whose secret is revoked.
 
-        A token with a revoked secret can exist for two reasons. A leader of an older release has created it from its
-        configuration. Or it is an outdated copy in a secondary datacenter that has become the primary one.
+        A token with a revoked secret can exist for two reasons. A leader that ignored the records, such as Consul's, has created
+        it from its configuration. Or it is an outdated copy in a secondary datacenter that has become the primary one.
         """
         await self._replica.finish_entry()
         dropped = [each for each in self._permanent.values() if each.id not in self._store.acl.roles.rows]

@@ -231,7 +231,7 @@ def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: lo
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
             recovered = recover(log_store, snapshot_files, store.restore)
         if len(latest_configuration(recovered).servers) > 1:
-            # Release 0.3.0 does not do this when the cluster grows, and a crash or a full disk can prevent it.
+            # This is done when the cluster grows, but a crash or a full disk can prevent it.
             log_store.copy_wal_to_database()
     except BaseException:
         log_store.close()

@@ -60,7 +60,7 @@ class RpcError(Exception):
     """Error that a server returned for a call.
 
     `status` is the error's HTTP status if `is_client_status` accepts it, and otherwise 0. `sent_kind` is the name of the
-    `ErrorKind` in the reply. It is empty in replies of Consul and of release 0.3.0.
+    `ErrorKind` in the reply. It is empty in replies of Consul.
     """
 
     def __init__(self, text: str, status: int = 0, sent_kind: str = "") -> None:

@@ -88,7 +88,7 @@ def digest(store: StateStore) -> Any:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_generated_history_keeps_addresses_unique_stable_and_complete(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`older` skips the commands, as release 0.3.0 does. `late` skips them at first, as a server that was rolled back."""
+    """`older` skips the commands, which are disposable. `late` skips them at first, as a server that was rolled back."""
     count = 7 if seed % 2 else virtual_ips.ADDRESS_COUNT
     monkeypatch.setattr(virtual_ips, "ADDRESS_COUNT", count)
     monkeypatch.setattr(virtual_ips, "BATCH_SIZE", 1 + seed % 3)

@@ -117,7 +117,7 @@ def test_unusable_destination_adds_nothing(mesh: Mesh, addresses: list[str]) -> 
 def test_destination_with_an_empty_name_is_refused_and_unusable_if_it_is_stored(mesh: Mesh) -> None:
     with pytest.raises(ValueError, match=r"400 .* is not an IP address or a host name"):
         add_destination(mesh, "odd", ".")
-    # Release 0.3.0 has stored such entries.
+    # Old snapshots may have such entries.
     with pytest.raises(ValueError, match="expected an IP address or a host name"):
         list_destination_addresses({"Addresses": ["."]})
 

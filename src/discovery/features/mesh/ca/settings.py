@@ -158,7 +158,7 @@ def find_unknown(config: Mapping[str, object], provider: str = PROVIDER) -> list
 
 
 def find_long_durations(config: Mapping[str, object]) -> list[str]:
-    """Return the names of the durations that are too long to parse. Release 0.3.0 and Consul store them as they were given."""
+    """Return the names of the durations that are too long to parse. Old data and Consul's data may have them."""
     texts = {name: value for name, value in config.items() if name.lower().endswith("ttl") and isinstance(value, str)}
     return [name for name, text in texts.items() if len(text) > MAX_DURATION_LENGTH]
 

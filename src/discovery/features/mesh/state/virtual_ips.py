@@ -1,7 +1,8 @@
 """Changes of the virtual IPs, and the comparison from which the leader derives them. Pure.
 
-A rollback to release 0.3.0 drops the table, perhaps on only some servers. So the leader chooses all addresses, and a change
-applies only to the version of the table for which it was planned. A server thus has the leader's table, or none.
+The table is disposable: the comparison of states ignores it, and a data directory may lack it while those of other servers have
+it. So the leader chooses all addresses, and a change applies only to the version of the table for which it was planned. A server
+thus has the leader's table, or none. Release 0.4.0 applies the same commands, so another form would end the rollback.
 """
 
 from collections.abc import Iterator, Sequence

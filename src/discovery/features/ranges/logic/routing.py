@@ -271,7 +271,7 @@ class Router:
                 self.routes.describe(group) + ("" if group == MAIN else f" with the keys {owned.spans[0]}")
                 for group, owned in _list_remaining(self.routes, prefix, done).items()
             )
-            # Agents of Consul and of release 0.3.0 repeat a request whose error has the text of `NoLeader`.
+            # Consul's agents repeat a request whose error has the text of `NoLeader`.
             cause = error.reason if isinstance(error, NoLeader) else error.text
             raise RequestFailed(
                 f"The tree {go_quote(prefix)} was deleted only in part: {cause or 'the main group has no leader'}."

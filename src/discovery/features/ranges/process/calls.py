@@ -37,7 +37,7 @@ def split_method(name: str) -> tuple[str, int | None]:
 
 
 def encode_error(error: DiscoveryError) -> str:
-    """Return class, status and text of an error. Ranges of release 0.3.0 read the class from here, and no `ErrorKind`."""
+    """Return class, status and text of an error. The caller needs the class, which an `ErrorKind` does not determine."""
     class_name = next((name for name, each in _CLASSES.items() if isinstance(error, each)), RequestFailed.__name__)
     return f"{class_name} {error.status} {error.reason if isinstance(error, NoLeader) else error.text}"
 

@@ -1,4 +1,4 @@
-"""Routing at a server: of what arrives at its own ports, from clients, older agents and other datacenters."""
+"""Routing at a server: of what arrives at its own ports, from clients, other agents and other datacenters."""
 
 import asyncio
 from typing import Any
