@@ -92,7 +92,7 @@ class LoadedConfig(msgspec.Struct, frozen=True):
     items: Mapping[str, Sequence[Position]] = msgspec.field(default_factory=dict)
     """Where each block of a list was written, such as each service."""
     checksums: Mapping[str, str] = msgspec.field(default_factory=dict)
-    """Checksum of each file that was read, by its absolute path. `doctor` compares them with those of the running agent."""
+    """Checksum of each file that is not blank, by its absolute path. `doctor` compares them with those of the running agent."""
 
     def describe_location(self, *keys: str) -> str:
         """Return ` (location)` of the first of `keys` that was set, or an empty string if all have their defaults."""
@@ -158,7 +158,8 @@ def load(
 
 def _compute_checksums(files: Sequence[SourceText]) -> dict[str, str]:
     # The HTTP API shows them, and files contain secrets. With only 16 bits, a checksum cannot confirm a guessed secret.
-    return {os.path.abspath(file.name): hashlib.sha256(file.text.encode(errors="replace")).hexdigest()[:4] for file in files}
+    texts = {os.path.abspath(file.name): file.text for file in files if file.text.strip()}
+    return {path: hashlib.sha256(text.encode(errors="replace")).hexdigest()[:4] for path, text in texts.items()}
 
 
 def _find_shared_directory(options: Options, sources: Sources) -> Iterator[str]:
