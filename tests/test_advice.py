@@ -22,6 +22,7 @@ HARMLESS = {
     "exists and is not a directory. Move it away": "The file is none of ours.",
     "leave out or move away the wrong one": "The directory is from another cluster, and is kept.",
     "move these away": "The files are none of ours.",
+    "move the file on the machine away": "The step before it copies the edit, and the file is kept.",
     "snapshot restore backup.snap": "This is an example of the syntax.",
     "has failed: restart it, or remove it with force-leave": "The cluster does not exist yet.",
     "Run it once for each new server": "The server is new.",
