@@ -7,7 +7,7 @@ from unittest.mock import patch
 from .agents import Agent
 
 _PROGRAM = (
-    "import runpy; from discovery.model import support; support._find_added_protections = lambda *_: ();"
+    "import runpy; from discovery.model import support; support._select_protections = lambda *_: ();"
     " runpy.run_module('discovery', run_name='__main__')"
 )
 
@@ -21,5 +21,5 @@ def storing_protections() -> Iterator[None]:
         words = original(agent)
         return [words[0], "-c", _PROGRAM, *words[3:]] if words[1:3] == ["-m", "discovery"] else words
 
-    with patch.object(Agent, "command", command), patch("discovery.model.support._find_added_protections", lambda *_: ()):
+    with patch.object(Agent, "command", command), patch("discovery.model.support._select_protections", lambda *_: ()):
         yield

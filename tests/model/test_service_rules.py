@@ -81,7 +81,6 @@ DB = Upstream(destination_name="db", local_bind_port=1)
             Connect(),
             [
                 "expose.paths: invalid listener port: 99999",
-                "expose.paths: duplicate paths exposed",
                 "protocol 'tcp' not supported for path: /a, must be in: [http http2]",
             ],
         ),

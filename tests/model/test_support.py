@@ -4,11 +4,11 @@ import msgspec
 
 from discovery.model.records import NodeService
 from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
-from discovery.model.support import GAPS, REGISTRATIONS, find_definition_gaps
+from discovery.model.support import GAPS, SERVICE, SIDECAR, find_definition_gaps
 
 
 def test_service_without_proxy_settings_has_no_gaps() -> None:
     """`find_service_gaps` relies on this, and does not search such a service."""
-    assert {gap.path.partition(".")[0] for gap in GAPS if set(gap.owners) & set(REGISTRATIONS)} == {"Proxy"}
+    assert {gap.path.partition(".")[0] for gap in GAPS if set(gap.owners) & {SERVICE, SIDECAR}} == {"Proxy"}
     for kind in ("", CONNECT_PROXY, *GATEWAYS):
         assert list(find_definition_gaps(msgspec.to_builtins(NodeService(kind=kind), enc_hook=str))) == []

@@ -61,7 +61,7 @@ def validate_service(spec: ServiceSpec, source: str) -> None:
         raise InvalidRequest(f"Invalid Weights: {problem}")
     if not is_valid_threshold(spec.panic_threshold):
         raise InvalidRequest(f"Invalid panic_threshold {spec.panic_threshold:g}: expected a share from 0 to 1, such as 0.3")
-    for problem in validate_metadata(_build_meta(spec)):
+    for problem in validate_metadata(_build_meta(spec), spec.kind):
         raise InvalidRequest(f"Invalid Service Meta: {problem}")
     if spec.ports and (spec.port or spec.socket_path):
         raise InvalidRequest("A service with Ports cannot have a Port or a SocketPath. Remove one of them.")

@@ -19,6 +19,8 @@ INGRESS_GATEWAY: Final = "ingress-gateway"
 TERMINATING_GATEWAY: Final = "terminating-gateway"
 API_GATEWAY: Final = "api-gateway"
 GATEWAYS: Final = ("mesh-gateway", TERMINATING_GATEWAY, INGRESS_GATEWAY, API_GATEWAY)
+WAN_FEDERATION_KEY: Final = "consul-wan-federation"
+"""Key in the metadata of a mesh gateway through which Consul's servers reach those of other datacenters."""
 
 _PROTOCOLS: Final = ("http", "http2")
 _DESTINATION_TYPES: Final = ("", "service", "prepared_query")
@@ -48,25 +50,25 @@ def validate_weights(weights: Weights) -> str:
     return ""
 
 
-def validate_metadata(meta: Mapping[str, str] | None) -> Iterator[str]:
-    """Yield the errors in the metadata of a node or service."""
+def validate_metadata(meta: Mapping[str, str] | None, kind: str = "") -> Iterator[str]:
+    """Yield the errors in the metadata of a node, or of a service of this `kind`."""
     if not meta:
         return
     if len(meta) > MAX_META_PAIRS:
         yield f"Node metadata cannot contain more than {MAX_META_PAIRS} key/value pairs"
     for key, value in sorted(meta.items()):
-        if error := _validate_pair(key, value):
+        if error := _validate_pair(key, value, kind):
             yield f"Couldn't load metadata pair ('{key}', '{value}'): {error}"
 
 
-def _validate_pair(key: str, value: str) -> str:
+def _validate_pair(key: str, value: str, kind: str) -> str:
     if not key:
         return "Key cannot be blank"
     if not _META_KEY.fullmatch(key):
         return "Key contains invalid characters"
     if len(key) > _MAX_KEY_LENGTH:
         return f"Key is too long (limit: {_MAX_KEY_LENGTH} characters)"
-    if key.startswith(_RESERVED_PREFIX):
+    if key.startswith(_RESERVED_PREFIX) and (kind, key) != ("mesh-gateway", WAN_FEDERATION_KEY):
         return f"Key prefix '{_RESERVED_PREFIX}' is reserved for internal use"
     return f"Value is too long (limit: {_MAX_VALUE_LENGTH} characters)" if len(value) > _MAX_VALUE_LENGTH else ""
 
@@ -105,8 +107,7 @@ def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, 
 def find_mesh_mistakes(service: NodeService) -> Iterator[str]:
     """Yield an error for each mesh setting that would make connections fail, reach the wrong service, or go unlogged.
 
-    Call this only for new registrations, and never while applying the Raft log. Release 0.3.0 accepted such settings, so the log
-    may contain them.
+    Call this only for new registrations. Earlier releases accepted such settings, so stored services may have them.
     """
     if service.connect.native and not (service.port or service.ports or service.socket_path):
         yield "A service with Connect.Native needs a Port or a SocketPath"
@@ -122,7 +123,7 @@ def find_mesh_mistakes(service: NodeService) -> Iterator[str]:
         return
     if service.proxy.destination_service_name == "*":
         yield 'Proxy.DestinationServiceName is "*", expected the name of one service'
-    # The store compares the types as they are written.
+    # `validate_mesh_service` compares the types as they are written.
     typed = [replace(each, destination_type=each.destination_type or "service") for each in service.proxy.upstreams or ()]
     yield from (error for error in _validate_upstreams(typed) if "duplicates of" in error)
     for upstream in service.proxy.upstreams or ():
@@ -180,15 +181,12 @@ def _validate_upstream(upstream: Upstream) -> str:
 
 
 def _validate_exposed_paths(paths: Sequence[ExposePath]) -> Iterator[str]:
-    names, ports = set(), set()
+    ports = set()
     for path in paths:
         if not path.path:
             yield "expose.paths: empty path exposed"
-        if path.path in names:
-            yield "expose.paths: duplicate paths exposed"
         if path.listener_port in ports:
             yield "expose.paths: duplicate listener ports exposed"
-        names.add(path.path)
         ports.add(path.listener_port)
         if not 0 < path.listener_port <= MAX_PORT:
             yield f"expose.paths: invalid listener port: {path.listener_port}"

@@ -19,17 +19,16 @@ The refusals, the warnings, the logs of proxies and the reference of the entries
 have the field names of the HTTP API. They may come from another program, so no value is assumed to have the right type.
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from .errors import InvalidRequest
 from .naming import fold_key
+from .problems import Problem, refuse_added
 from .records import NO_PROXY, NodeService
-from .service_rules import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY
+from .service_rules import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY, WAN_FEDERATION_KEY
 
 SERVICE: Final = "service"
 SIDECAR: Final = "sidecar"
@@ -217,6 +216,7 @@ GAPS: Final = (
         applies=lambda name: name == "*",
         condition="`*`",
     ),
+    Gap((_INNER,), f"Meta.{WAN_FEDERATION_KEY}", "servers connect to those of other datacenters directly"),
     Gap((_EDGE, _INNER), "Proxy.Expose", "only sidecars expose paths", applies=_has_values),
     Gap(
         (_EDGE, _INNER),
@@ -307,8 +307,8 @@ def find_definition_gaps(definition: Mapping[str, Any]) -> Iterator[Finding]:
 
 def find_service_gaps(service: NodeService | None) -> Iterator[Finding]:
     """Yield the unimplemented fields of a registered service. Skip its sidecar, which is registered separately."""
-    # All rows for registrations are below `Proxy`, and most services have none.
-    if service is not None and service.proxy != NO_PROXY:
+    # All rows for registrations are below `Proxy` or for gateways, and most services have none.
+    if service is not None and (service.proxy != NO_PROXY or service.kind in GATEWAYS):
         yield from find_definition_gaps(msgspec.to_builtins(service, enc_hook=str) | {"Connect": None})
 
 
@@ -318,17 +318,18 @@ def refuse_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) 
     `new` and `stored` are the findings in the new and the stored document. A field that is already stored may stay, change its
     value, or move within a list.
     """
-    for field, gap in _find_added_protections(new, stored):
-        raise InvalidRequest(f"{field} is not supported, and cannot be added: with it, {gap.effect.value}. {gap.reason}")
+    refuse_added(list_protections(new), list_protections(stored))
 
 
-def _find_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) -> Iterator[Finding]:
-    if protections := [each for each in new if each.is_protection]:
-        remaining = Counter(fold_key(each.field) for each in stored if each.is_protection)
-        for each in protections:
-            remaining[fold_key(each.field)] -= 1
-            if remaining[fold_key(each.field)] < 0:
-                yield each
+def list_protections(findings: Iterable[Finding]) -> Iterator[Problem]:
+    """Yield a problem for each finding that is a protection."""
+    for field, gap in _select_protections(findings):
+        text = f"{field} is not supported, and cannot be added: with it, {gap.effect.value}. {gap.reason}"
+        yield Problem(text, fold_key(field), amount=1)
+
+
+def _select_protections(findings: Iterable[Finding]) -> Iterator[Finding]:
+    return (each for each in findings if each.is_protection)
 
 
 def _walk(gap: Gap, value: Any, steps: list[str], field: str) -> Iterator[tuple[str, Any]]:

@@ -34,14 +34,13 @@ from discovery.model.records import (
     is_same_check,
 )
 from discovery.model.requests import DeregisterRequest, RegisterRequest
-from discovery.model.service_rules import API_GATEWAY, format_errors, validate_weights
 from discovery.state.lookup import error_context
 
 from .catalog_tables import CheckTable, Key, NodeTable, ServiceTable
 from .coordinate import Coordinates
 from .node_rows import NodeRowsCache
 from .service_summaries import ServiceSummaries
-from .services import connect_name, fill_default_port, needs_transaction, validate_meta, validate_service
+from .services import ServiceChecks, connect_name, with_defaults
 from .session import Sessions
 from .tables import Changes, Steps, Table, Topics, with_shared_index
 from .virtual_ips import VirtualIpTable
@@ -132,18 +131,18 @@ class Catalog:
 
     # --- Registration -------------------------------------------------------------------------------------------------
 
-    def register(self, request: RegisterRequest) -> Steps[None]:
+    def register(self, request: RegisterRequest, checks: ServiceChecks | None = None) -> Steps[None]:
         """Register a node with its service and checks. Rows that stay the same keep their index. Raises `RequestFailed`."""
-        service = validate_service(request.service) if request.service is not None else None
-        if needs_transaction(service):
-            raise InvalidRequest(format_errors([f"Port must be non-zero for a {API_GATEWAY}"]))
+        service = request.service
+        if service is not None and checks is not None:
+            checks.at_start(service)
         existing = self.find_node(request.node)
         if existing is None or not request.skip_node_update:
             with error_context("failed inserting node: "):
                 yield from self.put_node(_build_node(request, existing))
         if service is not None:
             with error_context("failed inserting service: "):
-                self.put_service(request.node, service)
+                self.put_service(request.node, service, checks)
         for position, check in enumerate(_list_checks(request), 1):
             self._register_check(request.node, check)
             if position % _CHECKS_PER_STEP == 0:
@@ -265,20 +264,22 @@ class Catalog:
 
     # --- Services -----------------------------------------------------------------------------------------------------
 
-    def put_service(self, node: str, service: NodeService) -> None:
+    def put_service(self, node: str, service: NodeService, checks: ServiceChecks | None = None) -> None:
         """Insert or update an instance. Raises `InvalidRequest`."""
+        service = with_defaults(service)
         key = (fold(node), fold(service.id))
-        if service.meta:
-            with error_context(f"Invalid Service Meta for node {node} and serviceID {service.id}: "):
-                validate_meta(service.meta)
+        if checks is not None:
+            checks.before_lookup(node, service)
         if key[0] not in self.nodes.rows:
             raise InvalidRequest("Missing node registration")
         if not service.id:
             raise InvalidRequest("failed inserting service: object missing primary index")
+        if checks is not None:
+            checks.before_write(service)
         existing = self.services.rows.get(key)
         index = self._changes.index
         created, modified = (existing.create_index, existing.modify_index) if existing is not None else (index, index)
-        service = replace(self._intern_service(fill_default_port(service), existing), create_index=created, modify_index=modified)
+        service = replace(self._intern_service(service, existing), create_index=created, modify_index=modified)
         if service == existing:
             return
         self.services.put(key, replace(service, modify_index=index) if modified != index else service)
@@ -496,8 +497,10 @@ def _list_checks(request: RegisterRequest) -> list[HealthCheck]:
 
 
 def _valid_weights(weights: Weights | None) -> Weights:
-    """Return `weights`, or the default weights if they are invalid, as Consul does."""
-    return DEFAULT_WEIGHTS if weights is None or weights == DEFAULT_WEIGHTS or validate_weights(weights) else weights
+    """Return `weights`, or the default weights if they do not fit into an SRV record, as Consul does."""
+    if weights is None or weights == DEFAULT_WEIGHTS or not (0 < weights.passing <= 0xFFFF and 0 <= weights.warning <= 0xFFFF):
+        return DEFAULT_WEIGHTS
+    return weights
 
 
 def _intern_check(check: HealthCheck, node: str, service: NodeService | None) -> HealthCheck:

@@ -11,7 +11,8 @@ from discovery.config.tree import ConfigError
 from discovery.features.kubernetes_sync.objects import EndpointSlice, Key, Node, Service
 from discovery.features.kubernetes_sync.registrations import Wanted, admit, build_wanted, find_owner
 from discovery.model.records import NodeService, ServiceAddress, ServicePort, Weights
-from discovery.state.services import validate_meta, validate_service
+from discovery.server.leader.admission import Rules, require_valid
+from discovery.state.services import with_defaults
 from tests.config.helpers import load_options
 
 from .manifests import Manifest, endpoint, endpoints, node, service
@@ -194,8 +195,8 @@ def test_generated_services_yield_valid_instances_in_any_order_of_slices() -> No
         wanted = build(manifest, *slices)
         assert wanted == build(manifest, *reversed(slices))
         for instance in wanted.instances.values():
-            validate_meta(instance.meta)
-            assert validate_service(instance) == instance
+            require_valid("node", instance, *Rules)
+            assert with_defaults(instance) == instance
             assert find_owner(instance) == Key("shop", "web")
             count += 1
     assert count > 200

@@ -21,7 +21,6 @@ from discovery.model.query import QueryResult
 from discovery.model.records import (
     ANY,
     CRITICAL,
-    NO_PROXY,
     SERF_CHECK_ID,
     CheckServiceNode,
     HealthCheck,
@@ -36,24 +35,25 @@ from discovery.model.records import (
 )
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.model.retired_nodes import name_retirement_policy
-from discovery.model.service_rules import GATEWAYS, find_default_port, find_mesh_mistakes, validate_mesh_service
-from discovery.model.support import find_service_gaps, refuse_added_protections
+from discovery.model.service_rules import GATEWAYS
 from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, WRITE, Rule, keep, when_selecting
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.execution.selection import Selection, filter_instances, filter_rows
 from discovery.server.execution.store_reads import LongRead, as_list
+from discovery.server.leader.admission import Admission, Rules, refuse_new, require_valid
 from discovery.server.timestamps import current_time
 from discovery.state.catalog import CHECKS, NODES, SERVICES
 from discovery.state.catalog_reads import CatalogReads, read_usage
 from discovery.state.central_settings import CentralSettings
 from discovery.state.chunks import Chunks
 from discovery.state.lookup import validate_node_id
-from discovery.state.services import connect_name, needs_transaction, validate_service
+from discovery.state.old_rules.registrations import needs_transaction
+from discovery.state.services import connect_name, with_defaults
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
-from discovery.tasks import Pauses, authors, in_batches
+from discovery.tasks import Pauses, authors
 from discovery.transport.filtering import filter_node_service_list, filter_node_services, list_matching_services
 
 CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
@@ -212,14 +212,18 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     # A client of the HTTP API may have copied the metadata of an agent's node.
     is_synced = is_registered_by_agent(request.node_meta) and bool(request.switched_by or not request.received_by)
     command = _validate_register(server.store, request, is_synced=is_synced)
-    if not is_synced:
-        refuse_new_protections(server.store, request.node, request.service)
+    if request.service is not None and not is_synced:
+        refuse_new(server.store, request.node, request.service, Rules.PROTECTIONS)
     sender = authors.get_author()
     await _correct_author(server, request)
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
     await server.replica.finish_entry()
     _require_own_node(server.store, request)
+    admission = Admission(server.replica, server.store)
+    admission.add_registration(request.node, command.request.service)
+    if admission.is_refused:
+        await admission.admit(command)
     await _remove_other_spelling(server, request)
     if not server.store.is_registered(command.request):
         if sender and (request.switched_by or not request.received_by) and _changes_registration(server.store, command.request):
@@ -231,7 +235,7 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
             if needs_transaction(command.request.service):
                 await _register_by_transaction(server, command)
             else:
-                await server.propose(command, server.metrics.catalog_register)
+                await server.propose(await admission.admit(command), server.metrics.catalog_register)
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
 
@@ -246,15 +250,19 @@ def _changes_registration(store: StateStore, request: r.RegisterRequest) -> bool
 
 
 async def _register_by_transaction(server: ServerContext, command: c.Register) -> None:
-    """Write the node, and then its service and checks together. Raises `InvalidRequest`."""
+    """Write the node, and then its service and checks together, which does not end the rollback. Raises `RequestFailed`."""
     request = command.request
     assert request.service is not None
-    await server.propose(replace(command, request=replace(request, service=None, checks=None)), server.metrics.catalog_register)
+    node = c.Register(replace(request, service=None, checks=None), command.time, is_admitted=True)
+    await server.propose(node, server.metrics.catalog_register)
     ops = [r.TxnOp(service=r.TxnServiceOp("set", request.node, request.service))]
     ops += [r.TxnOp(check=r.TxnCheckOp("set", check)) for check in request.checks or ()]
-    outcome = await server.propose(c.Txn(r.TxnRequest(datacenter=request.datacenter, ops=ops), command.time))
-    if outcome.errors:
-        raise InvalidRequest(outcome.errors[0].what)
+    transaction = c.Txn(r.TxnRequest(datacenter=request.datacenter, ops=ops), command.time, is_admitted=True)
+    admission = Admission(server.replica, server.store)
+    admission.add_operation(ops[0], 0)
+    await admission.prepare()
+    if errors := admission.decide(transaction) or (await server.propose(transaction)).errors:
+        raise InvalidRequest(errors[0].what)
 
 
 def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
@@ -336,42 +344,18 @@ def _validate_register(store: StateStore, request: r.RegisterRequest, *, is_sync
     if not request.address and not request.skip_node_update:
         raise InvalidRequest("Must provide address if SkipNodeUpdate is not set")
     validate_node_id(request.id)
-    given = request.service
+    service = None
     # The test of the name only saves time.
-    service = without_virtual_ips(validate_service(given)) if given and (given.service or not is_empty(given)) else None
-    # An agent has validated its services, and must be able to sync those that it has from an earlier release.
-    if service is not None and not is_synced and (problem := find_new_mistake(store, request.node, service)):
-        raise InvalidRequest(problem)
+    if (given := request.service) and (given.service or not is_empty(given)):
+        require_valid(request.node, given, Rules.PORTS, Rules.MESH, Rules.IDENTITY)
+        service = without_virtual_ips(with_defaults(given))
+        # An agent has validated its services, and must be able to sync those that it has from an earlier release.
+        if not is_synced:
+            refuse_new(store, request.node, service, Rules.MISTAKES)
     all_checks = [*(request.checks or ()), *([request.check] if request.check is not None else ())]
     checks = [_normalize_check(check, request.node) for check in all_checks]
     stored = replace(request, token="", switched_by="", received_by="", service=service, check=None, checks=checks or None)
     return c.Register(stored, current_time())
-
-
-def find_new_mistake(store: StateStore, node: str, service: NodeService) -> str:
-    """Return a mistake in the mesh settings of an instance, or an empty string.
-
-    A mistake that the stored instance already has is ignored, so that the instance can be registered again.
-    """
-
-    def list_mistakes(each: NodeService) -> list[str]:
-        port = each.port or find_default_port(each.ports)
-        return [*validate_mesh_service(each.kind, port, each.proxy, each.connect, each.socket_path), *find_mesh_mistakes(each)]
-
-    mistakes = list_mistakes(service)
-    stored = store.catalog.find_service(node, service.id or service.service) if mistakes else None
-    known = set(list_mistakes(stored)) if stored is not None else set()
-    return next((mistake for mistake in mistakes if mistake not in known), "")
-
-
-def refuse_new_protections(store: StateStore, node: str, service: NodeService | None) -> None:
-    """Raise `InvalidRequest` if an instance newly asks for a security setting that our proxies do not enforce.
-
-    A setting that the stored version of the instance already has is accepted.
-    """
-    if service is not None and service.proxy != NO_PROXY:
-        stored = store.catalog.find_service(node, service.id or service.service)
-        refuse_added_protections(find_service_gaps(service), find_service_gaps(stored))
 
 
 def _validate_deregister(request: r.DeregisterRequest) -> c.Deregister:
@@ -408,7 +392,8 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
     pauses = Pauses()
     for number, registration in enumerate(request.registrations):
         await pauses.pause_if_due()
-        refuse_new_protections(server.store, registration.node, registration.service)
+        if registration.service is not None:
+            refuse_new(server.store, registration.node, registration.service, Rules.PROTECTIONS)
         try:
             registrations.append(_validate_register(server.store, registration).request)
             if needs_transaction(registrations[-1].service):
@@ -423,8 +408,15 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
         return RegisterManyResponse()
     changes = [registrations[each] for each in positions]
     async with server.repeated_data.admit(server.store.catalog, RegisterManyRequest(registrations=changes)):
-        encoded = [encode_registration(each) async for batch in in_batches(changes) for each in batch]
-        result = await server.propose(RegisterMany(encoded, current_time()))
+        admission, encoded = Admission(server.replica, server.store), []
+        for position, each in enumerate(changes):
+            await pauses.pause_if_due()
+            admission.add_registration(each.node, each.service, position)
+            encoded.append(encode_registration(each))
+        command = RegisterMany(encoded, current_time(), is_admitted=True)
+        await admission.prepare()
+        errors = admission.decide(command)
+        result = RegisterManyResponse(errors=errors) if errors else await server.propose(command)
     await wait_for_virtual_ips(server, (each.service for each in registrations))
     # The command contains only some of the registrations. Errors must refer to the positions in the request.
     errors = [msgspec.structs.replace(error, op_index=positions[error.op_index]) for error in result.errors or ()]

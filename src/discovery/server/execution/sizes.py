@@ -12,8 +12,9 @@ their total for one service has a limit too. The data of a node is repeated only
 """
 
 from collections import Counter
-from collections.abc import AsyncIterator, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -21,6 +22,7 @@ import msgspec
 from discovery.model import requests as r
 from discovery.model.errors import TooLarge
 from discovery.model.identifiers import fold
+from discovery.model.problems import Problem, Problems, refuse_added_in_steps
 from discovery.model.records import SERVICE_MAINTENANCE_PREFIX, HealthCheck, NodeService
 from discovery.model.sizes import (
     FREE_COPIES,
@@ -29,6 +31,7 @@ from discovery.model.sizes import (
     MAX_LOOKUP_TEXT,
     MAX_REPEATED_BYTES,
     MAX_TEXT,
+    Excess,
     find_excess,
     is_small,
     measure_bytes,
@@ -55,22 +58,29 @@ With the default settings, a transaction that reads keys over HTTP cannot reach 
 def check_sizes(catalog: Catalog, request: Any) -> Generator[None, None, None]:
     """Raise `TooLarge` if a field of a request exceeds its limit. Other tasks may run between the steps."""
     is_lookup = isinstance(request, r.QueryOptions) or getattr(request, "op", "").startswith("delete")
-    stored: list[object] | None = None
-    for excess in find_excess(request, MAX_LOOKUP_TEXT if is_lookup else MAX_TEXT):
-        if excess is not None:
-            if stored is None:
-                stored = yield from _list_stored_excess(catalog, request)
-            if excess.value not in stored:
-                raise TooLarge(excess.error)
-        yield
+    found = _to_problems(find_excess(request, MAX_LOOKUP_TEXT if is_lookup else MAX_TEXT))
+    return refuse_added_in_steps(found, _to_problems(_find_stored_excess(catalog, request)))
 
 
-def _list_stored_excess(catalog: Catalog, request: object) -> Generator[None, None, list[object]]:
-    """Return the values above the size limits that are already stored in the nodes, services and checks that a request names.
+@dataclass
+class _Value:
+    """Text, list or map as the key of a problem."""
+
+    value: Any
+
+    def __hash__(self) -> int:
+        return len(self.value)
+
+
+def _to_problems(found: Iterable[Excess | None]) -> Problems:
+    return (None if each is None else Problem(each.error, _Value(each.value), error=TooLarge) for each in found)
+
+
+def _find_stored_excess(catalog: Catalog, request: object) -> Iterator[Excess | None]:
+    """Yield the values above the size limits that are already stored in the nodes, services and checks that a request names.
 
     The request may contain these values without being refused.
     """
-    values: list[object] = []
     seen: set[int] = set()
     for each in _list_registrations(request):
         node = fold(each.node)
@@ -85,9 +95,8 @@ def _list_stored_excess(catalog: Catalog, request: object) -> Generator[None, No
         for row in rows:
             if row is not None and id(row) not in seen:
                 seen.add(id(row))
-                values += (excess.value for excess in find_excess(row) if excess is not None)
-            yield
-    return values
+                yield from find_excess(row)
+            yield None
 
 
 def _list_registrations(request: object, *, only_stored: bool = False) -> Iterator[r.RegisterRequest]:

@@ -75,6 +75,7 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from . import propose
+from .admission import Admission
 from .member_queue import DRAIN_TIME, MemberQueue
 from .node_claims import NodeClaims
 
@@ -378,7 +379,9 @@ class Reconciler:
         if self._is_registered(request):
             return
         self._log.info("member joined, marking health alive", extra=fields(member=member.name))
-        await propose(self._replica, c.Register(request, current_time()))
+        admission = Admission(self._replica, self._store)
+        admission.add_registration(request.node, request.service)
+        await propose(self._replica, await admission.admit(c.Register(request, current_time())))
 
     async def _refuse_claim(self, member: Member, node: Node, *, has_failed: bool) -> None:
         """Do not register a `member` that has no right to `node`, and check again later whether its agent has registered.
@@ -537,6 +540,7 @@ class Reconciler:
                     checks=[_serf_check(name, CRITICAL, _DEAD_OUTPUT)],
                 ),
                 current_time(),
+                is_admitted=True,
             ),
         )
 

@@ -309,6 +309,17 @@ def test_grpc_service_works_with_central_limits(mesh: Mesh) -> None:
     assert "max_connections::77" in mesh.get(mesh.admin_ports["web"], "/clusters")
 
 
+def test_one_path_is_exposed_on_two_ports(mesh: Mesh) -> None:
+    ports = [new_port(), new_port()]
+    paths = [{"Path": "/v1/status/leader", "LocalPathPort": 8500, "ListenerPort": port} for port in ports]
+    mesh.add_service("twice", LocalServiceAddress=mesh.agent.address, Expose={"Paths": paths})
+    mesh.start_envoy("twice", "-sidecar-for=twice", f"-token={mesh.create_token('twice')}")
+    for port in ports:
+        mesh.expect("404", port, "/v1/status/peers")
+        assert json.loads(mesh.get(port, "/v1/status/leader")).endswith(":8300")
+    until(lambda: mesh.api("GET", "catalog/connect/twice"), "the sync of the sidecar")
+
+
 @pytest.mark.effect_of("proxy/Expose.Checks")
 def test_checks_run_through_the_listeners_of_the_sidecar(mesh: Mesh) -> None:
     mesh.add_service("hidden", LocalServiceAddress=mesh.agent.address, Expose={"Checks": True})

@@ -11,6 +11,7 @@ from discovery.features.migration.snapshot.records import RecordType, describe_t
 from discovery.model.agent import MemberInfo
 from discovery.model.identifiers import fold
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, parse_consul_release
+from discovery.model.service_rules import WAN_FEDERATION_KEY
 from discovery.model.support import Finding, find_gaps, find_service_gaps
 
 from .plan import Plan
@@ -100,7 +101,7 @@ def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterato
             yield "Proxies without a client agent (consul-dataplane) would get no configuration", name
         elif needs_our_agent and fold(row.node) in with_consul:
             yield _NEEDS_OUR_AGENT, name
-        if kind == "mesh-gateway" and (row.service.meta or {}).get("consul-wan-federation") == "1":
+        if kind == "mesh-gateway" and (row.service.meta or {}).get(WAN_FEDERATION_KEY) == "1":
             yield "Mesh gateways would not connect the servers of other datacenters. Connect them directly", name
         if kind == "mesh-gateway" and has_peers:
             yield "Mesh gateways would not carry the traffic of peered clusters, because there is no peering", name

@@ -1,0 +1,122 @@
+"""The leader admits registrations, and ends the rollback only for one that the previous release would refuse."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.model import methods
+from discovery.model import records as m
+from discovery.model import requests as r
+from discovery.model.capabilities import NEW_RULES
+from discovery.model.errors import DiscoveryError
+from discovery.model.problems import Problem
+from discovery.model.support import find_service_gaps
+from discovery.server.leader import admission
+from tests.server.rig import Node, start_cluster, wait_until
+
+PATHS = [m.ExposePath(path="/h", listener_port=port) for port in (21500, 21501)]
+PLAIN = m.NodeService(id="s", service="s", port=1)
+PROXY = replace(PLAIN, kind="connect-proxy", proxy=m.Proxy(destination_service_name="web", expose=m.Expose(paths=PATHS)))
+GATEWAY = replace(PLAIN, kind="mesh-gateway", meta={"consul-wan-federation": "1"})
+WAYS = ["single", "bulk", "transaction"]
+
+
+async def write(node: Node, way: str, service: m.NodeService | None) -> str:
+    """Register a service, and return the first error or an empty text."""
+    request = r.RegisterRequest(datacenter="dc1", node="n", address="10.0.0.1", service=service)
+    reply: Any = None
+    try:
+        if way == "single":
+            await node.call(methods.CATALOG_REGISTER, request)
+        elif way == "bulk":
+            reply = await node.call(
+                methods.CATALOG_REGISTER_MANY, r.RegisterManyRequest(datacenter="dc1", registrations=[request])
+            )
+        else:
+            assert service is not None
+            ops = [r.TxnOp(node=r.TxnNodeOp("set", m.Node(node="n"))), r.TxnOp(service=r.TxnServiceOp("set", "n", service))]
+            reply = await node.call(methods.TXN_APPLY, r.TxnRequest(datacenter="dc1", ops=ops))
+    except DiscoveryError as error:
+        return error.text
+    return reply.errors[0].what if reply and reply.errors else ""
+
+
+def has_ended_rollback(node: Node) -> bool:
+    return NEW_RULES.name in node.server.store.used_capabilities
+
+
+@pytest.mark.parametrize(
+    ("way", "service", "ends_rollback"),
+    [
+        *((way, GATEWAY, True) for way in WAYS),
+        # The store of 0.4.0 does not check the proxies of a transaction.
+        *((way, PROXY, way != "transaction") for way in WAYS),
+        ("single", replace(PLAIN, kind="api-gateway", port=0), False),
+    ],
+)
+async def test_only_a_newly_allowed_write_ends_the_rollback(
+    tmp_path: Path, way: str, service: m.NodeService, ends_rollback: bool
+) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
+        assert await write(leader, way, service) == ""
+        assert leader.server.store.catalog.find_service("n", "s")
+        assert has_ended_rollback(leader) == ends_rollback
+
+
+def test_gateway_for_federation_gets_a_warning() -> None:
+    assert [each.field for each in find_service_gaps(GATEWAY)] == ["Meta.consul-wan-federation"]
+
+
+async def test_mixed_cluster_names_the_reason_and_the_server(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        leader, old = await cluster.leader(), cluster.add_node(features="etcd")
+        await old.start()
+        await wait_until(lambda: len(leader.server.store.catalog_reads.service_nodes("consul").value) == 2, "the old server")
+        error = await write(leader, "single", PROXY)
+        assert 'refuses the service "s" (1 error occurred: * expose.paths: duplicate paths exposed); feature "rules"' in error
+        assert error.endswith(old.name)
+        assert leader.server.store.catalog.find_node("n") is None
+
+
+async def test_write_that_fails_anyway_keeps_the_rollback(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.leader()
+        check = m.HealthCheck(check_id="c", service_id="missing")
+        request = r.RegisterRequest(datacenter="dc1", node="n", address="10.0.0.1", service=PROXY, check=check)
+        with pytest.raises(DiscoveryError, match="Missing service registration"):
+            await leader.call(methods.CATALOG_REGISTER, request)
+        ops = [r.TxnOp(service=r.TxnServiceOp("set", "n", GATEWAY))]
+        reply = await leader.call(methods.TXN_APPLY, r.TxnRequest(datacenter="dc1", ops=ops))
+        assert reply.errors == [r.TxnError(op_index=0, what="Missing node registration")]
+        assert not has_ended_rollback(leader)
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_one_function_loosens_and_tightens_the_rules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+    original = admission.find_problems
+
+    def find_problems(rules: admission.Rules, node: str, service: m.NodeService) -> Iterator[Problem]:
+        if rules is admission.Rules.MISTAKES and service.port == 1:
+            yield Problem("port 1 is reserved")
+        if rules is not admission.Rules.META:
+            yield from original(rules, node, service)
+
+    with_space = replace(PLAIN, meta={"a b": ""})
+    async with start_cluster(tmp_path, 3) as cluster:
+        leader = await cluster.leader()
+        assert await write(leader, way, PLAIN) == ""
+        assert "Key contains invalid characters" in await write(leader, way, with_space)
+        monkeypatch.setattr(admission, "find_problems", find_problems)
+        assert await write(leader, way, replace(PLAIN, id="new")) == "port 1 is reserved"
+        assert not has_ended_rollback(leader)
+        assert await write(leader, way, with_space) == ""
+        await wait_until(
+            lambda: all(each.server.store.index == leader.server.store.index for each in cluster.nodes), "all servers"
+        )
+        for node in cluster.nodes:
+            assert has_ended_rollback(node)
+            assert node.server.store.catalog.services.rows["n", "s"].meta == with_space.meta
