@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
+from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
 from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running, until
 from tests.cluster.virtual_agents import current_links, disk_of, run_virtual_agents
 
@@ -192,11 +193,12 @@ def last_index(agent: Agent) -> str:
 
 @contextmanager
 def without_limits() -> Iterator[None]:
-    """Make the leader propose entries unchecked, as one of release 0.3.0 does."""
-    with (
-        patch("discovery.features.mesh.leader.entry_writer.check_change", lambda *_: iter(())),
-        patch("discovery.features.mesh.entries.problems.refuse_new_problems", lambda *_: iter(())),
-    ):
+    """Make the leader propose entries unchecked, for the store to judge by the old rules, as in an old log."""
+
+    async def write(writer: EntryWriter, command: Change) -> Any:
+        return await writer._server.propose(command)
+
+    with patch.object(EntryWriter, "write", write):
         yield
 
 
@@ -303,7 +305,7 @@ def test_logged_entry_with_dots_and_an_error_causes_limited_work(tmp_path: Path)
     with (
         run_agent(tmp_path, "s1", "-dev") as agent,
         without_limits(),
-        patch("discovery.features.mesh.state.chain_check._MAX_STEPS_BY_ID", 5000, create=True),
+        patch("discovery.features.mesh.state.old_rules.chains._MAX_STEPS_BY_ID", 5000),
     ):
         write(agent, HTTP, resolver(Subsets=subsets(500), Failover=failover(800)))
         # The chain of `a.b` itself does not use this subset, so its invalid failover is stored.

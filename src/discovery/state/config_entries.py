@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from discovery.model.config_entries import ConfigEntry
+from discovery.model.config_entries import ConfigEntry, FindEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
@@ -31,6 +31,11 @@ def entry_topic(kind: str, name: str) -> Topic:
 
 def without_indexes(entry: ConfigEntry) -> dict[str, Any]:
     return {name: value for name, value in entry.items() if name not in _INDEXES}
+
+
+def build_content(request: ConfigEntryRequest) -> dict[str, Any]:
+    """Return the entry that a write stores, without its indexes."""
+    return without_indexes({"Kind": request.kind, "Name": request.name, **(request.entry or {})})
 
 
 def name_entry(key: tuple[str, str], entry: ConfigEntry) -> list[tuple[NamedObject, object]]:
@@ -74,8 +79,7 @@ class ConfigEntries:
         if request.op in ("delete", "delete-cas"):
             self._delete(key)
             return True
-        content = {"Kind": request.kind, "Name": request.name, **(request.entry or {})}
-        self._put(key, without_indexes(content), existing)
+        self._put(key, build_content(request), existing)
         return True
 
     def _put(self, key: tuple[str, str], content: dict[str, Any], existing: ConfigEntry | None) -> None:
@@ -95,6 +99,11 @@ class ConfigEntries:
     def find(self, kind: str, name: str) -> ConfigEntry | None:
         """Return a config entry as it is stored. Unlike `get`, this does not hide the private key of a certificate."""
         return self.table.rows.get((kind, fold(name)))
+
+    def overlay(self, kind: str, name: str, entry: ConfigEntry | None) -> FindEntry:
+        """Return `find` as it would be after `entry` is stored under this kind and name. None stands for a deletion."""
+        key, rows = (kind, fold(name)), self.table.rows
+        return lambda kind, name: entry if (other := (kind, fold(name))) == key else rows.get(other)
 
     def get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:
         """Return an entry as clients see it."""

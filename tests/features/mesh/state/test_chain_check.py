@@ -1,4 +1,4 @@
-"""The store gives each change of a chain the result of release 0.3.0, which compiles the chains that the change affects."""
+"""The checker and the frozen rules find the same errors in a chain as the compiler."""
 
 import random
 from collections import Counter

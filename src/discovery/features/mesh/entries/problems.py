@@ -1,25 +1,24 @@
-"""Rules of Consul 1.16 that stored entries may break, because release 0.3.0 and replication do not check them.
+"""Rules of Consul 1.16 for configuration entries, which `admission.py` applies.
 
-The leader checks them before a change enters the log. It refuses only a problem that the change adds, so a stored entry can
-always be written again or repaired step by step. For the same reason, these rules never stop the start of an agent.
+Stored entries may break them, so they never stop the start of an agent.
 """
 
 import re
 from collections.abc import Callable, Iterator
+from itertools import chain
 from typing import Final
 
-from discovery.features.mesh.state.intentions import validate_meta
 from discovery.model.config_entries import GLOBAL, PROTOCOL_KINDS, WILDCARD, ConfigEntry, FindEntry, find_protocol
-from discovery.model.errors import InvalidRequest
 from discovery.model.filters.syntax import FilterError, parse_filter
 from discovery.model.identifiers import fold
 from discovery.model.log_formats import find_format_mistakes
+from discovery.model.problems import Problem, Problems
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
-from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries, has_expected_index
-from discovery.state.tables import Steps
+from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
 
 from .base import HTTP_METHODS, find_duplicate
+from .intention_problems import validate_meta
 from .rules import HOST, MAX_FILTER
 
 _Problems = Iterator[str]
@@ -31,35 +30,30 @@ _LISTENER_LABEL: Final = re.compile(r"(?!-)[a-z0-9-]+(?<!-)")
 _MIN_RSA_BITS: Final = 2048
 
 
-def refuse_new_problems(entries: ConfigEntries, request: ConfigEntryRequest) -> Steps[None]:
-    """Refuse a normalized change that adds a problem. The entries must not change between the steps."""
-    key, old = (request.kind, fold(request.name)), entries.find(request.kind, request.name)
-    new = {**(request.entry or {}), "Kind": request.kind, "Name": request.name} if request.op.startswith("upsert") else None
-    if not has_expected_index(request, entries.get(*key).value):
-        return
+def find_entry_problems(
+    entries: ConfigEntries, request: ConfigEntryRequest, entry: ConfigEntry | None, find: FindEntry
+) -> Problems:
+    """Yield the problems of the entry that `request` changes. `entry` and `find` both show it before the change, or after it."""
+    parts: list[_Problems] = []
+    if entry is not None:
+        own = _RULES[request.kind](entry) if request.kind in _RULES else iter(())
+        parts += (validate_meta(entry.get("Meta") or {}), own, _check_other_entries(entry, find))
+    if request.kind in (*PROTOCOL_KINDS, *_ROUTING_KINDS):
+        gateways = [row for (kind, _), row in entries.table.rows.items() if kind == INGRESS_GATEWAY]
+        parts.append(_check_listeners(gateways, find, None if request.kind == "proxy-defaults" else fold(request.name)))
+    yield from (Problem(text) if text else None for text in chain(*parts))
 
-    def find_after(kind: str, name: str) -> ConfigEntry | None:
-        return new if (kind, fold(name)) == key else entries.find(kind, name)
 
-    def list_problems(entry: ConfigEntry | None, find: FindEntry) -> _Problems:
-        if entry is not None:
-            yield from validate_meta(entry.get("Meta") or {})
-            yield from _RULES[request.kind](entry) if request.kind in _RULES else ()
-            yield from _check_other_entries(entry, find)
-        if request.kind in (*PROTOCOL_KINDS, *_ROUTING_KINDS):
-            gateways = [row for (kind, _), row in entries.table.rows.items() if kind == INGRESS_GATEWAY]
-            yield from _check_listeners(gateways, find, None if request.kind == "proxy-defaults" else key[1])
-
-    known: set[str] | None = None
-    for problem in list_problems(new, find_after):
-        if problem and known is None:
-            known = set()
-            for each in list_problems(old, entries.find):
-                known.add(each)
-                yield
-        if problem and problem not in (known or ()):
-            raise InvalidRequest(problem)
-        yield
+def find_listener_mismatches(entry: ConfigEntry | None, find: FindEntry) -> Problems:
+    """Yield the services whose protocol differs from that of their listener, if `entry` is an ingress gateway."""
+    for listener in entry.get("Listeners") or () if entry and entry["Kind"] == INGRESS_GATEWAY else ():
+        for service in (each["Name"] for each in listener.get("Services") or ()):
+            if service != WILDCARD and (protocol := find_protocol(find, service)) != listener["Protocol"]:
+                yield Problem(
+                    f'service "{service}" has protocol "{protocol}", which does not match defined listener protocol '
+                    f'"{listener["Protocol"]}"'
+                )
+        yield None
 
 
 # --- Several entries ---

@@ -15,13 +15,14 @@ from msgspec.structs import replace
 from discovery.features.mesh.chain_records import RouteHTTP, RouteMatch, ServiceRoute
 from discovery.features.mesh.envoy.api_gateway import convert_route
 from discovery.features.mesh.proxy_values import check_entry
-from discovery.features.mesh.state.entry_limits import measure_entry, require_limits
+from discovery.features.mesh.state.entry_limits import find_size_problems, measure_entry
 from discovery.model.config_entries import FIXED_NAMES, WILDCARD, round_weight
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.filters.syntax import Comparison, Expression, FilterError, Not, parse_filter
 from discovery.model.naming import match_names
 from discovery.model.patterns import InvalidPattern, PatternBudget
+from discovery.model.problems import refuse_added
 from discovery.model.records import is_empty
 
 from . import api_gateway
@@ -73,7 +74,7 @@ def normalize_config_entry(
     try:
         check_entry(kind, normalized)
         if kind == "http-route":
-            require_limits(kind, entry.name, measure_entry(normalized))
+            refuse_added(find_size_problems(kind, entry.name, measure_entry(normalized)))
             check_entry("service-router", {"Routes": list(convert_route(normalized))})
     except ValueError as error:
         raise InvalidRequest(str(error)) from None

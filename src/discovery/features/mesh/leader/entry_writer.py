@@ -1,23 +1,27 @@
-"""Writes of entries and intentions within their limits, and warnings about stored ones above them.
+"""Admission of the changes of entries and intentions, and warnings about stored ones above a limit.
 
-Two entries can be harmless alone and too large together. So the leader checks a change only when all earlier ones are applied,
+Two changes can be harmless alone and forbidden together. So the leader checks a change only when all earlier ones are applied,
 and proposes it in the same term.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 
-from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest
+from msgspec.structs import replace
+
+from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.entry_limits import check_change, find_oversized, measure_sources, require_limits
-from discovery.features.mesh.state.intentions import pair_key, with_defaults
+from discovery.features.mesh.state.entry_limits import Rule, find_oversized
 from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
+from discovery.model.problems import refuse_added_in_steps
 from discovery.model.requests import ConfigEntryRequest
-from discovery.model.support import Finding, find_gaps, refuse_added_protections
 from discovery.server.context import ServerContext
+from discovery.server.leader.rollback import can_roll_back, end_rollback
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, load_module
@@ -35,89 +39,93 @@ class EntryWriter:
     def __init__(self, server: ServerContext) -> None:
         self._server = server
         self._entry_lock = asyncio.Lock()
+        """Lock for the changes of all entries except intentions."""
         self._intention_lock = asyncio.Lock()
-        """Separate, so that a denial does not wait for the checks of chains."""
+        """Lock for all changes. Other entries take it after their long checks, so that a denial does not wait for those."""
 
     async def write(self, command: Change) -> Any:
-        """Return the result of a normalized change. Raises `InvalidRequest` if it exceeds a limit, and the errors of a write."""
-        if isinstance(command, IntentionChange) and command.request.op == "delete":
-            return await self._server.propose(command)
-        is_intention = isinstance(command, IntentionChange) or command.request.kind == SERVICE_INTENTIONS
-        lock = self._intention_lock if is_intention else self._entry_lock
-        await lock.acquire()
-        try:
-            await self.check(command)
-            is_deleted = isinstance(command, ConfigEntryChange) and _deletes_nothing(self._server.store, command.request)
-            result = self._server.replica.propose(self._server.add_author(command))
-        except BaseException:
-            lock.release()
-            raise
-        # The command stays in the log if its request ends, and the next check must still wait for it.
-        result.add_done_callback(lambda _: lock.release())
+        """Return the result of a normalized change. Raises the error of the first rule that refuses it, and those of a write."""
+        replica, store = self._server.replica, self._server.store
+        with ExitStack() as locks:
+            ends_rollback = await self._admit(command, locks)
+            if ends_rollback:
+                # A write that fails anyway must not end the rollback.
+                self._try(command)
+                end_rollback(replica)
+            is_deleted = isinstance(command, ConfigEntryChange) and _deletes_nothing(store, command.request)
+            # A restore may replace the checked state before the write is applied. All servers then judge it as 0.4.0 does.
+            admitted = replace(command, is_admitted=ends_rollback or not store.is_restoring)
+            result = replica.propose(self._server.add_author(admitted))
+            # The command stays in the log if its request ends, and the next check must still wait for it.
+            held = locks.pop_all()
+            result.add_done_callback(lambda _: held.close())
         if isinstance(value := await asyncio.shield(result), DiscoveryError):
             raise value
         # As in Consul, the deletion of a missing entry succeeds with any index. The stored command must keep its result.
         return is_deleted or value
 
     async def check(self, command: Change) -> None:
-        """Refuse a change that exceeds a limit, or adds a problem or a protection that proxies lack.
+        """Raise the error that `write` would have, and change nothing."""
+        with ExitStack() as locks:
+            await self._admit(command, locks)
+            self._try(command)
+
+    def _try(self, command: Change) -> None:
+        store = self._server.store
+        store.try_change(partial(store.feature(MeshState).apply_change, replace(command, is_admitted=True)))
+
+    async def _admit(self, command: Change, locks: ExitStack) -> bool:
+        """Apply the rules, and return whether the store of 0.4.0 would refuse the change. `locks` gets the locks to release.
 
         Raises `NoLeader` if another leader may have changed the entries meanwhile.
         """
-        replica, store, pauses = self._server.replica, self._server.store, Pauses()
-        problems = await load_module("discovery.features.mesh.entries.problems")
-        await replica.finish_entry()
-        term, entries = replica.term, store.config_entries
-        if not replica.leader_ready:
-            raise NoLeader
-        steps = _check(store, command)
-        if isinstance(command, ConfigEntryChange):
-            steps = chain(steps, problems.refuse_new_problems(entries, command.request))
-        for _ in steps:
-            await pauses.pause_if_due()
+        replica, store, request, pauses = self._server.replica, self._server.store, command.request, Pauses()
+        admission = await load_module("discovery.features.mesh.entries.admission")
+
+        async def take(lock: asyncio.Lock) -> None:
+            await lock.acquire()
+            locks.callback(lock.release)
             await replica.finish_entry()
-            if replica.term != term or store.config_entries is not entries:
-                raise NoLeader
-        refuse_new_protections(store, command.request)
+
+        async def run(steps: Iterable[None]) -> None:
+            for _ in chain([None], steps):
+                await pauses.pause_if_due()
+                await replica.finish_entry()
+                if not replica.leader_ready or replica.term != term or store.feature(MeshState) is not state:
+                    raise NoLeader
+
+        async def is_refused(old_check: Iterable[None]) -> bool:
+            try:
+                await run(old_check if asks_old_rules else ())
+            except InvalidRequest:
+                return True
+            return False
+
+        is_intention = isinstance(request, IntentionRequest) or request.kind == SERVICE_INTENTIONS
+        await take(self._intention_lock if is_intention else self._entry_lock)
+        term, state, asks_old_rules = replica.term, store.feature(MeshState), can_roll_back(store)
+        rules: Iterator[Rule] = admission.list_rules(state, request)
+        postponed: list[Rule] = []
+        await run(_apply_rules(rules, postponed))
+        was_refused = await is_refused(state.old_rules.check_entries(request))
+        if not is_intention:
+            await take(self._intention_lock)
+        await run(_apply_rules(postponed))
+        return await is_refused(state.old_rules.check_intentions(request)) or was_refused
 
 
-def refuse_new_protections(store: StateStore, request: ConfigEntryRequest | IntentionRequest) -> None:
-    """Raise `InvalidRequest` if a change adds a protection that proxies lack."""
-    if isinstance(request, ConfigEntryRequest):
-        if request.op.startswith("upsert"):
-            refuse_added_protections(find_gaps(request.kind, request.entry or {}), _find_stored_gaps(store, request))
-    elif request.op != "delete" and (intention := request.intention) is not None and intention.permissions:
-        others = store.feature(MeshState).intentions.list_to(intention.destination_name)
-        replaced = [each for each in others if pair_key(each) == pair_key(with_defaults(intention))]
-        refuse_added_protections(_find_intention_gaps([intention]), _find_intention_gaps(replaced))
-
-
-def _find_stored_gaps(store: StateStore, request: ConfigEntryRequest) -> Iterator[Finding]:
-    # Unlike the stored row, the view also has the intentions with an ID. It is built only if the generator runs.
-    yield from find_gaps(request.kind, store.config_entries.get(request.kind, request.name).value or {})
-
-
-def _find_intention_gaps(intentions: list[Intention]) -> Iterator[Finding]:
-    sources = [{"Name": each.source_name, "Permissions": each.permissions} for each in intentions]
-    return find_gaps(SERVICE_INTENTIONS, {"Sources": sources})
+def _apply_rules(rules: Iterable[Rule], postponed: list[Rule] | None = None) -> Iterator[None]:
+    """Raise the error of the first problem that a change adds. `postponed`, if given, gets the rules that read intentions."""
+    for rule in rules:
+        if rule.reads_intentions and postponed is not None:
+            postponed.append(rule)
+        else:
+            yield from refuse_added_in_steps(rule.after, rule.before)
+        yield
 
 
 def _deletes_nothing(store: StateStore, request: ConfigEntryRequest) -> bool:
     return request.op == "delete-cas" and store.config_entries.get(request.kind, request.name).value is None
-
-
-def _check(store: StateStore, command: Change) -> Iterator[None]:
-    if isinstance(command, ConfigEntryChange):
-        yield from check_change(store.feature(MeshState).chains, command.request)
-    elif (intention := command.request.intention) is not None:
-        name = intention.destination_name
-        stored, key = store.feature(MeshState).intentions.list_to(name), pair_key(with_defaults(intention))
-        kept = [each for each in stored if pair_key(each) != key and not (each.id and each.id == intention.id)]
-        entry = store.config_entries.find(SERVICE_INTENTIONS, name) or {"Name": name}
-        after, before = (
-            measure_sources([each.permissions for each in sources], entry) for sources in ([*kept, intention], stored)
-        )
-        require_limits(SERVICE_INTENTIONS, name, after, before)
 
 
 async def report_oversized(server: ServerContext) -> None:

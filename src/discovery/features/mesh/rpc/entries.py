@@ -14,10 +14,11 @@ from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.chain_records import Chain, ChainOverrides
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
-from discovery.features.mesh.leader.entry_writer import Change, EntryWriter, refuse_new_protections
+from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.chain_compiler import NO_TRUST_DOMAIN
+from discovery.features.mesh.state.entry_limits import compare_protections
 from discovery.features.mesh.state.intentions import pair_key, with_defaults
 from discovery.model import requests as r
 from discovery.model.config_entries import FIXED_NAMES, SERVICE_INTENTIONS
@@ -27,6 +28,7 @@ from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.model.filters.evaluation import compile_filter
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
+from discovery.model.problems import refuse_added
 from discovery.model.query import QueryResult
 from discovery.model.requests import DCSpecificRequest
 from discovery.model.service_rules import format_errors
@@ -59,7 +61,8 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
                 return await write_here()
             # The primary datacenter may run Consul or an earlier release. It would store the protection, and send it back.
             await server.replica.finish_entry()
-            refuse_new_protections(server.store, request)
+            protections = compare_protections(server.store.config_entries, server.store.feature(MeshState).intentions, request)
+            refuse_added(protections.after, protections.before)
             return await replicator.write(method, request, write_here)
 
         server.add_endpoint(method, handle, rule=rule, is_write=method.write)
@@ -126,14 +129,12 @@ async def _try_entry(server: ServerContext, writer: EntryWriter, request: r.Conf
     """Raise the error that the write would have, and change nothing."""
     command = await _prepare_entry_change(server, request)
     await writer.check(command)
-    server.store.try_change(partial(server.store.feature(MeshState).handlers()[schema.ConfigEntryChange], command))
     return schema.ConfigEntryLocation(kind=request.kind, name=command.request.name, datacenter=server.options.datacenter)
 
 
 async def _write_intention(server: ServerContext, writer: EntryWriter, request: schema.IntentionRequest) -> Any:
     normalize = await _load_normalize()
     await server.replica.finish_entry()
-    _require_same_source(server.store, request)
     _refuse_fixed_fields(server.store, request)
     if request.op == "delete" and request.intention is not None and not request.is_by_name:
         # An unknown ID needs no permission, so it must not reach the log.
@@ -177,19 +178,6 @@ def _validate_intention(normalize: _Normalize, request: schema.IntentionRequest)
     return schema.IntentionChange(replace(request, token="", intention=intention))
 
 
-def _require_same_source(store: StateStore, request: schema.IntentionRequest) -> None:
-    """Refuse to replace the intention of `web` by one of `Web`, which does not apply to the connections of `web`."""
-    intention = request.intention
-    if intention is None or request.op != "upsert":
-        return
-    source = intention.source_name
-    for other in store.feature(MeshState).intentions.list_to(intention.destination_name):
-        if other.source_name != source and fold(other.source_name) == fold(source) and other.has_local_source:
-            raise InvalidRequest(
-                f'duplicate intention found for the source "{other.source_name}": use this spelling, or delete it'
-            )
-
-
 def _refuse_fixed_fields(store: StateStore, request: schema.IntentionRequest) -> None:
     """Refuse a change of the destination, or of the JWT requirement that all its intentions share."""
     intention = request.intention
@@ -204,7 +192,7 @@ def _refuse_fixed_fields(store: StateStore, request: schema.IntentionRequest) ->
 
 
 def _normalize_named_intention(normalize: _Normalize, intention: schema.Intention) -> schema.Intention:
-    """Validate the permissions of an intention; the store checks the rest. Drop its ID, because the names select it."""
+    """Validate the permissions of an intention; the admission checks the rest. Drop its ID, because the names select it."""
     if not intention.has_local_source:
         raise InvalidRequest(format_errors(["SourcePeer and SourceSamenessGroup can only be set in a service-intentions entry"]))
     if not intention.permissions:

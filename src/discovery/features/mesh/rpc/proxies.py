@@ -7,7 +7,7 @@ import msgspec
 from discovery.acl.permissions import SERVICE
 from discovery.features.mesh import schema
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.entry_limits import measure_entry, require_limits
+from discovery.features.mesh.state.entry_limits import find_size_problems, measure_entry
 from discovery.model import requests as r
 from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.config_entries import find_protocol
@@ -20,6 +20,7 @@ from discovery.model.gateway_services import (
     list_gateway_services,
 )
 from discovery.model.identifiers import fold
+from discovery.model.problems import refuse_added
 from discovery.model.query import QueryResult
 from discovery.model.records import NodeService, Proxy, Upstream
 from discovery.server.access.call import READ, Call, Rule, keep, requires
@@ -107,7 +108,7 @@ async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecif
     )
     entry, pauses, names, services = dict(result.value or {}), Pauses(), [], []
     if entry:
-        require_limits(entry["Kind"], entry["Name"], measure_entry(entry))
+        refuse_added(find_size_problems(entry["Kind"], entry["Name"], measure_entry(entry)))
     for name in _list_known_names(server.store) if entry and has_wildcard(entry) else ():
         await pause()
         if server.store.catalog_reads.matches_wildcard(entry["Kind"], fold(name)):

@@ -1,6 +1,7 @@
 """Tables of the mesh. Pure. The table of the configuration entries is in the core, which reads it. Only the mesh changes it."""
 
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from typing import Final, Self
 
 from msgspec.structs import replace
@@ -26,7 +27,7 @@ from .api_gateways import COMPUTED_KINDS, ApiGateways
 from .chains import Chains
 from .connect_ca import ConnectCa
 from .intentions import INTENTIONS, Intentions, fits_in_entry
-from .old_entry_rules import CheckedEntries
+from .old_rules import OldRules
 from .service_intentions import ServiceIntentions
 from .virtual_ips import VirtualIps
 
@@ -44,22 +45,30 @@ class State(FeatureState):
         self._topics = core.topics
         self._entries = core.config_entries
         self.chains = Chains(core.topics, core.config_entries)
-        self._service_intentions = ServiceIntentions(
-            core.topics, core.config_entries, self.intentions, CheckedEntries(self.chains)
-        )
+        self.writes = ServiceIntentions(core.topics, core.config_entries, self.intentions)
+        self.old_rules = OldRules(self.chains, self.writes)
         self.api_gateways = ApiGateways(core.topics, core.config_entries)
         self._source: Table[str, str] = Table(core.changes)
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
-            ConfigEntryChange: lambda command: self._service_intentions.apply_entry(command.request),
-            IntentionChange: lambda command: self._service_intentions.apply_intention(command.request),
+            ConfigEntryChange: self.apply_change,
+            IntentionChange: self.apply_change,
             ReplicationStart: lambda command: self._source.put(_SOURCE_KEY, command.datacenter),
             CaChange: self.connect_ca.apply,
             VaultCaChange: self.connect_ca.apply,
             CaSerial: self.connect_ca.next_serial,
             VirtualIpChange: self.virtual_ips.apply,
         }
+
+    def apply_change(self, command: ConfigEntryChange | IntentionChange) -> bool | str:
+        """Change an entry or an intention, and return the result for the client. Raises `InvalidRequest`."""
+        if not command.is_admitted:
+            for _ in chain(self.old_rules.check_entries(command.request), self.old_rules.check_intentions(command.request)):
+                pass
+        if isinstance(command, ConfigEntryChange):
+            return self.writes.apply_entry(command.request)
+        return self.writes.apply_intention(command.request)
 
     def sections(self) -> Mapping[str, Section]:
         return {
@@ -83,7 +92,7 @@ class State(FeatureState):
         """Return the entries of a kind as clients see them. An empty `kind` selects all stored entries."""
         if kind in COMPUTED_KINDS:
             return self.api_gateways.list_kind(kind)
-        return self._service_intentions.list_all() if kind == SERVICE_INTENTIONS else self._entries.list_kind(kind)
+        return self.writes.list_all() if kind == SERVICE_INTENTIONS else self._entries.list_kind(kind)
 
     def list_all_kinds(self) -> QueryResult[list[ConfigEntry]]:
         """Return all stored entries. Consul's secondary datacenters wait on this list, also for the intentions with an ID."""

@@ -12,12 +12,11 @@ Whether a target is valid depends only on its service and its subset, not on its
 2. The first route makes the checker validate and measure the resolver of `api` with its failover targets.
 3. The other 49 routes reuse that result, and so do the chains of other services that route to `api`.
 
-The checker visits the entries in the same order as the compiler, so it finds the same first error. This matters because servers
-of release 0.3.0 compile each chain when they apply an entry, and all servers must reach the same result.
+The checker visits the entries in the same order as the compiler, so it finds the same first error.
 `tests/features/mesh/state/test_chain_check.py` compares the checker with the compiler.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -29,6 +28,7 @@ from discovery.model.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, 
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
+from discovery.model.problems import Problem
 
 from .chain_compiler import (
     MAX_SPLITS,
@@ -61,22 +61,18 @@ _TARGETS: Final = Limit(2500, "targets (each service or subset in Routes and Spl
 _BYTES: Final = Limit(MAX_EXPANDED_BYTES, "bytes when all Routes, Splits, Redirect and Failover are expanded")
 _STEPS_PER_CHAIN: Final = 5
 _BYTES_PER_STEP: Final = 500
-_MAX_STEPS_BY_ID: Final = 500_000
-"""Maximum number of steps of `_CheckerById` in one command.
-
-Never change this value: servers with different values would apply the same log differently.
-"""
 
 
-def find_excess(size: Size, before: Size | None = None) -> str:
-    """Return an error text for the first measurement of a chain that exceeds its limit, or an empty text if there is none.
+def find_excess(size: Size) -> str:
+    """Return an error text for the first measurement that exceeds its limit, or an empty text if there is none."""
+    return next((problem.text for problem in list_excesses(size)), "")
 
-    `before` has the measurements before a change. A measurement that has not grown is accepted, even if it is above its limit.
-    """
+
+def list_excesses(size: Size, prefix: str = "") -> Iterator[Problem]:
+    """Yield a problem for each measurement that exceeds its limit. Its text begins with `prefix`."""
     for limit, number in size.items():
-        if number > max(limit.maximum, (before or {}).get(limit, 0)):
-            return f"has {number} {limit.what}, expected at most {limit.maximum}"
-    return ""
+        if number > limit.maximum:
+            yield Problem(f"{prefix}has {number} {limit.what}, expected at most {limit.maximum}", limit, number)
 
 
 def measure_bytes(value: object) -> int:
@@ -136,34 +132,16 @@ class ChainChecker:
         self._ends: dict[tuple[str, str], _End] = {}
         self._failovers: dict[tuple[str, str], tuple[int, int]] = {}
         self._splitters: dict[str, _Splitter] = {}
-        self._has_dots = False
-        self._steps_by_id = 0
         # The rest belongs to one chain.
         self._service = self._protocol = ""
         self._visited: dict[str, _Splitter] = {}
-        self._is_at_target = False
-
-    def validate(self, service: str) -> None:
-        """Raise `InvalidRequest` if compiling the service's discovery chain would fail.
-
-        The compiler overlooks some errors if names contain dots (see `_CheckerById`), and such a chain is accepted here too. If
-        the chain is too large to find out whether the compiler overlooks the error, the chain is refused.
-        """
-        try:
-            self.measure(service)
-        except InvalidRequest as error:
-            if not (self._has_dots and self._is_at_target):
-                raise
-            checker = _CheckerById(self._find, self._datacenter, self._steps_by_id, error)
-            checker.measure(service)
-            self._steps_by_id = checker.steps
 
     def measure(self, service: str, protocol: str = "") -> Size:
         """Return the size of a service's discovery chain. Raises `InvalidRequest` if the chain is invalid.
 
         If `protocol` is given, it overrides the protocol from the config entries.
         """
-        self._service, self._protocol, self._visited, self._is_at_target = service, "", {}, False
+        self._service, self._protocol, self._visited = service, "", {}
         self.steps += _STEPS_PER_CHAIN
         if not service:
             raise InvalidRequest("serviceName is required")
@@ -281,7 +259,6 @@ class ChainChecker:
             return 0, 0
         key = (fold(end.target.service), label)
         if key not in self._failovers:
-            self._is_at_target = True
             # A failover target that inherits the subset of `end` is as valid as `end`.
             start = Target(end.target.service, "", end.target.datacenter or self._datacenter, SCOPE)
             changes = list_failover_changes(failover)
@@ -290,7 +267,6 @@ class ChainChecker:
                 self.steps += 1
                 size += len(change.get("Datacenter") or "") + self._follow(start.with_changes(change)).size
             self._failovers[key] = (len(changes), size)
-            self._is_at_target = False
         return self._failovers[key]
 
     def _follow(self, target: Target) -> _End:
@@ -319,7 +295,6 @@ class ChainChecker:
 
         Raises `InvalidRequest` if the target's protocol differs from the chain's protocol.
         """
-        self._has_dots |= "." in target.service or "." in target.subset or "." in target.datacenter or "." in target.peer
         if target.peer:
             return _End(target, {}, PART_BYTES + len(target.service) + len(target.peer))
         self._require_protocol(target.service)
@@ -329,58 +304,10 @@ class ChainChecker:
         require_subset(target, entry)
         sni = (self._find("service-defaults", target.service) or {}).get("ExternalSNI")
         if sni:
-            self._check_external(target.service, entry)
+            validate_external_service(target.service, entry)
         if (name := fold(target.service)) not in self._setting_bytes:
             self._setting_bytes[name] = PART_BYTES + measure_bytes(
                 (target.service, self._protocol, sni, entry.get("LoadBalancer"))
             )
         size = self._setting_bytes[name] + measure_bytes((target.subset, (entry.get("Subsets") or {}).get(target.subset)))
         return _End(replace(target, datacenter=""), entry, size)
-
-    def _check_external(self, service: str, entry: ConfigEntry) -> None:
-        was_at_target, self._is_at_target = self._is_at_target, True
-        validate_external_service(service, entry)
-        self._is_at_target = was_at_target
-
-
-class _CheckerById(ChainChecker):
-    """Checker for one chain that overlooks the same errors as the compiler, so that all servers accept the same commands.
-
-    If names contain dots, two different targets can get the same ID. The compiler validates failover and external SNI only for
-    the first target with each ID, so it overlooks errors in the second. This checker therefore tracks the IDs too.
-
-    That is slow: it takes one step for each failover target of each resolver. After `_MAX_STEPS_BY_ID` steps, this checker gives
-    up and raises `error`. Only a leader of release 0.3.0 writes a command that needs this checker.
-    """
-
-    def __init__(self, find: FindEntry, datacenter: str, steps: int, error: InvalidRequest) -> None:
-        super().__init__(find, datacenter)
-        self.steps = steps
-        self._error = error
-        self._resolver_ids: set[str] = set()
-        self._target_ids: set[str] = set()
-
-    def _visit_failover(self, end: _End) -> tuple[int, int]:
-        target = replace(end.target, datacenter=end.target.datacenter or self._datacenter)
-        failovers = end.entry.get("Failover") or {}
-        failover = failovers.get(target.subset) or failovers.get("*")
-        if failover is not None and target.id not in self._resolver_ids:
-            for change in list_failover_changes(failover):
-                self._follow(target.with_changes(change))
-        self._resolver_ids.add(target.id)
-        return 0, 0
-
-    def _follow(self, target: Target) -> _End:
-        self.steps += 1
-        if self.steps > _MAX_STEPS_BY_ID:
-            raise self._error
-        end = super()._follow(target)
-        key = replace(end.target, datacenter=end.target.datacenter or target.datacenter).id
-        self.steps += len(key) // _BYTES_PER_STEP
-        if key not in self._target_ids and (self._find("service-defaults", end.target.service) or {}).get("ExternalSNI"):
-            validate_external_service(end.target.service, end.entry)
-        self._target_ids.add(key)
-        return end
-
-    def _check_external(self, service: str, entry: ConfigEntry) -> None:
-        """Do nothing. This class checks external services in `_follow`, which knows the target's datacenter."""

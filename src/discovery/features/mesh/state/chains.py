@@ -20,7 +20,7 @@ def _list_related(key: tuple[str, str], entry: ConfigEntry) -> set[str]:
     try:
         return related_services(entry) if key[0] in CHAIN_KINDS else set()
     except (AttributeError, TypeError):
-        # An index also sees a malformed entry, which the old rules then refuse.
+        # A snapshot may have a malformed entry.
         return set()
 
 
@@ -30,11 +30,12 @@ class Chains:
     def __init__(self, topics: Topics, entries: ConfigEntries) -> None:
         self._topics = topics
         self.entries = entries
-        self._by_related: Index[str, tuple[str, str], ConfigEntry] = Index(_list_related)
+        self.by_related: Index[str, tuple[str, str], ConfigEntry] = Index(_list_related)
+        """Keys of the entries that refer to a service, by its name as they spell it."""
         self._by_folded_related: Index[str, tuple[str, str], ConfigEntry] = Index(
             lambda key, entry: {fold(name) for name in _list_related(key, entry) if isinstance(name, str)}
         )
-        entries.table.observers += (self._by_related.update, self._by_folded_related.update)
+        entries.table.observers += (self.by_related.update, self._by_folded_related.update)
 
     def list_validated_chains(self, kind: str, name: str) -> list[str]:
         """Return the services whose discovery chains must be validated after a change to this config entry.
@@ -46,7 +47,7 @@ class Chains:
             return sorted({entry["Name"] for key, entry in rows.items() if key[0] in CHAIN_KINDS}) if name == GLOBAL else []
         if kind not in CHAIN_KINDS and kind not in PROTOCOL_KINDS:
             return []
-        return [name, *sorted({rows[key]["Name"] for key in self._by_related[name]} - {name})]
+        return [name, *sorted({rows[key]["Name"] for key in self.by_related[name]} - {name})]
 
     def list_referrers(self, service: str) -> list[str]:
         """Return the services whose router, splitter or resolver names `service`, in any letter case."""

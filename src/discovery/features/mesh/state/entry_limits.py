@@ -1,20 +1,22 @@
 """Limits for the work that configuration entries cause, alone and together. Pure.
 
-The leader checks a change before it enters the log. Applying it does not, because release 0.3.0 would give another result. So the
-store can have entries above a limit. Readers refuse to expand these, and a change is allowed if it does not raise the excess.
+The leader checks a change before it enters the log. A backup or another datacenter can still bring entries above a limit. Readers
+refuse to expand these, and a change is allowed if it does not raise the excess.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
+from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.model.config_entries import CHAIN_KINDS, PROTOCOL_KINDS, SERVICE_INTENTIONS, WILDCARD, ConfigEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
+from discovery.model.problems import Problem, Problems
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.service_rules import INGRESS_GATEWAY
-from discovery.state.config_entries import SERVICE_DEFAULTS, has_expected_index
-from discovery.state.tables import Steps
+from discovery.model.support import find_gaps, list_protections
+from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
 
 from .chain_check import (
     FAILOVER,
@@ -24,10 +26,12 @@ from .chain_check import (
     Limit,
     Size,
     find_excess,
+    list_excesses,
     measure_bytes,
 )
 from .chain_compiler import list_failover_changes, related_services
 from .chains import Chains
+from .intentions import Intentions, pair_key, with_defaults
 
 GATEWAY: Final = "api-gateway"
 ROUTE_KINDS: Final = ("http-route", "tcp-route")
@@ -49,6 +53,15 @@ _BINDINGS: Final = Limit(500_000, "combinations of Listeners with each other and
 _GATEWAY_BYTES: Final = Limit(4 * MAX_EXPANDED_BYTES, "bytes when the Rules of its routes are expanded for all Listeners")
 
 _Rows = Mapping[tuple[str, str], ConfigEntry]
+
+
+class Rule(NamedTuple):
+    """Problems that one rule finds after a change and before it. Without `before`, each problem refuses the change."""
+
+    after: Problems = ()
+    before: Problems = ()
+    reads_intentions: bool = False
+    """Whether the rule reads the intentions although the change is one of another kind of entry."""
 
 
 # --- Sizes ---
@@ -128,77 +141,113 @@ def _list_routes(rows: _Rows) -> list[ConfigEntry]:
     return [entry for (kind, _), entry in rows.items() if kind in ROUTE_KINDS]
 
 
-def require_limits(kind: str, name: str, size: Size, before: Size | None = None) -> None:
-    if excess := find_excess(size, before):
-        raise InvalidRequest(f'{kind} "{name[:200]}" {excess}')
+def find_size_problems(kind: str, name: str, size: Size) -> Problems:
+    return list_excesses(size, f'{kind} "{name[:200]}" ')
 
 
-# --- Changes ---
+# --- Rules for changes. The entries must not change between the steps. ---
 
 
-def check_change(chains: Chains, request: ConfigEntryRequest) -> Steps[None]:
-    """Refuse a normalized change that exceeds a limit. The entries must not change between the steps."""
-    entries = chains.entries
-    old = entries.find(request.kind, request.name)
-    new = {**(request.entry or {}), "Kind": request.kind, "Name": request.name} if request.op.startswith("upsert") else None
-    # The index of intentions is that of their view. Other changes with a wrong index have no effect.
-    if (old is None and new is None) or (request.kind != SERVICE_INTENTIONS and not has_expected_index(request, old)):
+def compare_sizes(new: ConfigEntry, old: ConfigEntry | None) -> Rule:
+    """Return the rule for the size of an entry alone."""
+    return Rule(
+        find_size_problems(new["Kind"], new["Name"], measure_entry(new)), list_excesses(measure_entry(old) if old else {})
+    )
+
+
+def compare_sources(intentions: Intentions, entry: ConfigEntry | None, intention: Intention) -> Rule:
+    """Return the rule for the size of the destination's entry when `intention` is written."""
+    name, key = intention.destination_name, pair_key(with_defaults(intention))
+    stored = intentions.list_to(name)
+    kept = [each for each in stored if pair_key(each) != key and not (each.id and each.id == intention.id)]
+    after, before = (
+        measure_sources([each.permissions for each in sources], entry or {"Name": name})
+        for sources in ([*kept, intention], stored)
+    )
+    return Rule(find_size_problems(SERVICE_INTENTIONS, name, after), list_excesses(before))
+
+
+def compare_protections(entries: ConfigEntries, intentions: Intentions, request: ConfigEntryRequest | IntentionRequest) -> Rule:
+    """Return the rule that a change must not add a protection that our proxies lack."""
+    if isinstance(request, ConfigEntryRequest):
+        if request.op.startswith("upsert"):
+            return Rule(
+                list_protections(find_gaps(request.kind, request.entry or {})), _find_stored_protections(entries, request)
+            )
+    elif request.op != "delete" and (intention := request.intention) is not None and intention.permissions:
+        key = pair_key(with_defaults(intention))
+        replaced = [each for each in intentions.list_to(intention.destination_name) if pair_key(each) == key]
+        return Rule(_find_source_protections([intention]), _find_source_protections(replaced))
+    return Rule()
+
+
+def _find_stored_protections(entries: ConfigEntries, request: ConfigEntryRequest) -> Problems:
+    # Unlike the stored row, the view also has the intentions with an ID. It is built only if the generator runs.
+    yield from list_protections(find_gaps(request.kind, entries.get(request.kind, request.name).value or {}))
+
+
+def _find_source_protections(intentions: list[Intention]) -> Problems:
+    sources = [{"Name": each.source_name, "Permissions": each.permissions} for each in intentions]
+    return list_protections(find_gaps(SERVICE_INTENTIONS, {"Sources": sources}))
+
+
+def compare_gateways(rows: _Rows, new: ConfigEntry | None) -> Iterator[Rule]:
+    """Yield a rule for the size of each API gateway that the entry `new` is or names."""
+    if new is None or new["Kind"] not in (GATEWAY, *ROUTE_KINDS):
         return
-    if new is not None:
-        require_limits(request.kind, request.name, measure_entry(new), measure_entry(old) if old else None)
-        if request.kind in (GATEWAY, *ROUTE_KINDS):
-            yield from _check_gateways(entries.table.rows, new)
-    if request.kind in (*CHAIN_KINDS, *PROTOCOL_KINDS):
-        yield from _check_chains(chains, (request.kind, fold(request.name)), new, request.datacenter)
-
-
-def _check_gateways(rows: _Rows, new: ConfigEntry) -> Steps[None]:
     changed = {**rows, (new["Kind"], fold(new["Name"])): new}
     routes, old_routes = _list_routes(changed), _list_routes(rows)
     for name in dict.fromkeys(fold(each["Name"]) for each in ([new] if new["Kind"] == GATEWAY else new.get("Parents") or ())):
         if gateway := changed.get((GATEWAY, name)):
             old = rows.get((GATEWAY, name))
-            before = measure_gateway(old, old_routes) if old else None
-            require_limits(GATEWAY, gateway["Name"], measure_gateway(gateway, routes), before)
-            yield
+            before = measure_gateway(old, old_routes) if old else {}
+            yield Rule(find_size_problems(GATEWAY, gateway["Name"], measure_gateway(gateway, routes)), list_excesses(before))
 
 
-def _check_chains(chains: Chains, key: tuple[str, str], new: ConfigEntry | None, datacenter: str) -> Steps[None]:
-    """Measure all chains that use an entry, also through other services. Raise the errors of the store too."""
-
-    def find(kind: str, name: str) -> ConfigEntry | None:
-        return new if (kind, fold(name)) == key else chains.entries.find(kind, name)
-
-    after, before = ChainChecker(find, datacenter), ChainChecker(chains.entries.find, datacenter)
-    services = chains.list_validated_chains(*key)
+def compare_chains(chains: Chains, request: ConfigEntryRequest, new: ConfigEntry | None) -> Iterator[Rule]:
+    """Yield a rule for each chain that uses an entry, also through other services. Those that use it directly must be valid."""
+    kind, name, entries = request.kind, fold(request.name), chains.entries
+    if kind not in (*CHAIN_KINDS, *PROTOCOL_KINDS):
+        return
+    after, before = (ChainChecker(find, request.datacenter) for find in (entries.overlay(kind, name, new), entries.find))
+    services = chains.list_validated_chains(kind, name)
     validated, expanded = len(services), set()
-    if new is not None and key[0] in CHAIN_KINDS:
+    if new is not None and kind in CHAIN_KINDS:
         services.append(new["Name"])
+        # An entry of `Web` can refer to `web`.
+        validated += name in related_services(new)
     costs: Counter[str] = Counter()
     must_pass = False
     for position, service in enumerate(services):
         if service in costs:
             continue
         steps = after.steps + before.steps
-        size = after.measure(service) if position < validated else _measure_chain(after, service)
-        if find_excess(size):
-            require_limits("discovery chain", service, size, _measure_chain(before, service))
+        try:
+            size = after.measure(service)
+        except InvalidRequest as error:
+            yield Rule([Problem(error.text)] if position < validated else ())
+        else:
+            yield Rule(find_size_problems("discovery chain", service, size), _find_chain_excesses(before, service))
         costs[service] = after.steps + before.steps - steps
         if max(after.steps, before.steps) > MAX_STEPS and not must_pass:
             # Stored entries that lead to each other could otherwise never be deleted, because none can go first.
-            must_pass = new is None and key[0] in CHAIN_KINDS and (yield from _leads_to_all_referrers(chains, key[1]))
+            must_pass = new is None and kind in CHAIN_KINDS and (yield from _leads_to_all_referrers(chains, name))
             if not must_pass:
-                raise InvalidRequest(
+                text = (
                     f"the chains that use this entry have more than {MAX_STEPS} Routes, Splits, Redirect and Failover targets "
                     f'together; first delete or shrink some, such as the discovery chain "{max(costs, key=costs.__getitem__)}"'
                 )
+                yield Rule([Problem(text)])
         if fold(service) not in expanded:
             expanded.add(fold(service))
             services += chains.list_referrers(service)
-        yield
 
 
-def _leads_to_all_referrers(chains: Chains, service: str) -> Steps[bool]:
+def _find_chain_excesses(checker: ChainChecker, service: str) -> Problems:
+    yield from list_excesses(_measure_chain(checker, service))
+
+
+def _leads_to_all_referrers(chains: Chains, service: str) -> Generator[Rule, None, bool]:
     """Return whether a service leads to each service that leads to it, also through others."""
 
     def list_related(name: str) -> list[str]:
@@ -208,13 +257,14 @@ def _leads_to_all_referrers(chains: Chains, service: str) -> Steps[bool]:
     return referrers <= (yield from _list_reachable(service, list_related))
 
 
-def _list_reachable(start: str, list_next: Callable[[str], list[str]]) -> Steps[set[str]]:
+def _list_reachable(start: str, list_next: Callable[[str], list[str]]) -> Generator[Rule, None, set[str]]:
+    """Return the services that `start` leads to. The empty rules let the caller pause."""
     found, pending = {start}, [start]
     while pending:
         further = set(map(fold, list_next(pending.pop()))) - found
         found |= further
         pending += further
-        yield
+        yield Rule()
     return found
 
 

@@ -6,7 +6,7 @@ one namespace); the order of the checks and their errors are those of Consul 1.8
 
 import hashlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cache
 from itertools import chain, product
 from typing import Any, Final
@@ -20,7 +20,6 @@ from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD, ConfigE
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
-from discovery.model.service_rules import format_errors
 from discovery.model.sizes import measure_bytes
 from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic, name_entry
 from discovery.state.lookup import error_context, require_uuid
@@ -30,7 +29,7 @@ INTENTIONS: Final = ("intentions",)
 
 _MAX_REPEATED_BYTES: Final = 8 << 20
 _NAMESPACE: Final = "default"
-_SOURCE_TYPE: Final = "consul"
+SOURCE_TYPE: Final = "consul"
 _SOURCE_FIELDS: Final = {
     "Name": "SourceName", "Peer": "SourcePeer", "SamenessGroup": "SourceSamenessGroup", "Type": "SourceType", "Action": "Action",
     "Permissions": "Permissions", "Description": "Description",
@@ -42,12 +41,6 @@ ServiceName = tuple[str, str]
 
 ServicePair = tuple[ServiceName, ServiceName, str, str]
 """Source, destination, and the peer and the sameness group of the source."""
-
-_MAX_DESCRIPTION: Final = 512
-"""Maximum length in bytes, like the other lengths."""
-_META_PAIRS: Final = 64
-_META_KEY_LENGTH: Final = 128
-_META_VALUE_LENGTH: Final = 512
 
 
 def intention_topic(intention_id: str) -> Topic:
@@ -172,10 +165,6 @@ class Intentions:
 
     def _put(self, given: Intention, existing: Intention | None) -> None:
         intention = _complete(given)
-        if intention.permissions or not intention.has_local_source:
-            problem = "An intention with an ID cannot have Permissions or a remote source. Write a service-intentions entry."
-            raise InvalidRequest(format_errors([problem]))
-        validate_intention(intention)
         for other in (self.find_with_id(intention), *self.without_id(intention.destination_name)):
             if other is not None and other.id != intention.id and pair_key(other) == pair_key(intention):
                 raise InvalidRequest(f"duplicate intention found: {_describe(other)}")
@@ -324,7 +313,7 @@ def with_defaults(intention: Intention) -> Intention:
         intention,
         source_ns=intention.source_ns or _NAMESPACE,
         destination_ns=intention.destination_ns or _NAMESPACE,
-        source_type=intention.source_type or _SOURCE_TYPE,
+        source_type=intention.source_type or SOURCE_TYPE,
     )
     return replace(completed, precedence=_precedence(completed))
 
@@ -348,56 +337,6 @@ def _count_exact_parts(namespace: str, name: str) -> int:
     if namespace == WILDCARD:
         return 0
     return 1 if name == WILDCARD else 2
-
-
-def validate_intention(intention: Intention) -> None:
-    """Refuse an invalid intention with all its problems."""
-    problems = list(_validate(intention))
-    if problems:
-        raise InvalidRequest(format_errors(problems))
-
-
-def _validate(intention: Intention) -> Iterator[str]:
-    """Yield the problems of an intention."""
-    sides = (
-        ("Source", intention.source_ns, intention.source_name),
-        ("Destination", intention.destination_ns, intention.destination_name),
-    )
-    for side, _, name in sides:
-        if not name:
-            yield f"{side}Name must be set"
-    for side, namespace, name in sides:
-        for part, text in (("NS", namespace), ("Name", name)):
-            if WILDCARD in text and text != WILDCARD:
-                yield f"{side}{part}: wildcard character '*' cannot be used with partial values"
-        if namespace == WILDCARD and name != WILDCARD:
-            yield f"{side}Name: exact value cannot follow wildcard namespace"
-    yield from _validate_lengths(intention)
-    if intention.action not in ("allow", "deny") and not intention.permissions:
-        yield "Action must be set to 'allow' or 'deny'"
-    if intention.source_type != _SOURCE_TYPE:
-        yield "SourceType must be set to 'consul'"
-
-
-def _validate_lengths(intention: Intention) -> Iterator[str]:
-    if _byte_length(intention.description) > _MAX_DESCRIPTION:
-        yield f"Description exceeds maximum length {_MAX_DESCRIPTION}"
-    yield from validate_meta(intention.meta or {})
-
-
-def validate_meta(meta: Mapping[str, str]) -> Iterator[str]:
-    """Yield the problems in the metadata of an intention or an entry."""
-    if len(meta) > _META_PAIRS:
-        yield f"Meta exceeds maximum element count {_META_PAIRS}"
-    for key, value in meta.items():
-        if _byte_length(key) > _META_KEY_LENGTH:
-            yield f'Meta key "{key}" exceeds maximum length {_META_KEY_LENGTH}'
-        if _byte_length(value) > _META_VALUE_LENGTH:
-            yield f'Meta value for key "{key}" exceeds maximum length {_META_VALUE_LENGTH}'
-
-
-def _byte_length(text: str) -> int:
-    return len(text.encode())
 
 
 def _describe(intention: Intention) -> str:

@@ -12,17 +12,24 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.features.mesh.schema import Intention, IntentionRequest
-from discovery.model.config_entries import SERVICE_INTENTIONS, ConfigEntry
+from discovery.model.config_entries import CHAIN_KINDS, SERVICE_INTENTIONS, ConfigEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.requests import ConfigEntryRequest
-from discovery.model.service_rules import format_errors
-from discovery.state.config_entries import ConfigEntries, entry_topic, has_expected_index, kind_topic
+from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.state.config_entries import (
+    ConfigEntries,
+    build_content,
+    entry_topic,
+    has_expected_index,
+    kind_topic,
+    list_linked_services,
+)
 from discovery.state.tables import Topics
 
-from .intentions import INTENTIONS, Intentions, fits_in_entry, pair_key, read_sources, validate_intention, with_defaults
-from .old_entry_rules import CheckedEntries
+from .chain_compiler import related_services
+from .intentions import INTENTIONS, Intentions, pair_key, read_sources, with_defaults
 
 _DELETIONS: Final = ("delete", "delete-cas")
 
@@ -30,8 +37,7 @@ _DELETIONS: Final = ("delete", "delete-cas")
 class ServiceIntentions:
     """Reads and writes that concern both the intentions and the entries."""
 
-    def __init__(self, topics: Topics, entries: ConfigEntries, intentions: Intentions, checked: CheckedEntries) -> None:
-        self._checked = checked
+    def __init__(self, topics: Topics, entries: ConfigEntries, intentions: Intentions) -> None:
         self._topics = topics
         self._entries = entries
         self._intentions = intentions
@@ -58,20 +64,60 @@ class ServiceIntentions:
             "ModifyIndex": max([stored.index, *(row.modify_index for row in rows)]),
         }
 
+    # --- What a write would do, for the rules ---
+
+    def has_expected_index(self, request: ConfigEntryRequest) -> bool:
+        """Return whether a request passes its check-and-set. The index of intentions is that of their view."""
+        is_view = request.kind == SERVICE_INTENTIONS and request.op.endswith("-cas")
+        return has_expected_index(
+            request, self._build_entry(request.name) if is_view else self._entries.find(request.kind, request.name)
+        )
+
+    def writes_row(self, request: IntentionRequest) -> bool:
+        """Return whether a request stores an intention with an ID. Raises `InvalidRequest` if it updates an unknown ID."""
+        if (intention := request.intention) is None:
+            return False
+        if request.op == "update":
+            self._intentions.require_existing(intention.id, "modify")
+        if request.op == "upsert":
+            return not intention.permissions and self._intentions.find_with_id(with_defaults(intention)) is not None
+        return request.op in ("create", "update")
+
+    def preview_entry(self, request: ConfigEntryRequest) -> ConfigEntry | None:
+        """Return the entry that a request stores, or None for a deletion. Raises `InvalidRequest` for malformed sources."""
+        if request.op in _DELETIONS:
+            return None
+        if request.kind != SERVICE_INTENTIONS:
+            return build_content(request)
+        entry = {**(request.entry or {}), "Name": request.name}
+        return _with_sources(entry, read_given_sources(entry))
+
+    def preview_intention(self, request: IntentionRequest) -> ConfigEntry | None:
+        """Return the entry of the destination after a request by name that writes no row. None: no source remains."""
+        assert request.intention is not None
+        intention = with_defaults(request.intention)
+        name = intention.destination_name
+        sources = {pair_key(other): other for other in self._intentions.without_id(name)}
+        if request.op == "upsert":
+            sources[pair_key(intention)] = intention
+        else:
+            sources.pop(pair_key(intention), None)
+        return _with_sources(self._entries.find(SERVICE_INTENTIONS, name) or {"Name": name}, list(sources.values()))
+
+    # --- Writes ---
+
     def apply_entry(self, request: ConfigEntryRequest) -> bool:
         """Change an entry of any kind. Return False if the index of a `cas` operation does not match."""
-        if request.kind != SERVICE_INTENTIONS:
-            return self._checked.apply(request)
-        if not has_expected_index(request, self._build_entry(request.name)):
+        if not self.has_expected_index(request):
             return False
-        entry = {**(request.entry or {}), "Name": request.name}
-        try:
-            intentions = [] if request.op in _DELETIONS else _read_valid_sources(entry)
-        except ValueError as error:
-            raise InvalidRequest(f"malformed configuration entry: {error}") from None
+        entry = self.preview_entry(request)
+        if request.kind != SERVICE_INTENTIONS:
+            if entry is not None:
+                _require_shape(request.kind, entry)
+            return self._entries.apply(request)
         for row in self._intentions.with_id(request.name):
             self._intentions.remove(row)
-        self._store(entry, intentions)
+        self._store(request.name, entry)
         return True
 
     def apply_intention(self, request: IntentionRequest) -> str:
@@ -80,50 +126,46 @@ class ServiceIntentions:
             return self._intentions.apply(request)
         intention = with_defaults(request.intention)
         row = self._intentions.find_with_id(intention)
-        if row is not None and request.op == "upsert" and not intention.permissions:
+        if row is not None and self.writes_row(request):
             self._intentions.apply(replace(request, op="update", intention=replace(intention, id=row.id)))
             return ""
         if row is not None:
             self._intentions.remove(row)
         name = intention.destination_name
-        entry = self._entries.get_stored(SERVICE_INTENTIONS, name).value or {"Name": name}
-        sources = {pair_key(other): other for other in self._intentions.without_id(name)}
-        if request.op == "upsert":
-            _validate_source(intention, entry)
-            sources[pair_key(intention)] = intention
-        else:
-            sources.pop(pair_key(intention), None)
-        self._store(entry, list(sources.values()))
+        self._store((self._entries.find(SERVICE_INTENTIONS, name) or {"Name": name})["Name"], self.preview_intention(request))
         return ""
 
-    def _store(self, entry: ConfigEntry, intentions: list[Intention]) -> None:
-        """Store `entry` with these sources, or delete it if there are none."""
-        name, content = entry["Name"], {**entry, "Sources": to_sources(intentions)}
-        before = self._entries.get_stored(SERVICE_INTENTIONS, name).value
-        operation = "upsert" if intentions else "delete"
-        self._checked.apply(ConfigEntryRequest(op=operation, kind=SERVICE_INTENTIONS, name=name, entry=content))
-        if self._entries.get_stored(SERVICE_INTENTIONS, name).value is not before:
+    def _store(self, name: str, entry: ConfigEntry | None) -> None:
+        """Store the `service-intentions` entry of a destination, or delete it if `entry` is None."""
+        before = self._entries.find(SERVICE_INTENTIONS, name)
+        operation = "delete" if entry is None else "upsert"
+        self._entries.apply(ConfigEntryRequest(op=operation, kind=SERVICE_INTENTIONS, name=name, entry=dict(entry or {})))
+        if self._entries.find(SERVICE_INTENTIONS, name) is not before:
             self._topics.touch(INTENTIONS)
             self._intentions.touch_entry(name)
 
 
-def _read_valid_sources(entry: ConfigEntry) -> list[Intention]:
-    """Return the intentions of an entry. Each gets a copy of its `Meta`, so validate that with the first one."""
-    sources = entry.get("Sources")
-    for intention in read_sources({**entry, "Sources": sources[:1]}) if isinstance(sources, list) else ():
-        validate_intention(intention)
-    intentions = read_sources(entry)
-    for intention in intentions:
-        validate_intention(replace(intention, meta=None))
-    return intentions
+def read_given_sources(entry: ConfigEntry) -> list[Intention]:
+    """Return the intentions of an entry in a request. Raises `InvalidRequest` if it is malformed."""
+    try:
+        return read_sources(entry)
+    except ValueError as error:
+        raise InvalidRequest(f"malformed configuration entry: {error}") from None
 
 
-def _validate_source(intention: Intention, entry: ConfigEntry) -> None:
-    validate_intention(intention)
-    if not fits_in_entry(intention):
-        raise InvalidRequest(format_errors(['SourceNS and DestinationNS must be "default"']))
-    if intention.meta and intention.meta != entry.get("Meta"):
-        raise InvalidRequest(format_errors(["Meta must be omitted or unchanged. Set it in the service-intentions entry."]))
+def _require_shape(kind: str, entry: ConfigEntry) -> None:
+    """Refuse an entry in which the indexes and the reads of the catalog cannot find the names of services."""
+    try:
+        if kind in CHAIN_KINDS:
+            related_services(entry)
+        elif kind in (INGRESS_GATEWAY, TERMINATING_GATEWAY):
+            list(list_linked_services(entry))
+    except (AttributeError, TypeError) as error:
+        raise InvalidRequest(f"malformed configuration entry: {error!r}") from None
+
+
+def _with_sources(entry: ConfigEntry, intentions: list[Intention]) -> ConfigEntry | None:
+    return {**entry, "Sources": to_sources(intentions)} if intentions else None
 
 
 def to_sources(intentions: Iterable[Intention]) -> list[dict[str, Any]]:

@@ -1,0 +1,154 @@
+"""The leader admits changes of entries and intentions one after another, and the store applies them without rules."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.features.mesh import schema
+from discovery.features.mesh.entries import admission
+from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.entry_limits import Rule
+from discovery.model.capabilities import NEW_RULES
+from discovery.model.commands import RestoreChunk
+from discovery.model.errors import DiscoveryError
+from discovery.model.problems import Problem, Problems
+from discovery.model.requests import ConfigEntryRequest
+from discovery.tasks import Pauses
+from tests.server.rig import Node, start_cluster
+from tests.state.store_helpers import StoreHarness, config_entry
+
+Request = ConfigEntryRequest | schema.IntentionRequest
+
+
+def entry(kind: str, name: str = "web", **fields: Any) -> ConfigEntryRequest:
+    return config_entry(kind, name, **fields).request
+
+
+def intention(source: str, op: str = "upsert", **fields: Any) -> schema.IntentionRequest:
+    given = schema.Intention(source_name=source, destination_name="web", **fields)
+    return schema.IntentionRequest(datacenter="dc1", op=op, intention=given)
+
+
+PERMISSIONS: Final = [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]
+HTTP: Final = entry("service-defaults", Protocol="http")
+TCP: Final = entry("service-defaults", Protocol="tcp")
+ALL_HTTP: Final = entry("proxy-defaults", "global", Config={"protocol": "http"})
+ROUTER: Final = entry("service-router")
+PROVIDER: Final = entry("jwt-provider", "p", JSONWebKeySet={"Local": {"Filename": "keys"}})
+L7_ENTRY: Final = entry("service-intentions", Sources=[{"Name": "a", "Permissions": PERMISSIONS}])
+JWT_ENTRY: Final = entry("service-intentions", Sources=[{"Name": "a", "Action": "allow"}], JWT={"Providers": [{"Name": "p"}]})
+
+
+@pytest.fixture
+async def leader(tmp_path: Path) -> AsyncIterator[Node]:
+    async with start_cluster(tmp_path, 1) as cluster:
+        yield await cluster.leader()
+
+
+async def write(node: Node, request: Request) -> str:
+    """Return the error of a write, or an empty text."""
+    method: Any = schema.CONFIG_ENTRY_APPLY if isinstance(request, ConfigEntryRequest) else schema.INTENTION_APPLY
+    try:
+        await node.call(method, request)
+    except DiscoveryError as error:
+        return error.text
+    return ""
+
+
+def has_ended_rollback(node: Node) -> bool:
+    return NEW_RULES.name in node.server.store.used_capabilities
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(
+    ("stored", "pair"),
+    [
+        (HTTP, [TCP, L7_ENTRY]),
+        (HTTP, [replace(HTTP, op="delete"), intention("a", permissions=PERMISSIONS)]),
+        (ALL_HTTP, [replace(ALL_HTTP, op="delete"), L7_ENTRY]),
+        (PROVIDER, [replace(PROVIDER, op="delete"), JWT_ENTRY]),
+        (HTTP, [TCP, ROUTER]),
+        (HTTP, [intention("a", action="deny"), intention("A", action="allow")]),
+    ],
+)
+async def test_only_one_of_two_contradicting_writes_succeeds(
+    leader: Node, monkeypatch: pytest.MonkeyPatch, stored: Request, pair: list[Request], order: int
+) -> None:
+    assert await write(leader, stored) == ""
+    monkeypatch.setattr(Pauses, "pause_if_due", lambda _: asyncio.sleep(0))
+    errors = await asyncio.gather(*(write(leader, request) for request in pair[::order]))
+    assert errors.count("") == 1, errors
+    assert not has_ended_rollback(leader)
+
+
+async def test_denial_does_not_wait_for_the_check_of_chains(leader: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    started, denied = asyncio.Event(), asyncio.Event()
+
+    def check_until_denied() -> Problems:
+        started.set()
+        while not denied.is_set():
+            yield None
+
+    monkeypatch.setattr(admission, "compare_chains", lambda *_: [Rule(check_until_denied())])
+    monkeypatch.setattr(Pauses, "pause_if_due", lambda _: asyncio.sleep(0 if denied.is_set() else 0.001))
+    slow = asyncio.create_task(write(leader, HTTP))
+    await started.wait()
+    assert await write(leader, intention("a", action="deny")) == ""
+    denied.set()
+    assert await slow == ""
+
+
+async def test_tightened_rule_refuses_only_what_a_write_adds(leader: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def list_rules(state: MeshState, request: ConfigEntryRequest) -> Iterator[Rule]:
+        both = (request.entry, state.chains.entries.find(request.kind, request.name))
+        after, before = ([Problem("no TCP")] if each and each["Protocol"] == "tcp" else [] for each in both)
+        yield Rule(after, before)
+
+    assert await write(leader, TCP) == ""
+    monkeypatch.setattr(admission, "list_rules", list_rules)
+    assert [await write(leader, each) for each in (TCP, HTTP, TCP)] == ["", "", "no TCP"]
+    assert not has_ended_rollback(leader)
+
+
+@pytest.mark.parametrize("loosened", [ROUTER, L7_ENTRY, intention("a", "create", action="other")])
+async def test_loosened_rule_ends_the_rollback_when_it_is_used(
+    leader: Node, monkeypatch: pytest.MonkeyPatch, loosened: Request
+) -> None:
+    assert await write(leader, loosened)
+    monkeypatch.setattr(admission, "list_rules", lambda *_: iter(()))
+    assert await write(leader, TCP) == await write(leader, intention("b", "create", action="deny")) == ""
+    # These fail anyway.
+    assert await leader.call(schema.CONFIG_ENTRY_APPLY, replace(ROUTER, op="upsert-cas", cas=1)) is False
+    assert "duplicate intention" in await write(leader, intention("b", "create", action="other"))
+    assert not has_ended_rollback(leader)
+    assert await write(leader, loosened) == ""
+    assert has_ended_rollback(leader)
+
+
+async def test_write_behind_a_restore_is_judged_with_the_restored_state(leader: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica, store = leader.server.replica, leader.server.store
+    backup, propose = b"".join(store.capture().chunks()), replica.propose
+    assert await write(leader, HTTP) == ""
+    await propose(RestoreChunk("id", backup, last=False))
+
+    def propose_after_restore(command: Any) -> Any:
+        if isinstance(command, schema.ConfigEntryChange):
+            propose(RestoreChunk("id", b"", last=True))
+        return propose(command)
+
+    monkeypatch.setattr(replica, "propose", propose_after_restore)
+    assert "does not permit advanced routing" in await write(leader, ROUTER)
+
+
+def test_store_checks_only_the_shape_of_an_admitted_entry() -> None:
+    harness = StoreHarness()
+    for request in (ROUTER, L7_ENTRY, JWT_ENTRY):
+        assert harness.expect_error(schema.ConfigEntryChange(request))
+        assert harness.apply(schema.ConfigEntryChange(request, is_admitted=True)) is True
+    for kind, field in (("service-router", "Routes"), ("service-intentions", "Sources"), ("ingress-gateway", "Listeners")):
+        command = schema.ConfigEntryChange(replace(entry(kind), entry={field: [1]}), is_admitted=True)
+        assert "malformed configuration entry" in harness.expect_error(command)
