@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.features.etcd.schema import ETCD, Etcd
+from discovery.features.etcd.schema import Etcd
 from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
@@ -121,7 +121,6 @@ class EtcdLeader:
         """Propose encoded requests at once, and return their results. Raises the errors of `Replica.propose`."""
         if not self._replica.leader_ready:
             raise NoLeader
-        self._replica.hooks.require_capability(ETCD)
         try:
             decoded = list(map(o.decode_request, requests))
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

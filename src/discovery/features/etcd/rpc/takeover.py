@@ -76,7 +76,6 @@ class Takeover:
 
     async def _restore(self) -> None:
         server = self._server
-        server.replica.hooks.require_capability(ETCD)
         with await asyncio.to_thread(self._folder.database.open, "rb") as file:
             conversion = await asyncio.to_thread(Conversion, file)
             # Another leader may have finished the takeover meanwhile.
