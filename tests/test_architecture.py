@@ -176,6 +176,13 @@ def test_core_reads_no_option_of_etcd() -> None:
     assert [f"{module}:{node.lineno}" for module, node in nodes if isinstance(node, ast.Attribute) and node.attr == "etcd"] == []
 
 
+def test_old_rules_for_registrations_have_few_users_and_call_no_current_rule() -> None:
+    frozen = "state.old_rules.registrations"
+    users = {module for module in MODULES if frozen in list_own_imports(module)}
+    assert users == {"state.store", "server.leader.admission", "server.endpoints.catalog"}
+    assert list_own_imports(frozen) == {"model.errors", "model.identifiers", "model.records", "state.services"}
+
+
 def test_every_folder_of_features_is_declared() -> None:
     assert {name.split(".")[1] for name in MODULES if name.startswith("features.")} == {feature.name for feature in FEATURES}
 

@@ -54,7 +54,15 @@ class VirtualIps(Part):
     def register_sidecar(self, rng: random.Random) -> None:
         name = rng.choice(_NAMES)
         service = {"Kind": "connect-proxy", "Service": f"{name}-proxy", "Port": 21000, "Proxy": {"DestinationServiceName": name}}
-        self._add_reference(rng, name, "/v1/catalog/register", {"Node": _NODE, "Address": "192.0.2.3", "Service": service})
+        body = {"Node": _NODE, "Address": "192.0.2.3", "Service": service}
+        self._add_reference(rng, name, "/v1/catalog/register", body)
+        if name == _NAMES[-1]:
+            # One path on two ports writes `UseNewRules` first, which is refused while the leader lacks the tags of a server.
+            paths = [{"Path": "/health", "ListenerPort": port} for port in (21500, 21501)]
+            service["Proxy"] = {"DestinationServiceName": name, "Expose": {"Paths": paths}}
+            response = self.fleet.request(self.fleet.pick(rng), "PUT", "/v1/catalog/register", body)
+            self.fleet.note(f"one path on two ports for {name}: {response}")
+            assert response.status == 200 or self.fleet.has_had_outage or b'feature "rules"' in response.body, response
 
     @operation(4)
     def write_service_entry(self, rng: random.Random) -> None:
