@@ -16,7 +16,7 @@ def apply(block: bytes) -> list[Any]:
     store, outcomes = StateStore(schema), []
     for command in schema.decode_block(block):
         [result] = store.apply([command])
-        tables = (store.catalog.nodes, store.catalog.services, store.catalog.checks)
+        tables: tuple[Any, ...] = (store.catalog.nodes, store.catalog.services, store.catalog.checks)
         rows = [[table.rows[key] for key in sorted(table.rows)] for table in tables]
         outcomes.append([[result.status, result.text] if isinstance(result, DiscoveryError) else result, store.index, rows])
     decoded: list[Any] = msgspec.json.decode(msgspec.json.encode(outcomes, enc_hook=int))
