@@ -65,12 +65,13 @@ class CaRoot(Record, frozen=True, kw_only=True):
 
 
 class CaAuthority(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Settings of the authority, and the private key of its active root. This is a secret: no reply may contain it.
+    """Settings of the authority, and the private key that signs. The key is a secret, so no reply may contain this record.
 
-    `config` has the names and values of the HTTP API, without `PrivateKey`. `has_configured_key`: whether `private_key` comes
-    from the settings. The key is empty until the first root is created, and with Vault.
-    `modify_index` is the state index of the last change of
-    the settings, and `version` that of the last change of anything, also of the key or the roots.
+    - `config` has the names and values of the HTTP API, without `PrivateKey`.
+    - `private_key` is empty until the first root is created, and with Vault. `has_configured_key` says whether the operator has
+      supplied it.
+    - `modify_index` is the state index of the last change of the settings. `version` is that of the last change of the settings,
+      the key or the roots.
     """
 
     cluster_id: str
@@ -195,7 +196,10 @@ class MeshConfiguration(QueryMeta, frozen=True, kw_only=True):
 
 
 class ConfigEntryLocation(Record, frozen=True, kw_only=True):
-    """Entry that a request would change, and the datacenter that would execute it. Only its indexes are valid for `cas`."""
+    """The entry that a write would change, read from the datacenter that would execute the write.
+
+    A check-and-set must use this entry's index, because the copies in other datacenters have different indexes.
+    """
 
     kind: str = always(str)
     name: str = always(str)
@@ -259,9 +263,10 @@ class TopologyRequest(QueryOptions, frozen=True, kw_only=True):
 
 
 class Decision(Record, frozen=True, kw_only=True):
-    """Decision about a connection. `action` is allow or deny, or empty if `rules` HTTP rules decide about each request.
+    """Result of the intentions for a connection.
 
-    `source` and `destination` are those of the deciding intention. They are empty if the default policy decides.
+    `action` is `allow` or `deny`. It is empty if the intention has HTTP rules, which decide about each request. `rules` is their
+    number. `source` and `destination` are those of the deciding intention, and are empty if the default policy decides.
     """
 
     action: str = ""
@@ -271,7 +276,7 @@ class Decision(Record, frozen=True, kw_only=True):
 
 
 class EndpointHealth(Record, frozen=True, kw_only=True):
-    """Numbers of the instances that accept mesh connections for a service, and the worst of their checks."""
+    """Number of instances in each status that accept mesh connections for a service. `problem` is their worst check."""
 
     passing: int = always(int)
     warning: int = always(int)
@@ -280,14 +285,15 @@ class EndpointHealth(Record, frozen=True, kw_only=True):
 
 
 class Neighbour(Record, frozen=True, kw_only=True):
-    """Caller or upstream of a service. The name `*` stands for all others.
+    """Caller or upstream of a service. The name `*` stands for all other services.
 
-    `kind` is empty, ingress-gateway, api-gateway, destination or prepared_query. `mesh_gateway` is the mode of a connection
-    through mesh gateways. `healthy_gateways` counts those that are not critical in each datacenter on its way, if known.
-
-    `is_used`: a proxy or gateway has the connection, and not only an intention names it. `via` is the upstream whose discovery
-    chain leads to the destination, if it has a different name. `gateway` is the terminating gateway of an upstream. `status` is
-    that of the connection. `decision` and `health` are missing if they are unknown or hidden.
+    - `kind` is empty for a plain service, or `ingress-gateway`, `api-gateway`, `destination` or `prepared_query`.
+    - `is_used` is true if a proxy or gateway is configured for the connection, and false if only an intention names it.
+    - `via` is the upstream whose discovery chain leads to the destination, if the two have different names.
+    - `gateway` is the terminating gateway through which an upstream is reached.
+    - `status` is the status of the connection. `decision` and `health` are missing if they are unknown, or hidden from the token.
+    - `mesh_gateway` is the mode of a connection that passes mesh gateways. `healthy_gateways` then has the number of gateways
+      that are not critical, for each datacenter on the way for which it is known.
     """
 
     name: str
@@ -305,10 +311,12 @@ class Neighbour(Record, frozen=True, kw_only=True):
 
 
 class Topology(Record, frozen=True, kw_only=True):
-    """Neighbours of a service, problems first. The totals include those beyond the limit of a reply.
+    """Neighbours of a service, those with problems first. The totals also count the neighbours that did not fit into the reply.
 
-    `is_enabled`: the mesh is. `is_filtered`: the rules of the token could hide a neighbour. `kind` is that of a gateway, or
-    destination. `proxies` includes native instances. `gateway` is the terminating gateway of the service.
+    - `is_enabled` says whether the mesh is enabled, and `is_filtered` whether the token's rules could hide a neighbour.
+    - `kind` is the kind of gateway, `destination` for an address outside the catalog, or empty for a plain service.
+    - `proxies` is the number of the service's proxies, including the instances that speak mutual TLS themselves.
+    - `gateway` is the service's terminating gateway.
     """
 
     is_enabled: bool = always(bool)
@@ -407,7 +415,7 @@ class IntentionCheckResponse(QueryMeta, frozen=True, kw_only=True):
 
 VIRTUAL_NETWORK: Final = IPv4Network("240.0.0.0/4")
 MAX_MANUAL_IPS: Final = 1024
-"""Number of manual addresses of one service."""
+"""Maximum number of manual addresses of one service."""
 
 
 class ManualVirtualIpsRequest(Request, frozen=True, kw_only=True):
@@ -416,21 +424,31 @@ class ManualVirtualIpsRequest(Request, frozen=True, kw_only=True):
 
 
 class ManualVirtualIpsResponse(Record, frozen=True, kw_only=True):
-    """`Found`: the service has a virtual IP. `UnassignedFrom`: the services that had one of the addresses before."""
+    """Result of setting a service's manual addresses.
+
+    `Found` says whether the service has a virtual IP. `UnassignedFrom` lists the other services that had one of the addresses.
+    """
 
     found: bool = always(bool)
     unassigned_from: list[UpstreamName] | None = always(null)
 
 
 class VirtualIpCursor(msgspec.Struct, frozen=True):
-    """`issued` counts the addresses that were ever assigned or skipped. `version` is the state index of the last change, or 0."""
+    """Progress of the assignment of virtual IPs.
+
+    `issued` counts the addresses that were ever assigned or skipped. `version` is the state index of the table's last change, or
+    0.
+    """
 
     issued: int = 0
     version: int = 0
 
 
 class VirtualIpChange(msgspec.Struct, array_like=True, tag=133, frozen=True):
-    """Change of the virtual IPs at `version`. With version 0, `rows` replaces any table. `released` has folded names."""
+    """Log command that stores `rows`, and removes the virtual IPs of the services in `released`, whose names are in lower case.
+
+    It applies only if the table still has `version`. With version 0, `rows` replaces the whole table, whatever its version is.
+    """
 
     version: int
     issued: int
@@ -451,9 +469,9 @@ class IntentionChange(msgspec.Struct, array_like=True, tag=8, frozen=True):
 
 
 class CaChange(msgspec.Struct, array_like=True, tag=17, frozen=True):
-    """New settings and the new list of all roots of the certificate authority.
+    """Log command that replaces the settings and all roots of the certificate authority.
 
-    `expected_version` is that of the authority that this command replaces, and 0 if there is none.
+    It applies only if the stored authority still has `expected_version`, which is 0 if there is no authority yet.
     """
 
     authority: CaAuthority
@@ -466,7 +484,7 @@ class VaultCaChange(CaChange, tag=20, frozen=True):
 
 
 class CaSerial(msgspec.Struct, array_like=True, tag=18, frozen=True):
-    """Request for the serial number of a new certificate."""
+    """Log command that changes nothing, and returns its state index as the serial number for a new certificate."""
 
 
 class ReplicationStart(msgspec.Struct, array_like=True, tag=131, frozen=True):
@@ -506,7 +524,10 @@ CONNECT_CA_SIGN_INTERMEDIATE: Final = Method("ConnectCA.SignIntermediate", CaSig
 CONNECT_CA_CONFIGURATION_GET: Final = Method("ConnectCA.ConfigurationGet", DCSpecificRequest, CaConfiguration)
 CONNECT_CA_CONFIGURATION_SET: Final = Method("ConnectCA.ConfigurationSet", CaConfigurationRequest, Empty, write=True)
 AUTO_ENCRYPT_SIGN: Final = Method("AutoEncrypt.Sign", CaSignRequest, AgentCertificate)
-"""Request of a client agent for its certificate. It is not in the table, because it has a type of connection of its own."""
+"""Method by which a client agent requests its own certificate.
+
+It is not in the feature's list of methods, because it arrives on a separate type of connection, which needs no certificate.
+"""
 
 
 INTERMEDIATES: Final = Capability("subca", methods=(CONNECT_CA_SIGN_INTERMEDIATE,), disposable=True)

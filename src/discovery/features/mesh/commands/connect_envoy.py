@@ -42,7 +42,7 @@ from .sidecars import find_sidecar_id
 
 _GRPC_PORT: Final = 8502
 _OLDEST_ENVOY: Final = "1.37"
-"""First release that can close paths of its admin interface."""
+"""Oldest supported release of Envoy. It is the first that can disable paths of its admin interface."""
 _HOT_RESTART_OPTIONS: Final = ("--restart-epoch", "--base-id", "--use-dynamic-base-id", "--disable-hot-restart")
 
 
@@ -125,7 +125,10 @@ def _build_admin_logs(args: Arguments, settings: AccessLogs | None) -> list[Json
 
 
 def _select_environment(token: str) -> dict[str, str]:
-    """Return the environment without credentials for the agent. Settings of Envoy can copy variables into requests."""
+    """Return the environment for Envoy, without the credentials for the agent.
+
+    Envoy's configuration can copy environment variables into requests, which would reveal them.
+    """
     return {
         name: value for name, value in os.environ.items() if not name.startswith("CONSUL_") and not (token and value == token)
     }

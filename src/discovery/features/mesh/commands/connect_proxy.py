@@ -30,7 +30,7 @@ _log = logging.getLogger("discovery.cli")
 _TIMEOUT_SECONDS: Final = 15.0
 _UNUSED_FLAGS: Final = ("pprof-addr", "datacenter", "stale", "namespace", "partition")
 _SETTING_FLAGS: Final = frozenset({"service", "service-addr", "listen", "upstream", "register", "register-id"})
-"""Flags that a registration replaces."""
+"""Flags that describe a proxy without a registration. A registered proxy takes these settings from its registration."""
 
 
 def _run(args: Arguments) -> None:
@@ -51,7 +51,7 @@ def _run(args: Arguments) -> None:
 
 
 def _find_proxy_id(client: Client, args: Arguments) -> str:
-    """Return the ID of the proxy's registration. Empty if flags describe the proxy."""
+    """Return the ID of the proxy's registration, or an empty text if the flags describe the proxy instead."""
     proxy_id, service_id = args.text("proxy-id"), args.text("sidecar-for")
     if not (proxy_id or service_id or args.text("service")):
         proxy_id, service_id = os.environ.get("CONNECT_PROXY_ID", ""), os.environ.get("CONNECT_SIDECAR_FOR", "")

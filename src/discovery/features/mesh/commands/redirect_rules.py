@@ -19,7 +19,7 @@ Ports: TypeAlias = tuple[int, int]
 
 
 class Redirection(NamedTuple):
-    """Ports of the sidecar, and the traffic that does not pass it."""
+    """Settings of the rules: the sidecar's ports, and the traffic that is not sent through the sidecar."""
 
     inbound_port: int
     outbound_port: int
@@ -32,10 +32,10 @@ class Redirection(NamedTuple):
 
 
 def build_script(settings: Redirection) -> str:
-    """Return the input of `nft -f`, which replaces the table in one transaction.
+    """Return the input for `nft -f`, which replaces the table in one transaction.
 
-    NAT applies only to new IPv4 connections. The filters refuse what would avoid the sidecar for that reason: IPv6, connections
-    that were open before, and those that another table has translated first.
+    The NAT rules redirect only new IPv4 connections. So filter rules refuse the traffic that would otherwise bypass the sidecar:
+    IPv6, connections that were already open, and connections that another table has translated first.
     """
     open_ports = [f"{settings.inbound_port:d}", *map(_format_ports, settings.inbound_exclusions)]
     users = [f"meta skuid {user:d} accept" for user in settings.users]

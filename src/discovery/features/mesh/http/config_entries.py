@@ -36,7 +36,7 @@ _EMPTY_BLOCKS: Final[dict[str, dict[str, Any]]] = {
 }
 """Blocks that Consul returns even if they are empty, by kind. Terraform's provider crashes without them."""
 _HASH_BYTES: Final = 6
-"""Size at which a hash is still exact in programs that read JSON numbers as floats."""
+"""Size of an entry's hash. It is small enough to stay exact in programs that read JSON numbers as floats."""
 
 
 async def decode_entry(body: bytes) -> dict[str, Any]:

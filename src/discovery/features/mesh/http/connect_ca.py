@@ -64,7 +64,7 @@ async def list_roots(context: RequestContext) -> Reply:
 
 @documented("Lists the root certificates, from the cache of the agent.", params=READ, reply=Roots)
 async def list_cached_roots(context: RequestContext) -> Reply:
-    """Return the roots also for unknown tokens, because they are public. All requests share the cached reply."""
+    """Return the roots without checking the token, because they are public. So all requests share one cached reply."""
     cached = await context.wait_for_servers(
         context.api.cache.get_refreshed(CONNECT_CA_ROOTS, DCSpecificRequest(**{**context.query_options(), "token": ""}))
     )

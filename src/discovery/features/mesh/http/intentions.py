@@ -234,7 +234,7 @@ def _read_names(context: RequestContext) -> dict[str, Any]:
     reply=AuthorizationReply,
 )
 async def authorize(context: RequestContext) -> Reply:
-    """Decide from the agent's cache, because proxies call this endpoint for each connection."""
+    """Decide whether a client may connect. This uses the agent's cache, because proxies call it for each connection."""
     body = await context.decode_body(_authorization_body, "Request decode failed: ")
     if not body.target:
         raise InvalidRequest("Target service must be specified")
