@@ -196,8 +196,9 @@ class _Step:
         is_list = name == "get-tree"
         fits = all(index >= lowest for each, lowest in state.changes if each == key or (is_list and each.startswith(key)))
         if is_list and not key:
-            # A move between Raft groups raises the index without a change.
-            fits &= index == state.listed if state.listed and self.has_exact_indexes else index >= state.listed
+            # A move between Raft groups raises the index without a change, and an empty list has the index of all keys.
+            is_exact = state.listed and self.has_exact_indexes and any(each not in CATALOG for each, _ in state.rows)
+            fits &= index == state.listed if is_exact else index >= state.listed
             state = state._replace(listed=index)
         return fits, state._replace(highest=max(state.highest, index))
 
