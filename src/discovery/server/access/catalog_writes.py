@@ -14,7 +14,7 @@ from discovery.model.records import CONSUL_SERVICE, SERF_CHECK_ID, HealthCheck, 
 from discovery.model.server_members import ALIVE, id_of
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
-from discovery.tasks import Pauses, run_in_steps
+from discovery.tasks import Pauses
 
 from .call import WRITE, Call
 
@@ -62,7 +62,10 @@ def require_on_node(call: Call, resource: str, access: Access, name: str) -> Non
 
 async def check_registration(call: Call) -> None:
     """Require the permissions for a registration, which may have thousands of checks."""
-    await run_in_steps(_require_registration(call, create_rules(call), call.request))
+    pauses = Pauses()
+    for _ in _require_registration(call, create_rules(call), call.request):
+        await pauses.pause_if_due()
+        await call.finish_entry()
 
 
 async def find_refused_registrations(call: Call) -> r.RegisterManyResponse | None:
@@ -74,6 +77,7 @@ async def find_refused_registrations(call: Call) -> r.RegisterManyResponse | Non
         try:
             for _ in _require_registration(call, rules, registration):
                 await pauses.pause_if_due()
+                await call.finish_entry()
         except PermissionDenied as error:
             errors.append(r.TxnError(op_index=number, what=error.text))
     return r.RegisterManyResponse(errors=errors) if errors else None
@@ -82,7 +86,8 @@ async def find_refused_registrations(call: Call) -> r.RegisterManyResponse | Non
 def _require_registration(call: Call, rules: RegistrationRules, request: r.RegisterRequest) -> Steps[None]:
     """Raise `PermissionDenied` unless the token may make this registration. Yields between checks, so that the caller can pause.
 
-    Write access to the node is needed only if the registration changes the node.
+    Write access to the node is needed only if the registration changes the node. After a pause, the caller must await
+    `finish_entry`: a check whose owner is missing in a half-applied state would count as free.
     """
     if call.store.catalog.changes_node(request):
         require_node_change(call, request.node, request.id)

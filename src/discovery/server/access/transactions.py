@@ -36,6 +36,7 @@ async def _find_errors(call: Call) -> list[r.TxnError]:
     pauses = Pauses()
     for number, op in enumerate(call.request.ops):
         await pauses.pause_if_due()
+        await call.finish_entry()
         try:
             _check(call, op, rules)
         except PermissionDenied as error:

@@ -152,6 +152,7 @@ class Autopilot:
     async def run(self) -> None:
         """Monitor, promote and remove servers until cancelled. Each start resets the stabilization time of all servers."""
         self._health.clear()
+        await self._replica.finish_entry()
         if self._store.autopilot.get().value is None:
             await self._replica.propose(c.AutopilotChange(self._options.settings))
         elif keys := self._list_overridden_keys():
@@ -162,9 +163,12 @@ class Autopilot:
             )
         clock = asyncio.get_running_loop().time
         next_pass = clock() + self._options.interval
+        await self._replica.finish_entry()
         candidates = _find_stable_non_voters(self.observe())
         while True:
             await asyncio.sleep(self._options.health_interval)
+            # The redundancy zones are in the catalog, which is empty in the middle of a restore.
+            await self._replica.finish_entry()
             observations = self.observe()
             previous, candidates = candidates, _find_stable_non_voters(observations)
             if clock() >= next_pass or candidates - previous:

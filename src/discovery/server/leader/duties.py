@@ -172,6 +172,8 @@ class LeaderDuties(LeaderTasks):
     async def _watch_sessions(self) -> None:
         """Update the session timers whenever sessions change."""
         while True:
+            # A failing transaction can delete a session for a moment, which would restart its timer.
+            await self._replica.finish_entry()
             changed = asyncio.Event()
             watch = self._store.watches.watch((("sessions",),))
             watch.on_fire(changed.set)

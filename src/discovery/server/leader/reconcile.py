@@ -205,6 +205,7 @@ class Reconciler:
                 await asyncio.sleep(0)
         names = {fold(member.name) for member in members}
         pauses = Pauses()
+        await self._replica.finish_entry()
         nodes = await join_in_steps(self._store.catalog_reads.nodes(None).value)
         # After a restart of all servers, a majority can elect a leader before the others have joined.
         server_ids = self._replica.configuration.ids()
@@ -212,6 +213,7 @@ class Reconciler:
         deadlines, self._unknown = self._unknown, {}
         for node in [node for node in nodes if not join_seconds and fold(node.node) not in names and node.id not in server_ids]:
             await pauses.pause_if_due()
+            await self._replica.finish_entry()
             if self._serf_status(node.node) is not None:
                 await self._log_refusal(node.node, self._reconcile_unknown_node(node, deadlines.get(node.node)))
         self.is_catalog_restored &= bool(join_seconds)
@@ -259,6 +261,7 @@ class Reconciler:
 
         Return the seconds after which another call is needed, or infinity.
         """
+        await self._replica.finish_entry()
         now, nodes = runtime.monotonic(), [node for node in nodes if self._serf_status(node.node) == PASSING]
         # A new leader counts its election as contact with all servers, so contact only postpones the failure.
         self._absent_since = {
@@ -277,6 +280,7 @@ class Reconciler:
 
     async def reconcile_due(self) -> None:
         """Reconcile the queued members that are due, and deregister the unknown nodes that have left."""
+        await self._replica.finish_entry()
         for name in [name for name in self._unknown if self._has_leave_intent(name)]:
             del self._unknown[name]
             if self._is_failed_client(name):
@@ -298,17 +302,19 @@ class Reconciler:
     async def reconcile_member(self, member: Member) -> None:
         """Reconcile one member. If a change is refused, log the error: the next full reconciliation tries again."""
         started = runtime.monotonic()
+        await self._replica.finish_entry()
         await self._log_refusal(member.name, self._reconcile(member))
         self._metrics.leader_reconcile_member.observe(runtime.monotonic() - started)
 
     async def _log_refusal(self, name: str, work: Awaitable[None]) -> None:
-        """Await `work`. Log expected errors, except those that mean a loss of leadership."""
+        """Await `work`. Log expected errors, except those that mean a loss of leadership. The store may be read afterwards."""
         try:
             await work
         except (NoLeader, OutcomeUnknown):
             raise
         except DiscoveryError as error:
             self._log.error("failed to reconcile member", extra=fields(member=name, error=error))
+        await self._replica.finish_entry()
 
     async def _reconcile(self, member: Member) -> None:
         if member.tags.get("dc", self._datacenter) != self._datacenter:
@@ -337,6 +343,11 @@ class Reconciler:
 
     # --- Catalog ---
 
+    async def _propose(self, command: c.Command) -> None:
+        """Write a command, and wait until the store may be read again. The next entry may already be half applied."""
+        await propose(self._replica, command)
+        await self._replica.finish_entry()
+
     async def _register_alive(self, member: Member) -> None:
         if (policy := self._store.acl.find_policy(name_retirement_policy(id_of(member)))) is not None:
             self._limited_log.warning(
@@ -364,6 +375,7 @@ class Reconciler:
         server = parse_server(member)
         if server is not None and not await self._add_to_raft(server, member):
             self.queue.postpone(member)
+        await self._replica.finish_entry()
         if (refused := self._claims.find_refused(member)) is not None:
             # The catalog reserves the name of a healthy node, so a new machine can register only if the old one has failed.
             await self._refuse_claim(member, refused, has_failed=has_new_id or seconds >= _MAX_SYNC_WAIT)
@@ -381,7 +393,7 @@ class Reconciler:
         self._log.info("member joined, marking health alive", extra=fields(member=member.name))
         admission = Admission(self._replica, self._store)
         admission.add_registration(request.node, request.service)
-        await propose(self._replica, await admission.admit(c.Register(request, current_time())))
+        await self._propose(await admission.admit(c.Register(request, current_time())))
 
     async def _refuse_claim(self, member: Member, node: Node, *, has_failed: bool) -> None:
         """Do not register a `member` that has no right to `node`, and check again later whether its agent has registered.
@@ -418,6 +430,7 @@ class Reconciler:
             if not self._keeps_server(FAILED) and not self._is_needed(server.id):
                 self._log.info("removing server, it is a client now", extra=fields(server=client.name, id=server.id))
                 await self._replica.remove_server(server.id)
+                await self._replica.finish_entry()
         return True
 
     async def _deregister_consul_service(self, node: str) -> None:
@@ -426,7 +439,7 @@ class Reconciler:
         # A client may register a service of this name itself.
         if service is not None and _RAFT_VERSION_KEY in (service.meta or ()):
             request = r.DeregisterRequest(datacenter=self._datacenter, node=node, service_id=CONSUL_SERVICE)
-            await propose(self._replica, c.Deregister(request))
+            await self._propose(c.Deregister(request))
 
     def _find_former_servers(self, client: Member) -> list[Server]:
         """Return the Raft servers whose ID or name `client` now has, except those that gossip still lists elsewhere."""
@@ -528,8 +541,7 @@ class Reconciler:
 
     async def _register_failure(self, name: str, node_id: str, address: str) -> None:
         self._log.info("member failed, marking health critical", extra=fields(member=name))
-        await propose(
-            self._replica,
+        await self._propose(
             c.Register(
                 r.RegisterRequest(
                     datacenter=self._datacenter,
@@ -555,6 +567,7 @@ class Reconciler:
         is_kept = self._keeps_server(member.status) or (server is not None and self._is_copy(server))
         if server is not None and not is_kept and not self._is_alive(server.id) and not await self._remove_from_raft(server):
             self.queue.postpone(member)
+        await self._replica.finish_entry()
         if self._owns_node(member) and self._find_replying(ServerId(member.tags.get("id", ""))) is not None:
             self.queue.postpone(member)
         elif self._claims.find_refused(member) or (member.status == FAILED and has_ttl_session(self._store, member.name)):
@@ -566,7 +579,7 @@ class Reconciler:
             self.queue.postpone(member, DRAIN_TIME)
 
     async def _deregister_node(self, name: str) -> None:
-        await propose(self._replica, c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)))
+        await self._propose(c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)))
 
     def _find_node(self, name: str) -> Node | None:
         return self._store.catalog.find_node(name)
