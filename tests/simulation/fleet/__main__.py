@@ -11,6 +11,7 @@ from pathlib import Path
 from .history import (
     FIRST_DISK_SEED,
     FIRST_FEDERATION_SEED,
+    FIRST_HALF_APPLIED_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
     FIRST_RECOVERY_SEED,
@@ -34,6 +35,7 @@ def main() -> int:
     profiles += f"; from {FIRST_REVOCATION_SEED} on, a revoked management token"
     profiles += f"; from {FIRST_RECOVERY_SEED} on, a lost majority"
     profiles += f"; from {FIRST_DISK_SEED} on, only faults of disks"
+    profiles += f"; from {FIRST_HALF_APPLIED_SEED} on, reads of a half-applied state"
     parser.add_argument("--seed", type=int, default=0, help=f"first seed; {profiles}")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes")

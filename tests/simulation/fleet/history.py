@@ -24,6 +24,7 @@ from .disks import Disks
 from .etcd import Etcd
 from .faults import Faults
 from .fleet import Fleet, Part
+from .half_applied import HalfApplied
 from .hostile import Hostile
 from .keys import Keys
 from .long_work import LongWork
@@ -82,10 +83,12 @@ FIRST_RECOVERY_SEED: Final = 6_000_000
 """The fleets from this seed to `FIRST_DISK_SEED` have one datacenter without a range, and lose their majority for good."""
 DISK_PARTS: Final = (Operators, Disks, Keys)
 FIRST_DISK_SEED: Final = 7_000_000
-"""The fleets of this seed and all later ones have faults of disks only.
+"""The fleets from this seed to `FIRST_HALF_APPLIED_SEED` have faults of disks only.
 
 Some checks apply only while a bad disk is the only fault, which is rare in the other fleets.
 """
+FIRST_HALF_APPLIED_SEED: Final = 8_000_000
+"""The fleets of this seed and all later ones are like the first ones, but pause after every step of a log entry."""
 CI_SEEDS: Final = (3, 4)
 """Seeds with one datacenter that each run of the suite has. Together they meet all `situations` of the parts."""
 MIN_OPERATIONS: Final = 100
@@ -139,6 +142,8 @@ def count_faults(counts: Counter[str]) -> int:
 
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
+    if seed >= FIRST_HALF_APPLIED_SEED:
+        return (*list_parts(seed % 3), HalfApplied)
     if seed >= FIRST_DISK_SEED:
         return DISK_PARTS
     if seed >= FIRST_RECOVERY_SEED:

@@ -1,13 +1,17 @@
 """Generated histories of whole fleets. `scripts/simulate` runs more seeds, and reduces failures."""
 
 import math
+from unittest import mock
 
 import pytest
+
+from discovery.server.replication.replica import Replica
 
 from .history import (
     CI_SEEDS,
     FIRST_DISK_SEED,
     FIRST_FEDERATION_SEED,
+    FIRST_HALF_APPLIED_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
     FIRST_RECOVERY_SEED,
@@ -38,6 +42,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
         *list_seeds(FIRST_UNAPPLIED_SEED, 0, 2),
         *list_seeds(FIRST_RECOVERY_SEED, 0, 2),
         *list_seeds(FIRST_DISK_SEED, 0, 2),
+        *list_seeds(FIRST_HALF_APPLIED_SEED + 1, 0, 1),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
@@ -78,6 +83,15 @@ def test_server_that_cannot_apply_an_entry_returns_no_old_data_in_a_fleet() -> N
     result = simulate(FIRST_UNAPPLIED_SEED, [Step("write_unappliable_entry", 0), Step("read_at_frozen_server", 1)])
     assert not result.failure, result.describe()
     assert result.counts["read_at_frozen_server"] == 1
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_planted_read_of_a_half_applied_state_is_found() -> None:
+    # Without `is_applying`, `finish_entry` no longer waits.
+    with mock.patch.object(Replica, "is_applying", False):
+        result = simulate(FIRST_HALF_APPLIED_SEED + 1, [Step("write_versions", 0)])
+    assert "a half-applied state was read" in result.failure, result.describe()
 
 
 @pytest.mark.long
