@@ -359,3 +359,37 @@ def test_only_one_module_searches_texts_of_errors() -> None:
 )
 def test_search_in_text_of_error_is_found(source: str) -> None:
     assert list(list_searches_of_error_texts(ast.parse(source)))
+
+
+TYPED_READERS = ("features.mesh.envoy", "features.mesh.xds")
+"""Packages that read configuration entries only as records, so that mypy finds a misspelled field."""
+CAPITALIZED_COLLECTIONS = {"_MESSAGES", "match.http.methods"}
+"""Protobuf types and HTTP methods. The opaque `Config` maps need no exception: `get_setting` takes keys in lower case."""
+
+
+def list_reads_by_capitalized_key(tree: ast.AST) -> Iterator[str]:
+    for node in list_nodes(tree):
+        match node:
+            case ast.Subscript(value=owner, slice=key) | ast.Compare(left=key, ops=[ast.In() | ast.NotIn()], comparators=[owner]):
+                pass
+            case ast.Call(func=ast.Attribute(value=owner, attr="get" | "pop"), args=[key, *_]):
+                pass
+            case ast.Call(func=ast.Name(id=name), args=[owner, key, *_]) if name.startswith("get_"):
+                pass
+            case _:
+                continue
+        text = key.values[0] if isinstance(key, ast.JoinedStr) else key
+        is_capitalized = isinstance(text, ast.Constant) and isinstance(text.value, str) and text.value[:1].isupper()
+        if is_capitalized and ast.unparse(owner) not in CAPITALIZED_COLLECTIONS:
+            yield ast.unparse(node)
+
+
+def test_proxy_configuration_reads_no_entry_by_string_key() -> None:
+    found = {name: list(list_reads_by_capitalized_key(parse(name))) for name in MODULES if is_below(name, TYPED_READERS)}
+    assert found
+    assert {name: reads for name, reads in found.items() if reads} == {}
+
+
+@pytest.mark.parametrize("source", ['entry["Name"]', 'entry.get("TLS")', '"JWT" in entry', 'get_setting(entry, f"Path{kind}")'])
+def test_read_by_capitalized_key_is_found(source: str) -> None:
+    assert list(list_reads_by_capitalized_key(ast.parse(source)))

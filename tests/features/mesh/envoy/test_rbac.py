@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.features.mesh.ca.identity import service_uri
+from discovery.features.mesh.entries.replies import ProxyIntention, convert_intention
 from discovery.features.mesh.envoy.rbac import build_rules, match_tcp_callers
 from discovery.features.mesh.schema import Intention
 
@@ -34,12 +35,13 @@ permissions = st.lists(
 pairs = st.tuples(st.sampled_from(("*", *NAMES)), st.sampled_from(("db", "*")), st.sampled_from(("", "", "peer")))
 
 
-def to_intention(source: str, destination: str, peer: str, rule) -> Intention:
+def to_intention(source: str, destination: str, peer: str, rule) -> ProxyIntention:
     fields: dict = {"action": rule}
     if isinstance(rule, list):
         fields = {"permissions": [{"Action": action, "HTTP": http, "JWT": needs_jwt} for action, (http, _), needs_jwt in rule]}
     precedence = PRECEDENCE[source == "*", destination == "*"]
-    return Intention(source_name=source, destination_name=destination, source_peer=peer, precedence=precedence, **fields)
+    row = Intention(source_name=source, destination_name=destination, source_peer=peer, precedence=precedence, **fields)
+    return convert_intention(row)
 
 
 def decide_by_table(table: dict, source: str, request: dict | None, default: bool) -> bool:

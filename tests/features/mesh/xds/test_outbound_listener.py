@@ -7,6 +7,7 @@ from uuid import uuid4
 import pytest
 from google.protobuf.json_format import MessageToDict
 
+from discovery.features.mesh.entries.defaults import ExternalDestination
 from discovery.features.mesh.envoy.transparent import list_destination_addresses
 from discovery.features.mesh.xds.messages import ENDPOINTS, LISTENERS
 from tests.cluster.agents import Agent
@@ -119,7 +120,7 @@ def test_destination_with_an_empty_name_is_refused_and_unusable_if_it_is_stored(
         add_destination(mesh, "odd", ".")
     # Old snapshots may have such entries.
     with pytest.raises(ValueError, match="expected an IP address or a host name"):
-        list_destination_addresses({"Addresses": ["."]})
+        list_destination_addresses(ExternalDestination(addresses=["."]))
 
 
 def test_invalid_chain_of_one_service_does_not_withhold_the_listener(mesh: Mesh) -> None:

@@ -13,7 +13,6 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.features.mesh.chain_records import RouteHTTP, RouteMatch, ServiceRoute
-from discovery.features.mesh.envoy.api_gateway import convert_route
 from discovery.features.mesh.proxy_values import check_entry
 from discovery.features.mesh.state.entry_limits import find_size_problems, measure_entry
 from discovery.model.config_entries import FIXED_NAMES, WILDCARD, round_weight
@@ -32,7 +31,9 @@ from .gateways import IngressGateway, IngressListener, TerminatingGateway
 from .intentions import normalize_intentions
 from .jwt_provider import normalize_provider
 from .kinds import KINDS
+from .route_conversion import convert_route
 from .routing import ResolverFailover, ResolverRedirect, ServiceResolver, ServiceRouter, ServiceSplitter
+from .stored import to_document
 
 _SUBSET: Final = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 _MAX_SUBSET: Final = 63
@@ -73,9 +74,9 @@ def normalize_config_entry(
                 normalized.pop(field, None)
     try:
         check_entry(kind, normalized)
-        if kind == "http-route":
+        if isinstance(entry, api_gateway.HTTPRoute):
             refuse_added(find_size_problems(kind, entry.name, measure_entry(normalized)))
-            check_entry("service-router", {"Routes": list(convert_route(normalized))})
+            check_entry("service-router", {"Routes": list(map(to_document, convert_route(entry)))})
     except ValueError as error:
         raise InvalidRequest(str(error)) from None
     return entry.name, normalized

@@ -34,14 +34,16 @@ from collections.abc import Iterator
 from itertools import accumulate
 from typing import Final
 
-import msgspec
-
-from discovery.features.mesh.chain_records import Chain, ChainRoute, RouteHTTP, ServiceRoute
+from discovery.features.mesh.chain_records import ChainRoute, RouteMatch, ServiceRoute
+from discovery.features.mesh.entries.api_gateway import PathMatch, RequestMatch, RouteService
+from discovery.features.mesh.entries.replies import BoundGateway, BoundListener, BoundRoute, BoundRule, ProxyChain
+from discovery.features.mesh.entries.route_conversion import convert_filters, convert_match
+from discovery.features.mesh.entries.stored import to_document
+from discovery.features.mesh.entries.tls import TLSParameters
 from discovery.features.mesh.proxy_values import check_route
-from discovery.features.mesh.state.api_gateways import covers, find_unsupported, get_host, has_valid_host, list_route_services
+from discovery.features.mesh.state.api_gateways import covers
 from discovery.features.mesh.state.chain_check import MAX_EXPANDED_BYTES, PART_BYTES, Limit, find_excess, measure_bytes
 from discovery.model.central_merge import overlay
-from discovery.model.duration import decode_duration
 
 from .clusters import build_clusters, get_cluster_name
 from .inputs import IngressInputs, Resources
@@ -57,43 +59,43 @@ from .listeners import (
 )
 from .routes import ALL_PATHS, build_closed_route_table, build_match, build_route, guard_rewrite
 from .tls import build_gateway_tls, build_secrets
-from .values import HTTP_PROTOCOLS, Json, omit_unset
+from .values import HTTP_PROTOCOLS, Json
 
 _MILLION: Final = 10**6
 _SPLIT_BYTES: Final = Limit(4 * MAX_EXPANDED_BYTES, "bytes when its Splits and LoadBalancer are repeated for each match")
 
 
-def list_services(entry: Json) -> list[Json]:
-    """Return the services of all routes of a gateway. `entry` is the result of `ApiGateways.read_for_proxy`."""
-    routes = (route for listener in entry.get("Listeners") or () for route in listener["Routes"])
-    return [dict(service) for route in routes for service in list_route_services(route)]
+def list_services(entry: BoundGateway) -> list[RouteService]:
+    """Return the services of all routes of a gateway."""
+    routes = (route for listener in entry.listeners for route in listener.routes)
+    return [each for route in routes for each in (*route.services, *(s for rule in route.rules for s in rule.services or ()))]
 
 
-def build_api_gateway(inputs: IngressInputs) -> Resources:
+def build_api_gateway(inputs: IngressInputs[BoundGateway]) -> Resources:
     resources, common = Resources(secrets=build_secrets(inputs.common)), inputs.common
     if common.refusals:
         return resources
     chains = _add_clusters(resources, inputs)
-    by_port: dict[int, dict[str, Json]] = {}
-    for listener in inputs.entry.get("Listeners") or ():
+    by_port: dict[int, dict[str, BoundListener]] = {}
+    for listener in inputs.entry.listeners:
         # For an invalid or repeated host name, Envoy would reject all listeners of the port.
-        if has_valid_host(listener):
-            by_port.setdefault(listener["Port"], {})[get_host(listener)] = listener
-        if listener["Problem"]:
-            resources.problems.append(f"the listener {listener['Name']} is closed: {listener['Problem']}")
+        if listener.has_valid_host:
+            by_port.setdefault(listener.port, {})[listener.host] = listener
+        if listener.problem:
+            resources.problems.append(f"the listener {listener.name} is closed: {listener.problem}")
             # Open connections outlive their listener, and use its routes. `_add_chain` replaces the tables that are in use.
-            for table in (_name_table(listener["Port"], name) for name in ("", _get_server_name(listener))):
+            for table in (_name_table(listener.port, name) for name in ("", _get_server_name(listener))):
                 resources.routes[table] = build_closed_route_table(table)
     # The check of the gateway connects to the port of its registration.
     for port in {*by_port, common.service.port} - {0}:
         listeners, filter_chains = list(by_port.get(port, {}).values()), []
-        has_tls = any(listener["Certificates"] for listener in listeners)
-        if not all(listener["Problem"] for listener in listeners):
+        has_tls = any(listener.certificates for listener in listeners)
+        if not all(listener.problem for listener in listeners):
             groups = [[listener] for listener in listeners] if has_tls else [listeners]
             filter_chains = [_add_chain(resources, inputs, chains, group, has_tls=has_tls) for group in groups]
         elif port != common.service.port:
             continue
-        inspects = has_tls and listeners[0]["Protocol"] in HTTP_PROTOCOLS
+        inspects = has_tls and listeners[0].protocol in HTTP_PROTOCOLS
         for address in list_gateway_addresses(common, port):
             resources.listeners |= build_listener(
                 "api",
@@ -105,16 +107,16 @@ def build_api_gateway(inputs: IngressInputs) -> Resources:
     return resources
 
 
-def _add_clusters(resources: Resources, inputs: IngressInputs) -> dict[str, Chain]:
+def _add_clusters(resources: Resources, inputs: IngressInputs[BoundGateway]) -> dict[str, ProxyChain]:
     """Add Envoy's clusters for all services of the routes. Return the chains of the usable services, by name."""
     chains, uses = {}, _count_uses(inputs.entry)
     pending = set(inputs.destinations)
     for service in list_services(inputs.entry):
-        name = service["Name"]
+        name = service.name
         if name not in pending:
             continue
         pending.remove(name)
-        config = {"limits": overlay(inputs.entry.get("Defaults") or {}, service.get("Limits") or {})}
+        config = {"limits": overlay(to_document(inputs.entry.defaults), to_document(service.limits))}
         try:
             # The owner of the service writes its chain, so a large one must close only that service.
             if excess := find_excess({_SPLIT_BYTES: uses[name] * _measure_action(inputs.destinations[name].chain)}):
@@ -129,17 +131,17 @@ def _add_clusters(resources: Resources, inputs: IngressInputs) -> dict[str, Chai
     return chains
 
 
-def _count_uses(gateway: Json) -> Counter[str]:
+def _count_uses(gateway: BoundGateway) -> Counter[str]:
     """Return the number of Envoy's HTTP routes that lead to each service."""
     uses: Counter[str] = Counter()
-    for route in (route for listener in gateway.get("Listeners") or () for route in listener["Routes"]):
-        for rule in route.get("Rules") or ():
-            for service in rule.get("Services") or ():
-                uses[service["Name"]] += len(route["Hostnames"]) * len(rule.get("Matches") or [{}])
+    for route in (route for listener in gateway.listeners for route in listener.routes):
+        for rule in route.rules:
+            for service in rule.services or ():
+                uses[service.name] += len(route.hostnames) * len(rule.matches or [RequestMatch()])
     return uses
 
 
-def _find_first_node(chain: Chain) -> str:
+def _find_first_node(chain: ProxyChain) -> str:
     """Return the name of the chain's first splitter or resolver, skipping the service's router.
 
     A router's last route is its default route, which leads to that node.
@@ -148,7 +150,7 @@ def _find_first_node(chain: Chain) -> str:
     return router[-1].next_node if router else chain.start_node
 
 
-def _measure_action(chain: Chain) -> int:
+def _measure_action(chain: ProxyChain) -> int:
     """Return the size in bytes of a chain's splits and load balancer settings, which each route to the service repeats."""
     node = chain.nodes[_find_first_node(chain)]
     splits = [(split.definition, chain.nodes[split.next_node].load_balancer) for split in node.splits or ()]
@@ -156,129 +158,138 @@ def _measure_action(chain: Chain) -> int:
 
 
 def _add_chain(
-    resources: Resources, inputs: IngressInputs, chains: dict[str, Chain], listeners: list[Json], *, has_tls: bool
+    resources: Resources,
+    inputs: IngressInputs[BoundGateway],
+    chains: dict[str, ProxyChain],
+    listeners: list[BoundListener],
+    *,
+    has_tls: bool,
 ) -> Json:
     """Return the filter chain for one listener with TLS, or for all listeners of a port without TLS.
 
     The certificates and the route table that the filter chain uses are added to `resources`.
     """
-    first, port = listeners[0], listeners[0]["Port"]
+    first, port = listeners[0], listeners[0].port
     server_name = _get_server_name(first) if has_tls else ""
     try:
-        if has_tls and first["Problem"]:
+        if has_tls and first.problem:
             return build_chain([], server_name=server_name)
         tls = _add_certificates(resources, inputs.entry, first) if has_tls else None
-        if first["Protocol"] not in HTTP_PROTOCOLS:
+        if first.protocol not in HTTP_PROTOCOLS:
             return build_chain(_build_tcp_filters(first, chains), tls)
     except ValueError as error:
-        resources.problems.append(f"the listener {first['Name']} is closed: {error}")
+        resources.problems.append(f"the listener {first.name} is closed: {error}")
         return build_chain([], server_name=server_name)
     table = _name_table(port, server_name)
-    others = [get_host(each) for each in inputs.entry["Listeners"] if each["Port"] == port and has_valid_host(each)]
+    others = [each.host for each in inputs.entry.listeners if each.port == port and each.has_valid_host]
     hosts = [host for listener in listeners for host in _build_virtual_hosts(resources, listener, chains, others)]
     resources.routes[table] = {"name": table, "virtual_hosts": hosts, "ignore_port_in_host_matching": True}
-    header_limit = min(filter(None, (listener.get("MaxRequestHeadersKB") for listener in listeners)), default=None)
+    header_limit = min(filter(None, (listener.max_request_headers_kb for listener in listeners)), default=None)
     trust = build_client_trust(inputs.common.proxy.config, resources.problems)
     fields = {"max_request_headers_kb": header_limit, **trust, **build_normalization(inputs.common.mesh)}
-    is_grpc = any(listener["Protocol"] == "grpc" for listener in listeners)
+    is_grpc = any(listener.protocol == "grpc" for listener in listeners)
     return build_chain([build_http_manager(f"ingress_upstream_{port}", table, is_grpc=is_grpc, **fields)], tls, server_name)
 
 
-def _get_server_name(listener: Json) -> str:
-    return get_host(listener).removesuffix("*")
+def _get_server_name(listener: BoundListener) -> str:
+    return listener.host.removesuffix("*")
 
 
 def _name_table(port: int, server_name: str) -> str:
     return f"{port}:{server_name}" if server_name else str(port)
 
 
-def _add_certificates(resources: Resources, gateway: Json, listener: Json) -> Json:
+def _add_certificates(resources: Resources, gateway: BoundGateway, listener: BoundListener) -> Json:
     secrets = {}
-    for entry in listener["Certificates"]:
-        name, source = (
-            f"{entry['Kind']}:{entry['Name']}",
-            "inline_string" if entry["Kind"] == "inline-certificate" else "filename",
-        )
-        pair = {"certificate_chain": {source: entry["Certificate"]}, "private_key": {source: entry["PrivateKey"]}}
+    for entry in listener.certificates:
+        name, source = f"{entry.kind}:{entry.name}", "inline_string" if entry.kind == "inline-certificate" else "filename"
+        pair = {"certificate_chain": {source: entry.certificate}, "private_key": {source: entry.private_key}}
         secrets[name] = {"name": name, "tls_certificate": pair}
     resources.secrets |= secrets
-    own = listener["TLS"]
-    fields = {"TLSMinVersion": "MinVersion", "TLSMaxVersion": "MaxVersion", "CipherSuites": "CipherSuites"}
-    parameters = {name: own.get(field) or (gateway.get("TLS") or {}).get(name) for name, field in fields.items()}
-    return build_gateway_tls(parameters, listener["Protocol"], list(secrets))
+    own, common = listener.tls, gateway.tls
+    parameters = TLSParameters(
+        tls_min_version=own.min_version or common.tls_min_version,
+        tls_max_version=own.max_version or common.tls_max_version,
+        cipher_suites=own.cipher_suites or common.cipher_suites,
+    )
+    return build_gateway_tls(parameters, listener.protocol, list(secrets))
 
 
-def _build_tcp_filters(listener: Json, chains: dict[str, Chain]) -> list[Json]:
-    if not listener["Routes"]:
+def _build_tcp_filters(listener: BoundListener, chains: dict[str, ProxyChain]) -> list[Json]:
+    if not listener.routes:
         return []
-    route = listener["Routes"][0]
-    if setting := find_unsupported(route):
+    route = listener.routes[0]
+    if setting := route.unsupported:
         raise ValueError(f"{setting} is not supported")
-    chain = chains.get(route["Services"][0]["Name"])
+    chain = chains.get(route.services[0].name)
     if chain is None or (node := chain.nodes[chain.start_node]).resolver is None:
         raise ValueError("its service is not available")
-    return [build_tcp_proxy(f"ingress_upstream_{listener['Port']}", get_cluster_name(chain, node))]
+    return [build_tcp_proxy(f"ingress_upstream_{listener.port}", get_cluster_name(chain, node))]
 
 
 # --- HTTP routes ------------------------------------------------------------------------------------------------------
 
 
-def _build_virtual_hosts(resources: Resources, listener: Json, chains: dict[str, Chain], others: list[str]) -> Iterator[Json]:
+def _build_virtual_hosts(
+    resources: Resources, listener: BoundListener, chains: dict[str, ProxyChain], others: list[str]
+) -> Iterator[Json]:
     """Yield Envoy's virtual hosts for a listener. `others` has the host names of all listeners on the same port.
 
     A host is left out if a more specific listener covers it. Otherwise a route on `*.example.com` could serve `admin.example.com`
     and bypass the settings of the listener for that name.
     """
-    own = get_host(listener)
-    if listener["Problem"]:
+    own = listener.host
+    if listener.problem:
         yield {"name": own, "domains": [own], "routes": [_respond(ALL_PATHS, 403)]}
         return
-    matches: dict[str, list[tuple[Json, Json, Json]]] = {own: []}
-    for route in listener["Routes"]:
-        for host in route["Hostnames"]:
+    matches: dict[str, list[tuple[BoundRoute, BoundRule, RequestMatch]]] = {own: []}
+    for route in listener.routes:
+        for host in route.hostnames:
             if not any(other != own and covers(own, other) and covers(other, host) for other in others):
-                rules = route["Rules"]
+                rules = route.rules
                 matches.setdefault(host, []).extend(
-                    (route, rule, match) for rule in rules for match in rule.get("Matches") or [{}]
+                    (route, rule, match) for rule in rules for match in rule.matches or [RequestMatch()]
                 )
     for host, items in matches.items():
         routes: list[Json] = []
         for route, rule, match in sorted(items, key=lambda item: _rank(item[2])):
             try:
-                routes += _build_rule(resources, route["Name"], rule, match, chains)
+                routes += _build_rule(resources, route.name, rule, match, chains)
             except ValueError as error:
                 # The requests of this rule are unknown, and must not reach a later one.
-                resources.problems.append(f"the route {route['Name']} and those after it are closed: {error}")
+                resources.problems.append(f"the route {route.name} and those after it are closed: {error}")
                 routes.append(_respond(ALL_PATHS, 503))
         yield {"name": host, "domains": [host], "routes": routes}
 
 
-def _rank(match: Json) -> tuple[int, ...]:
-    path = match.get("Path") or {}
-    counts = (len(path.get("Value") or "/"), len(match.get("Headers") or ()), len(match.get("Query") or ()))
-    return *(-count for count in counts), path.get("Match") != "exact", not match.get("Method")
+def _rank(match: RequestMatch) -> tuple[int, ...]:
+    path = match.path or PathMatch()
+    counts = (len(path.value or "/"), len(match.headers or ()), len(match.query or ()))
+    return *(-count for count in counts), path.match != "exact", not match.method
 
 
 def _respond(match: Json, status: int) -> Json:
     return {"match": match, "direct_response": {"status": status}}
 
 
-def _build_rule(resources: Resources, name: str, rule: Json, match: Json, chains: dict[str, Chain]) -> list[Json]:
-    http = _convert_match(match)
-    check_route({"Match": {"HTTP": http}})
-    condition, services = build_match(msgspec.convert(http, RouteHTTP)), rule.get("Services") or []
-    if setting := find_unsupported(rule):
+def _build_rule(
+    resources: Resources, name: str, rule: BoundRule, match: RequestMatch, chains: dict[str, ProxyChain]
+) -> list[Json]:
+    http = convert_match(match)
+    check_route(to_document(ServiceRoute(match=RouteMatch(http=http))))
+    condition, services = build_match(http), rule.services or []
+    if setting := rule.unsupported:
         resources.problems.append(f"{setting} is not supported, so the route {name} refuses the requests that it applies to")
         return [_respond(condition, 403)]
-    limits = list(accumulate(max(1, service.get("Weight", 1)) for service in services))
+    limits = list(accumulate(max(1, service.weight) for service in services))
     routes = []
     for service, limit in zip(services, limits, strict=True):
         share = {"default_value": {"numerator": limit * _MILLION // limits[-1], "denominator": "MILLION"}}
         own = condition if limit == limits[-1] else {**condition, "runtime_fraction": share}
-        if (chain := chains.get(service["Name"])) is None:
+        if (chain := chains.get(service.name)) is None:
             routes.append(_respond(own, 503))
             continue
-        definition = msgspec.convert(_convert_rule(rule, match, service), ServiceRoute, dec_hook=decode_duration)
+        definition = ServiceRoute(match=RouteMatch(http=http), destination=convert_filters(rule, service))
         route = build_route(chain, ChainRoute(definition=definition, next_node=_find_first_node(chain)))
         if len(services) > 1 and (splits := route["route"].get("weighted_clusters", {}).get("clusters")):
             # A splitter uses the same random number. Its choice is independent only if its total shares no factor with a million.
@@ -286,63 +297,3 @@ def _build_rule(resources: Resources, name: str, rule: Json, match: Json, chains
                 split["weight"] = split["weight"] * 1000 + (split is splits[0])
         routes += guard_rewrite({**route, "match": own})
     return routes or [_respond(condition, 503)]
-
-
-def convert_route(entry: Json) -> Iterator[Json]:
-    """Yield the matches and services of an `http-route` in the form of `service-router` routes.
-
-    The caller can then validate their values with the checks for a `service-router`.
-    """
-    for rule in entry.get("Rules") or ():
-        yield from ({"Match": {"HTTP": _convert_match(match)}} for match in rule.get("Matches") or ())
-        yield from (_convert_rule(rule, {}, service) for service in rule.get("Services") or ())
-
-
-def _convert_rule(rule: Json, match: Json, service: Json) -> Json:
-    """Return the route of a `service-router` for a match and a service of a rule. The filters of the service apply last."""
-    filters = [part.get("Filters") or {} for part in (rule, service)]
-    settings = filters[0] | {name: value for name, value in filters[1].items() if value}
-    path = (settings.get("URLRewrite") or {}).get("Path")
-    destination = omit_unset(
-        # Consul accepts a path without the first slash, but no request can have one.
-        PrefixRewrite=path and "/" + path.removeprefix("/"),
-        RequestHeaders=_merge_header_changes(filters),
-        ResponseHeaders=_merge_header_changes([part.get("ResponseFilters") or {} for part in (rule, service)]),
-        **(settings.get("RetryFilter") or {}),
-        **(settings.get("TimeoutFilter") or {}),
-    )
-    return {"Match": {"HTTP": _convert_match(match)}, "Destination": destination}
-
-
-def _convert_match(match: Json) -> Json:
-    path = match.get("Path") or {}
-    return {
-        f"Path{(path.get('Match') or 'prefix').title()}": path.get("Value", ""),
-        "Header": [_convert_condition(each) | {"Invert": bool(each.get("Invert"))} for each in match.get("Headers") or ()],
-        "QueryParam": [_convert_condition(each) for each in match.get("Query") or ()],
-        "Methods": [match["Method"].upper()] if match.get("Method") else [],
-    }
-
-
-def _convert_condition(condition: Json) -> Json:
-    kind, value = condition["Match"].title(), condition.get("Value", "")
-    if kind in ("Exact", "Regex") and not value:
-        kind, value = "Regex", "^$"
-    return {"Name": condition["Name"], kind: True if kind == "Present" else value}
-
-
-def _merge_header_changes(filters: list[Json]) -> Json | None:
-    """Combine changes as if they were applied in order. Envoy removes headers first, then adds, and then sets."""
-    added: dict[str, str] = {}
-    replaced: dict[str, str] = {}
-    removed: set[str] = set()
-    for changes in (changes for each in filters for changes in each.get("Headers") or ()):
-        for name in map(str.lower, changes.get("Remove") or ()):
-            removed.add(name)
-            added.pop(name, None)
-            replaced.pop(name, None)
-        for name, value in (changes.get("Add") or {}).items():
-            values = replaced if name.lower() in replaced else added
-            values[name.lower()] = f"{values[name.lower()]},{value}" if name.lower() in values else value
-        replaced |= {name.lower(): value for name, value in (changes.get("Set") or {}).items()}
-    return {"Add": added, "Set": replaced, "Remove": sorted(removed)} if added or replaced or removed else None

@@ -5,7 +5,10 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import quote
 
-from discovery.features.mesh.chain_records import Chain, ChainNode, ChainTarget
+from discovery.features.mesh.chain_records import ChainTarget
+from discovery.features.mesh.entries.replies import ProxyChain, ProxyNode
+from discovery.features.mesh.entries.routing import LoadBalancer
+from discovery.features.mesh.entries.stored import if_set, to_document
 from discovery.features.mesh.proxy_values import HOST_NAME, check_load_balancer
 from discovery.model.duration import Duration
 from discovery.model.records import CRITICAL, DEFAULT_WEIGHTS, WARNING, CheckServiceNode
@@ -29,7 +32,7 @@ from .values import (
 HASHING_POLICIES: Final = ("ring_hash", "maglev")
 _HTTP_OPTIONS: Final = "extensions.upstreams.http.v3.HttpProtocolOptions"
 _OVERPROVISIONING_PERCENT: Final = 1_000_000
-"""So high that Envoy uses a failover target only if no instance of the earlier targets is healthy."""
+"""Factor with which Envoy uses a failover target only if no instance of the earlier targets is healthy."""
 _MAX_WEIGHT: Final = 65535
 
 
@@ -45,7 +48,7 @@ def build_static_cluster(name: str, address: Json, protocol: str = "", timeout_m
     }
 
 
-def get_cluster_name(chain: Chain, node: ChainNode) -> str:
+def get_cluster_name(chain: ProxyChain, node: ProxyNode) -> str:
     """Return the name of a resolver's cluster. Chains with overrides have clusters of their own."""
     primary, *others = list_targets(chain, node)
     return ("failover~" if others else "") + _name_target(chain.customization_hash, primary)
@@ -60,7 +63,7 @@ def _name_target(prefix: str, target: ChainTarget) -> str:
     return f"{prefix}~{name}" if prefix else name
 
 
-def list_targets(chain: Chain, node: ChainNode) -> list[ChainTarget]:
+def list_targets(chain: ProxyChain, node: ProxyNode) -> list[ChainTarget]:
     """Return the target of a resolver, and then its failover targets."""
     resolver = node.resolver
     assert resolver is not None
@@ -68,11 +71,13 @@ def list_targets(chain: Chain, node: ChainNode) -> list[ChainTarget]:
 
 
 def build_clusters(inputs: Inputs, destination: Destination, config: Json | None) -> Resources:
-    """Return the clusters and endpoints of a chain. `config` is that of the upstream. Raises `ValueError`.
+    """Return the clusters and endpoints of a chain. `config` is the upstream's `Config`. Raises `ValueError`.
 
     Each target has a cluster, because gateways route by its server name. For failover, an aggregate cluster lists them.
     """
     chain, resources = destination.chain, Resources()
+    if chain.error:
+        raise ValueError(chain.error)
     for node in chain.nodes.values():
         if (resolver := node.resolver) is None:
             continue
@@ -109,13 +114,13 @@ def build_cluster(
     timeout: int = 0,
     tls: Json | None = None,
     protocol: str = "",
-    balancer: Json | None = None,
+    balancer: LoadBalancer | None = None,
     config: Json | None = None,
     resolves: bool = False,
 ) -> Resources:
     """Return a cluster, and its endpoints if they are known. `timeout` is in nanoseconds. Raises `ValueError`.
 
-    Gateways may have host names as their addresses, and with `resolves` all endpoints.
+    The address of a gateway may be a host name. With `resolves`, the address of any endpoint may be one.
     """
     limits = get_setting(config, "limits")
     cluster = omit_unset(
@@ -128,7 +133,7 @@ def build_cluster(
             get_setting(config, "passive_health_check") or get_setting(limits, "passive_health_check")
         ),
         transport_socket=tls,
-        **_build_load_balancer(balancer or {}),
+        **_build_load_balancer(balancer or LoadBalancer()),
         **_build_protocol_options(protocol),
     )
     resources = Resources(clusters={name: cluster})
@@ -172,15 +177,15 @@ def _build_outlier_detection(check: object) -> Json:
     return omit_unset(**detection)
 
 
-def _build_load_balancer(balancer: Json) -> Json:
-    check_load_balancer(balancer)
-    fields: Json = {"lb_policy": (balancer.get("Policy") or "round_robin").upper()}
-    if ring := balancer.get("RingHashConfig"):
+def _build_load_balancer(balancer: LoadBalancer) -> Json:
+    check_load_balancer(to_document(balancer))
+    fields: Json = {"lb_policy": (balancer.policy or "round_robin").upper()}
+    if ring := if_set(balancer.ring_hash_config):
         fields["ring_hash_lb_config"] = omit_unset(
-            minimum_ring_size=ring.get("MinimumRingSize"), maximum_ring_size=ring.get("MaximumRingSize")
+            minimum_ring_size=ring.minimum_ring_size or None, maximum_ring_size=ring.maximum_ring_size or None
         )
-    if choices := get_number(balancer.get("LeastRequestConfig"), "choice_count"):
-        fields["least_request_lb_config"] = {"choice_count": max(2, choices)}
+    if (least := balancer.least_request_config) and least.choice_count:
+        fields["least_request_lb_config"] = {"choice_count": max(2, least.choice_count)}
     return fields
 
 
@@ -188,7 +193,7 @@ def _build_load_balancer(balancer: Json) -> Json:
 
 
 def to_endpoint(instance: CheckServiceNode, *, only_passing: bool, is_remote: bool) -> Endpoint:
-    """Return the address and health of an instance. `is_remote`: it is in another datacenter, so its WAN address applies."""
+    """Return the address and health of an instance. With `is_remote`, return its WAN address, for another datacenter."""
     service, node = instance.service, instance.node
     host, port = service.address or node.address, service.port
     if is_remote and (wan := (service.tagged_addresses or {}).get("wan")):
@@ -212,8 +217,8 @@ def to_endpoint(instance: CheckServiceNode, *, only_passing: bool, is_remote: bo
 
 
 def select_endpoints(resources: Resources, cluster: str, targets: list[list[Endpoint]]) -> list[list[Endpoint]]:
-    """Return the endpoints of each target without invalid and repeated addresses, for which clients would reject them all."""
-    # Of the occurrences of an address, a healthy one remains, if there is any.
+    """Return the endpoints of each target. Omit invalid and repeated addresses, because a client would reject the whole list."""
+    # If an address occurs several times, a healthy occurrence takes precedence.
     candidates = [(priority, endpoint) for priority, endpoints in enumerate(targets) for endpoint in endpoints]
     unique: dict[tuple[str, int], tuple[int, Endpoint]] = {}
     for priority, endpoint in sorted(candidates, key=lambda candidate: not candidate[1].is_healthy):

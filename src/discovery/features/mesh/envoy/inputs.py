@@ -1,15 +1,22 @@
 """Data from which the resources of a proxy are built."""
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from discovery.features.mesh.chain_records import Chain
-from discovery.features.mesh.schema import CaRoots, Intention, IssuedCertificate
+from discovery.features.mesh.entries.cluster import Mesh
+from discovery.features.mesh.entries.defaults import ExternalDestination
+from discovery.features.mesh.entries.gateways import IngressGateway
+from discovery.features.mesh.entries.gateways import LinkedService as Link
+from discovery.features.mesh.entries.replies import BoundGateway, ProxyChain, ProxyIntention
+from discovery.features.mesh.entries.routing import ServiceResolver
+from discovery.features.mesh.schema import CaRoots, IssuedCertificate
 from discovery.model.records import ExposePath, NodeService, Proxy, Upstream
 
 from .values import Json
+
+G = TypeVar("G", IngressGateway, BoundGateway)
 
 SIDECAR: Final = "connect-proxy"
 INGRESS: Final = "ingress-gateway"
@@ -29,29 +36,31 @@ class Endpoint(NamedTuple):
     virtual_address: str = ""
     is_dialed_directly: bool = False
     is_last_resort: bool = False
-    """Whether a proxy uses it only while no failover target has a healthy instance."""
+    """Whether a proxy uses this endpoint only while no failover target has a healthy instance."""
 
 
 class Destination(msgspec.Struct, frozen=True):
-    """Discovery chain of a service, and the endpoints by the ID of each target. None: they are not known yet."""
+    """Discovery chain of a service, with the endpoints of each target by its ID. None means that they are not known yet."""
 
-    chain: Chain
+    chain: ProxyChain
     endpoints: dict[str, list[Endpoint] | None]
 
 
 class Intentions(msgspec.Struct, frozen=True):
-    """Intentions whose destination is a service or `*`. `requires_jwt`: whether one of their entries has the field `JWT`."""
+    """Intentions whose destination is one service or `*`. `requires_jwt` is true if one of their entries has the field `JWT`."""
 
-    matches: list[Intention]
+    matches: list[ProxyIntention]
     requires_jwt: bool = False
     denies_by_default: bool = False
     """Whether the servers deny connections that match none of them."""
+    problems: Sequence[str] = ()
+    """Reasons why requests that the intentions allow are refused."""
 
 
 class Inputs(msgspec.Struct, frozen=True, kw_only=True):
     """Inputs of all kinds of proxies.
 
-    `proxy` includes the central configuration. `mesh` is the entry of this kind. With `refusals`, no traffic may pass.
+    `proxy` includes the central configuration. `mesh` is the `mesh` entry. If there are `refusals`, no traffic may pass.
     """
 
     service: NodeService
@@ -59,12 +68,12 @@ class Inputs(msgspec.Struct, frozen=True, kw_only=True):
     proxy: Proxy
     roots: CaRoots
     leaf: IssuedCertificate | None
-    mesh: Json
+    mesh: Mesh
     refusals: list[str]
 
 
 class Inbound(NamedTuple):
-    """What decides about the connections to a service. `config` is its `Proxy.Config`."""
+    """Settings and intentions for the incoming connections of a service. `config` is its `Proxy.Config`."""
 
     config: Json | None
     intentions: Intentions
@@ -74,13 +83,13 @@ class Inbound(NamedTuple):
 class TransparentUpstream(NamedTuple):
     """Service that a transparent proxy may call. `addresses` are its virtual IPs, and `external` its `Destination`.
 
-    `instances` are its own in this datacenter, to which its chain need not lead.
+    `instances` are the service's instances in this datacenter, even if its chain leads to other targets.
     """
 
     upstream: Upstream
     destination: Destination
     addresses: list[str]
-    external: Json | None
+    external: ExternalDestination | None
     instances: list[Endpoint]
 
 
@@ -92,7 +101,7 @@ class CheckPaths(NamedTuple):
 
 
 class SidecarInputs(msgspec.Struct, frozen=True, kw_only=True):
-    """`transparent` is None if the proxy is not transparent, or if its upstreams are not known yet."""
+    """Inputs of a sidecar. `transparent` is None if the proxy is not transparent, or if its upstreams are not known yet."""
 
     common: Inputs
     inbound: Inbound
@@ -105,10 +114,10 @@ class LinkedService(NamedTuple):
     """Service of a terminating gateway. `link` is its part of the gateway's entry, and `endpoints` are by server name."""
 
     name: str
-    link: Json
+    link: Link
     leaf: IssuedCertificate
     inbound: Inbound
-    resolver: Json
+    resolver: ServiceResolver
     endpoints: dict[str, list[Endpoint]]
     is_destination: bool
 
@@ -119,19 +128,23 @@ class TerminatingInputs(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MeshGatewayInputs(msgspec.Struct, frozen=True, kw_only=True):
-    """`endpoints` are by server name, which for another datacenter begins with a wildcard. None: they are not known."""
+    """Inputs of a mesh gateway.
+
+    The keys of `endpoints` are server names (SNI). That of another datacenter begins with a wildcard. A value is None while the
+    endpoints are not known.
+    """
 
     common: Inputs
     endpoints: dict[str, list[Endpoint] | None]
-    resolvers: dict[str, Json]
-    """Entries of the services in this datacenter, also by server name."""
+    resolvers: dict[str, ServiceResolver]
+    """Resolvers of the services in this datacenter, by server name."""
 
 
-class IngressInputs(msgspec.Struct, frozen=True, kw_only=True):
-    """`entry` is that of an ingress or API gateway, and `destinations` has its services by name."""
+class IngressInputs(msgspec.Struct, Generic[G], frozen=True, kw_only=True):
+    """Inputs of an ingress or API gateway. `destinations` has the services of its entry, by name."""
 
     common: Inputs
-    entry: Json
+    entry: G
     destinations: dict[str, Destination]
 
 

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 from typing import Any, Final
 
+from discovery.features.mesh.entries.cluster import Mesh, RequestNormalization
+
 from .inputs import Inputs
 from .values import (
     ALL_ADDRESSES,
@@ -24,7 +26,7 @@ _GRPC_STATS: Final = build_extension(
     "filters.http.grpc_stats", "filters.http.grpc_stats.v3.FilterConfig", stats_for_all_methods=True
 )
 _MAX_HEADERS_KB: Final = 8192
-"""For a higher limit, Envoy would reject the listener, which may belong to other services too."""
+"""Maximum size of request headers. Above it, Envoy would reject the listener, which may belong to other services too."""
 
 
 def build_listener(prefix: str, address: Json, chains: list[Json], **fields: Any) -> dict[str, Json]:
@@ -41,7 +43,7 @@ def build_chain(filters: list[Json], tls: Json | None = None, server_name: str =
 
 
 def list_gateway_addresses(inputs: Inputs, port: int = 0) -> list[Json]:
-    """Return the addresses on which a gateway listens. `port` replaces those of its registration."""
+    """Return the addresses on which a gateway listens. A `port` other than 0 replaces the ports of its registration."""
     service, config = inputs.service, inputs.proxy.config
     pairs: list[tuple[object, int | None]] = (
         [] if get_flag(config, "envoy_gateway_no_default_bind") else [(service.address, service.port)]
@@ -85,7 +87,7 @@ def build_http_manager(
 
 
 def build_client_trust(config: Json | None, problems: list[str]) -> Json:
-    """Return the fields of an HTTP manager whose clients are outside the mesh. `config` is that of the gateway.
+    """Return the fields of an HTTP manager whose clients are outside the mesh. `config` is the gateway's `Config`.
 
     Envoy trusts none of their headers for retries and timeouts. It accepts the address and the protocol of a client only from
     declared load balancers, and then does not add their address.
@@ -94,14 +96,15 @@ def build_client_trust(config: Json | None, problems: list[str]) -> Json:
     return {"use_remote_address": True} | ({"xff_num_trusted_hops": hops, "skip_xff_append": True} if hops else {})
 
 
-def build_normalization(mesh: Json) -> Json:
-    """Return the fields of an HTTP manager that decides by the path. Without them, `/public/../admin` would not be `/admin`."""
-    settings = get_setting((mesh.get("HTTP") or {}).get("Incoming"), "request_normalization") or {}
+def build_normalization(mesh: Mesh) -> Json:
+    """Return the fields with which an HTTP manager normalizes paths. Otherwise `/public/../admin` would not match `/admin`."""
+    incoming = mesh.http.incoming if mesh.http else None
+    settings = (incoming.request_normalization if incoming else None) or RequestNormalization()
     return omit_unset(
-        normalize_path=not settings.get("InsecureDisablePathNormalization"),
-        merge_slashes=settings.get("MergeSlashes"),
-        path_with_escaped_slashes_action=settings.get("PathWithEscapedSlashesAction"),
-        common_http_protocol_options=omit_unset(headers_with_underscores_action=settings.get("HeadersWithUnderscoresAction")),
+        normalize_path=not settings.insecure_disable_path_normalization,
+        merge_slashes=settings.merge_slashes or None,
+        path_with_escaped_slashes_action=settings.path_with_escaped_slashes_action or None,
+        common_http_protocol_options=omit_unset(headers_with_underscores_action=settings.headers_with_underscores_action or None),
     )
 
 

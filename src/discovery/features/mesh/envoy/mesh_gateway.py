@@ -4,12 +4,13 @@ Each name has a filter chain. Envoy could also select any cluster by the name, b
 which lead to the agent and to the admin interface.
 """
 
+from discovery.features.mesh.entries.routing import ServiceResolver
 from discovery.features.mesh.proxy_values import HOST_NAME
 
 from .clusters import HASHING_POLICIES, build_cluster
 from .inputs import Endpoint, MeshGatewayInputs, Resources
 from .listeners import TLS_INSPECTOR, build_chain, build_listener, build_tcp_proxy, list_gateway_addresses
-from .values import Json, get_duration, get_number_or_warn
+from .values import Json, get_number_or_warn
 
 
 def build_mesh_gateway(inputs: MeshGatewayInputs) -> Resources:
@@ -21,7 +22,7 @@ def build_mesh_gateway(inputs: MeshGatewayInputs) -> Resources:
     for name, endpoints in inputs.endpoints.items():
         cluster = name.removeprefix("*.")
         if HOST_NAME.fullmatch(cluster) and name.lower() not in chains:
-            resources.add(_build_target(cluster, endpoints, inputs.resolvers.get(name, {}), timeout))
+            resources.add(_build_target(cluster, endpoints, inputs.resolvers.get(name) or ServiceResolver(), timeout))
             chains[name.lower()] = build_chain([build_tcp_proxy("mesh_gateway", cluster)], server_name=name)
         else:
             resources.problems.append(f"{name!r:.300} is not forwarded: it is not a valid host name, or that of another service")
@@ -30,12 +31,12 @@ def build_mesh_gateway(inputs: MeshGatewayInputs) -> Resources:
     return resources
 
 
-def _build_target(name: str, endpoints: list[Endpoint] | None, resolver: Json, default_timeout: int) -> Resources:
+def _build_target(name: str, endpoints: list[Endpoint] | None, resolver: ServiceResolver, default_timeout: int) -> Resources:
     """Return a cluster with the settings of its resolver. The gateway sees no requests, so it cannot hash them."""
-    timeout, balancer = get_duration(resolver, "ConnectTimeout") or default_timeout, resolver.get("LoadBalancer") or {}
+    timeout, balancer = resolver.connect_timeout or default_timeout, resolver.load_balancer
     try:
         return build_cluster(
-            name, endpoints, timeout=timeout, balancer={} if balancer.get("Policy") in HASHING_POLICIES else balancer
+            name, endpoints, timeout=timeout, balancer=None if balancer and balancer.policy in HASHING_POLICIES else balancer
         )
     except ValueError as error:
         # The entry of one service must not close the gateway for the others.

@@ -11,7 +11,9 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from discovery.features.mesh.chain_records import Chain, ChainNode, ChainRoute
+from discovery.features.mesh.chain_records import ChainRoute
+from discovery.features.mesh.entries.replies import ProxyChain, ProxyNode
+from discovery.features.mesh.entries.stored import if_set
 
 from .clusters import HASHING_POLICIES, build_endpoint, get_cluster_name, list_targets, select_endpoints
 from .inputs import Destination, Endpoint, Resources
@@ -33,6 +35,8 @@ def get_timeout_margin(user_agent: str) -> float:
 
 def build_resources(name: str, destination: Destination, timeout_margin: float) -> Resources:
     """Return the resources of `xds:///NAME`. Omit the endpoints that are not known. Raises `ValueError`."""
+    if destination.chain.error:
+        raise ValueError(destination.chain.error)
     # Names with different tags have the same chain, but need clusters of their own.
     chain = replace(destination.chain, customization_hash=quote(name))
     chain = replace(chain, nodes={key: _lower_hashed_headers(_resolve_methods(node)) for key, node in chain.nodes.items()})
@@ -42,7 +46,7 @@ def build_resources(name: str, destination: Destination, timeout_margin: float) 
     for node in chain.nodes.values():
         if node.resolver is None:
             continue
-        cluster, is_hashed = get_cluster_name(chain, node), (node.load_balancer or {}).get("Policy") in HASHING_POLICIES
+        cluster, is_hashed = get_cluster_name(chain, node), node.load_balancer.policy in HASHING_POLICIES
         resources.clusters[cluster] = build_cluster(cluster, is_hashed=is_hashed)
         targets = {target.id: destination.endpoints[target.id] for target in list_targets(chain, node)}
         # As in prepared queries, a target with a healthy instance precedes one that has only those of the panic threshold.
@@ -94,7 +98,7 @@ def _group_by_weight(target: str, endpoints: list[Endpoint], *, is_hashed: bool)
         yield {"locality": locality, "load_balancing_weight": weight * len(members), "lb_endpoints": members}
 
 
-def _resolve_methods(node: ChainNode) -> ChainNode:
+def _resolve_methods(node: ProxyNode) -> ProxyNode:
     """Decide the conditions on the HTTP method, which not all clients evaluate. A call is always a POST."""
 
     def resolve(route: ChainRoute) -> Iterator[ChainRoute]:
@@ -108,12 +112,12 @@ def _resolve_methods(node: ChainNode) -> ChainNode:
     return node if node.routes is None else replace(node, routes=[each for route in node.routes for each in resolve(route)])
 
 
-def _lower_hashed_headers(node: ChainNode) -> ChainNode:
-    """Name headers as the metadata of a call does. With another letter case, grpcio chooses a random instance."""
-    if not node.load_balancer or not (policies := node.load_balancer.get("HashPolicies")):
+def _lower_hashed_headers(node: ProxyNode) -> ProxyNode:
+    """Convert the names of hashed headers to lower case, as in gRPC. Otherwise grpcio chooses a random instance."""
+    if not (policies := node.load_balancer.hash_policies):
         return node
-    policies = [{**each, "FieldValue": (each.get("FieldValue") or "").lower()} for each in policies]
-    return replace(node, load_balancer={**node.load_balancer, "HashPolicies": policies})
+    policies = [replace(each, field_value=each.field_value.lower()) for each in policies]
+    return replace(node, load_balancer=replace(node.load_balancer, hash_policies=policies))
 
 
 def _limit_duration(route: Json, margin: float) -> Json:
@@ -125,18 +129,17 @@ def _limit_duration(route: Json, margin: float) -> Json:
     return {**route, "route": {**route["route"], "max_stream_duration": {"max_stream_duration": limit}}}
 
 
-def _find_ignored_settings(chain: Chain) -> Iterator[str]:
+def _find_ignored_settings(chain: ProxyChain) -> Iterator[str]:
     for node in chain.nodes.values():
-        balancer = node.load_balancer or {}
+        balancer = node.load_balancer
         settings: dict[str, object] = {
-            "the Policy least_request": balancer.get("Policy") == "least_request",
-            "RingHashConfig": balancer.get("RingHashConfig"),
-            "hashing by other fields than headers": any(
-                each.get("Field") != "header" for each in balancer.get("HashPolicies") or ()
-            ),
+            "the Policy least_request": balancer.policy == "least_request",
+            "RingHashConfig": if_set(balancer.ring_hash_config),
+            "hashing by other fields than headers": any(each.field != "header" for each in balancer.hash_policies or ()),
+            "RequestHeaders": any(split.definition.request_headers for split in node.splits or ()),
+            "ResponseHeaders": any(split.definition.response_headers for split in node.splits or ()),
         }
         yield from (name for name, value in settings.items() if value)
-        yield from (name for split in node.splits or () for name in split.definition or () if name.endswith("Headers"))
         for route in node.routes or ():
             match = route.definition.match
             for header in (match.http.header if match and match.http else None) or ():

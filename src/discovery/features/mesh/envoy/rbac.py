@@ -12,7 +12,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from discovery.features.mesh.ca.identity import service_uri_prefix, service_uri_suffix
-from discovery.features.mesh.schema import Intention
+from discovery.features.mesh.entries.intentions import PermissionHTTP
+from discovery.features.mesh.entries.replies import ProxyIntention
 from discovery.model.config_entries import WILDCARD
 
 from .matchers import match_header, match_methods, match_text
@@ -22,10 +23,10 @@ DENY_ALL: Final[Json] = {"action": "ALLOW", "policies": {}}
 _ANY: Final[Json] = {"any": True}
 _MAX_ALLOWED_CHARACTERS: Final = 400_000
 _MAX_DENIED_CHARACTERS: Final = 40_000
-"""Envoy rejects a listener with a much larger expression, and that of a terminating gateway belongs to other services too."""
+"""Maximum total length of the names. Envoy rejects a listener with a much larger expression, and gateways share listeners."""
 
 
-def build_rules(intentions: Iterable[Intention], *, allows_by_default: bool, is_http: bool) -> Json:
+def build_rules(intentions: Iterable[ProxyIntention], *, allows_by_default: bool, is_http: bool) -> Json:
     """Return the rules for the intentions that match one destination. Without `is_http`, permissions count as a denial."""
     exceptions, for_others = _decide(intentions, allows_by_default=allows_by_default, is_http=is_http)
     grants = [(_match_source(source), permissions) for source, permissions in exceptions.items()]
@@ -38,7 +39,7 @@ def build_rules(intentions: Iterable[Intention], *, allows_by_default: bool, is_
     return {"action": "ALLOW", "policies": policies}
 
 
-def match_tcp_callers(intentions: Iterable[Intention], trust_domain: str, *, allows_by_default: bool) -> Json:
+def match_tcp_callers(intentions: Iterable[ProxyIntention], trust_domain: str, *, allows_by_default: bool) -> Json:
     """Return a matcher for the URIs of the services that may open a TCP connection to one destination. Raises `ValueError`."""
     exceptions, for_others = _decide(intentions, allows_by_default=allows_by_default, is_http=False)
     if for_others and not exceptions:
@@ -85,9 +86,9 @@ def _build_complement(texts: Iterable[str]) -> str:
 
 
 def _decide(
-    intentions: Iterable[Intention], *, allows_by_default: bool, is_http: bool
+    intentions: Iterable[ProxyIntention], *, allows_by_default: bool, is_http: bool
 ) -> tuple[dict[str, list[Json]], list[Json]]:
-    """Return what is allowed for each source that differs from the others, and what is allowed for the others."""
+    """Return the allowed requests of each source that is an exception, and the allowed requests of all other sources."""
     allowed = {
         source: _list_allowed(intention, allows_by_default=allows_by_default, is_http=is_http)
         for source, intention in sorted(_select_by_source(intentions).items())
@@ -97,12 +98,13 @@ def _decide(
     return {source: permissions for source, permissions in allowed.items() if permissions != for_others}, for_others
 
 
-def _select_by_source(intentions: Iterable[Intention]) -> dict[str, Intention]:
+def _select_by_source(intentions: Iterable[ProxyIntention]) -> dict[str, ProxyIntention]:
     """Return the intention that decides about each source."""
-    selected: dict[str, Intention] = {}
-    for intention in sorted(intentions, key=lambda intention: -intention.precedence):
-        if intention.has_local_source and intention.source_ns in ("", "default", WILDCARD) and WILDCARD not in selected:
-            selected.setdefault(intention.source_name, intention)
+    selected: dict[str, ProxyIntention] = {}
+    for intention in sorted(intentions, key=lambda intention: -intention.row.precedence):
+        row = intention.row
+        if row.has_local_source and row.source_ns in ("", "default", WILDCARD) and WILDCARD not in selected:
+            selected.setdefault(row.source_name, intention)
     return selected
 
 
@@ -111,34 +113,34 @@ def _match_source(service: str) -> Json:
     return {"authenticated": {"principal_name": {"suffix": service_uri_suffix(service)}}}
 
 
-def _list_allowed(intention: Intention, *, allows_by_default: bool, is_http: bool) -> list[Json]:
+def _list_allowed(intention: ProxyIntention, *, allows_by_default: bool, is_http: bool) -> list[Json]:
     """Return the conditions of which a request must meet one."""
     if not intention.permissions:
-        return [_ANY] if intention.action == "allow" else []
+        return [_ANY] if intention.row.action == "allow" else []
     if not is_http:
         return []
     allowed: list[Json] = []
     not_denied: list[Json] = []
     for permission in intention.permissions:
-        condition = _match_request(permission.get("HTTP") or {})
+        condition = _match_request(permission.http or PermissionHTTP())
         # No filter verifies tokens, so no request meets a JWT requirement.
-        if permission["Action"] == "allow" and not permission.get("JWT"):
+        if permission.action == "allow" and not permission.jwt:
             allowed.append(_match_all([condition, *not_denied]))
         else:
             not_denied.append({"not_rule": condition})
     return [*allowed, _match_all(not_denied)] if allows_by_default else allowed
 
 
-def _match_request(http: Json) -> Json:
+def _match_request(http: PermissionHTTP) -> Json:
     conditions: list[Json] = []
-    if path := match_text(http, "Path"):
+    if path := match_text(regex=http.path_regex, exact=http.path_exact, prefix=http.path_prefix):
         conditions.append({"url_path": {"path": path}})
-    for header in http.get("Header") or ():
+    for header in http.header or ():
         condition = {"header": match_header(header)}
         # With Envoy's `invert_match`, a client could avoid a denial by omitting the header.
-        conditions.append({"not_rule": condition} if header.get("Invert") else condition)
-    if http.get("Methods"):
-        conditions.append({"header": match_methods(http["Methods"])})
+        conditions.append({"not_rule": condition} if header.invert else condition)
+    if http.methods:
+        conditions.append({"header": match_methods(http.methods)})
     return _match_all(conditions)
 
 

@@ -2,9 +2,13 @@
 
 from typing import Final
 
-import msgspec
+from msgspec.structs import replace
 
-from discovery.features.mesh.chain_records import Chain, ChainNode, ChainRoute, RouteDestination, RouteHTTP
+from discovery.features.mesh.chain_records import ChainRoute, RouteDestination, RouteHTTP
+from discovery.features.mesh.entries.gateways import IngressService
+from discovery.features.mesh.entries.replies import ProxyChain, ProxyNode
+from discovery.features.mesh.entries.routing import CookieConfig, HashPolicy, LoadBalancer, ServiceSplit
+from discovery.features.mesh.entries.stored import to_document
 from discovery.features.mesh.proxy_values import check_header_changes, check_route, check_split, escape_variables
 
 from .clusters import get_cluster_name
@@ -25,7 +29,7 @@ def build_closed_route_table(name: str) -> Json:
     return build_route_table(name, [{"match": ALL_PATHS, "direct_response": {"status": 403}}])
 
 
-def build_routes(chain: Chain) -> list[Json]:
+def build_routes(chain: ProxyChain) -> list[Json]:
     """Return the routes of a chain. Raises `ValueError` for a value that is not allowed."""
     start = chain.nodes[chain.start_node]
     if start.routes is None:
@@ -34,14 +38,17 @@ def build_routes(chain: Chain) -> list[Json]:
 
 
 def guard_rewrite(route: Json) -> list[Json]:
-    """Put a route before a rewrite that refuses paths which leave its folder: from `/a` to `/b/`, `/a../x` is `/b/../x`."""
+    """Return the route, after a route that refuses the paths which its rewrite would move out of the target folder.
+
+    For example, a rewrite from `/a` to `/b/` would turn `/a../x` into `/b/../x`.
+    """
     prefix = route["match"].get("prefix", "/")
     if prefix.endswith("/") or not route["route"].get("prefix_rewrite", "").endswith("/"):
         return [route]
     return [{"match": {**route["match"], "prefix": f"{prefix}.."}, "direct_response": {"status": 404}}, route]
 
 
-def build_upstream_filter(resources: Resources, chain: Chain, table: str) -> Json:
+def build_upstream_filter(resources: Resources, chain: ProxyChain, table: str) -> Json:
     """Return the filter that sends the traffic of an application to a chain. For HTTP, add its routes under the name `table`."""
     stat_prefix = f"upstream.{chain.service_name}.default.default.{chain.datacenter}"
     if chain.protocol not in HTTP_PROTOCOLS:
@@ -50,23 +57,23 @@ def build_upstream_filter(resources: Resources, chain: Chain, table: str) -> Jso
     return build_http_manager(stat_prefix, table, is_grpc=chain.protocol == "grpc")
 
 
-def build_header_changes(owner: Json) -> Json:
+def build_header_changes(owner: RouteDestination | ServiceSplit | IngressService) -> Json:
     """Return the fields for `RequestHeaders` and `ResponseHeaders`, which routes, splits and virtual hosts share."""
-    check_header_changes(owner)
+    check_header_changes(to_document(owner))
     fields: Json = {}
-    for direction, changes in (("request", owner.get("RequestHeaders")), ("response", owner.get("ResponseHeaders"))):
+    for direction, changes in (("request", owner.request_headers), ("response", owner.response_headers)):
         if changes:
-            fields[f"{direction}_headers_to_remove"] = changes.get("Remove") or []
+            fields[f"{direction}_headers_to_remove"] = changes.remove or []
             fields[f"{direction}_headers_to_add"] = [
                 {"header": {"key": name, "value": escape_variables(value)}, "append_action": action}
-                for kind, action in (("Add", "APPEND_IF_EXISTS_OR_ADD"), ("Set", "OVERWRITE_IF_EXISTS_OR_ADD"))
-                for name, value in sorted((changes.get(kind) or {}).items())
+                for headers, action in ((changes.add, "APPEND_IF_EXISTS_OR_ADD"), (changes.set, "OVERWRITE_IF_EXISTS_OR_ADD"))
+                for name, value in sorted((headers or {}).items())
             ]
     return fields
 
 
-def build_route(chain: Chain, route: ChainRoute) -> Json:
-    check_route(msgspec.to_builtins(route.definition, enc_hook=str))
+def build_route(chain: ProxyChain, route: ChainRoute) -> Json:
+    check_route(to_document(route.definition))
     match, destination = route.definition.match, route.definition.destination or RouteDestination()
     options = omit_unset(
         prefix_rewrite=destination.prefix_rewrite or None,
@@ -77,7 +84,7 @@ def build_route(chain: Chain, route: ChainRoute) -> Json:
     return {
         "match": build_match(match.http) if match and match.http else ALL_PATHS,
         "route": _build_action(chain, chain.nodes[route.next_node]) | options,
-        **build_header_changes(msgspec.to_builtins(destination, enc_hook=str)),
+        **build_header_changes(destination),
     }
 
 
@@ -87,12 +94,12 @@ def build_match(http: RouteHTTP) -> Json:
         path = {"path": http.path_exact}
     elif http.path_regex:
         path = {"safe_regex": {"regex": http.path_regex}}
-    headers = [match_header(msgspec.to_builtins(header)) | {"invert_match": header.invert} for header in http.header or ()]
+    headers = [match_header(header) | {"invert_match": header.invert} for header in http.header or ()]
     return {
         **path,
         "case_sensitive": not http.case_insensitive,
         "headers": [*headers, match_methods(http.methods)] if http.methods else headers,
-        "query_parameters": [match_parameter(msgspec.to_builtins(parameter)) for parameter in http.query_param or ()],
+        "query_parameters": [match_parameter(parameter) for parameter in http.query_param or ()],
     }
 
 
@@ -111,41 +118,41 @@ def _build_retry_policy(destination: RouteDestination) -> Json | None:
     )
 
 
-def _build_action(chain: Chain, node: ChainNode) -> Json:
+def _build_action(chain: ProxyChain, node: ProxyNode) -> Json:
     """Return the `RouteAction` for a splitter or a resolver."""
     if node.splits is None:
         return {"cluster": get_cluster_name(chain, node), **_build_resolver_options(node)}
     clusters: list[Json] = []
     options: Json = {}
     for split in node.splits:
-        check_split({**(split.definition or {}), "Weight": split.weight})
+        check_split(to_document(replace(split.definition, weight=split.weight)))
         resolver = chain.nodes[split.next_node]
         options = _build_resolver_options(resolver) | options
         if weight := round(split.weight * 100):
-            headers = build_header_changes(split.definition or {})
+            headers = build_header_changes(split.definition)
             clusters.append({"name": get_cluster_name(chain, resolver), "weight": weight, **headers})
     return {"weighted_clusters": {"clusters": clusters}, **options}
 
 
-def _build_resolver_options(node: ChainNode) -> Json:
+def _build_resolver_options(node: ProxyNode) -> Json:
     assert node.resolver is not None
     return omit_unset(timeout=format_duration(node.resolver.request_timeout), hash_policy=build_hash_policy(node.load_balancer))
 
 
-def build_hash_policy(balancer: Json | None) -> list[Json] | None:
-    policies = (balancer or {}).get("HashPolicies") or ()
-    return [_build_hash_source(policy) | {"terminal": bool(policy.get("Terminal"))} for policy in policies] or None
+def build_hash_policy(balancer: LoadBalancer | None) -> list[Json] | None:
+    policies = (balancer.hash_policies if balancer else None) or ()
+    return [_build_hash_source(policy) | {"terminal": policy.terminal} for policy in policies] or None
 
 
-def _build_hash_source(policy: Json) -> Json:
-    name = policy.get("FieldValue")
-    match policy.get("Field"):
+def _build_hash_source(policy: HashPolicy) -> Json:
+    name = policy.field_value
+    match policy.field:
         case "header":
             return {"header": {"header_name": name}}
         case "query_parameter":
             return {"query_parameter": {"name": name}}
         case "cookie":
-            cookie = policy.get("CookieConfig") or {}
-            lifetime = format_duration(0 if cookie.get("Session") else cookie.get("TTL"))
-            return {"cookie": omit_unset(name=name, ttl=lifetime, path=cookie.get("Path"))}
-    return {"connection_properties": {"source_ip": bool(policy.get("SourceIP"))}}
+            cookie = policy.cookie_config or CookieConfig()
+            lifetime = format_duration(0 if cookie.session else cookie.ttl)
+            return {"cookie": omit_unset(name=name, ttl=lifetime, path=cookie.path or None)}
+    return {"connection_properties": {"source_ip": policy.source_ip}}

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from discovery.features.mesh.entries.cluster import Mesh
 from discovery.model.records import ExposePath, Upstream
 
 from .clusters import build_circuit_breakers, build_clusters, build_static_cluster
@@ -126,8 +127,8 @@ def _build_inbound_tcp(rules: Json, config: Json | None, name: str, cluster: str
     ]
 
 
-def _build_inbound_http(mesh: Json, config: Json | None, name: str) -> Json:
-    is_sanitized = get_setting(mesh.get("HTTP"), "sanitize_x_forwarded_client_cert")
+def _build_inbound_http(mesh: Mesh, config: Json | None, name: str) -> Json:
+    is_sanitized = mesh.http and mesh.http.sanitize_x_forwarded_client_cert
     return build_http_manager(
         name,
         name,

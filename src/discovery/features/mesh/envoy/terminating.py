@@ -12,7 +12,7 @@ from .listeners import TLS_INSPECTOR, build_listener, list_gateway_addresses
 from .routes import build_hash_policy
 from .sidecar import PUBLIC_LISTENER, build_inbound, build_service_limits
 from .tls import build_external_tls, build_leaf_secret, build_secrets
-from .values import Json, format_duration, get_duration, get_number, get_number_or_warn, get_protocol, is_ip_address
+from .values import Json, format_duration, get_number, get_number_or_warn, get_protocol, is_ip_address
 
 
 def build_terminating(inputs: TerminatingInputs) -> Resources:
@@ -40,8 +40,8 @@ def build_terminating(inputs: TerminatingInputs) -> Resources:
 def _add_target(resources: Resources, common: Inputs, service: LinkedService, name: str) -> Json:
     """Add the resources of one server name, and return its filter chain. Raises `ValueError`."""
     config, resolver, protocol = service.inbound.config, service.resolver, get_protocol(service.inbound.config)
-    table, secret, balancer = f"{PUBLIC_LISTENER}:{name}", f"leaf:{service.name}", resolver.get("LoadBalancer")
-    timeout = (get_number(config, "local_connect_timeout_ms") or 0) * 10**6 or get_duration(resolver, "ConnectTimeout")
+    table, secret, balancer = f"{PUBLIC_LISTENER}:{name}", f"leaf:{service.name}", resolver.load_balancer
+    timeout = (get_number(config, "local_connect_timeout_ms") or 0) * 10**6 or resolver.connect_timeout
     timeout = timeout or get_number_or_warn(common.proxy.config, "connect_timeout_ms", resources.problems) * 10**6
     chain, routes = build_inbound(
         common,
@@ -50,8 +50,8 @@ def _add_target(resources: Resources, common: Inputs, service: LinkedService, na
         name,
         secret=secret,
         server_name=name,
-        auto_host_rewrite=not service.link.get("DisableAutoHostRewrite"),
-        timeout=format_duration(get_duration(resolver, "RequestTimeout") or None),
+        auto_host_rewrite=not service.link.disable_auto_host_rewrite,
+        timeout=format_duration(resolver.request_timeout or None),
         hash_policy=build_hash_policy(balancer),
     )
     endpoints = service.endpoints[name]
@@ -69,8 +69,8 @@ def _add_target(resources: Resources, common: Inputs, service: LinkedService, na
 
 def _build_tls(resources: Resources, service: LinkedService, endpoints: list[Endpoint]) -> Json | None:
     """Return the transport socket for the connections to a service. The host name of a destination is its default `SNI`."""
-    link, name = service.link, service.link.get("SNI", "")
-    if not link.get("CAFile"):
+    link, name = service.link, service.link.sni
+    if not link.ca_file:
         if name:
             resources.problems.append(f"the SNI of {service.name} has no effect, set CAFile to connect with TLS")
         return None
@@ -78,4 +78,4 @@ def _build_tls(resources: Resources, service: LinkedService, endpoints: list[End
         name = endpoints[0].host
     if not name:
         resources.problems.append(f"any certificate of the CAFile is accepted for {service.name}, set SNI to the name in it")
-    return build_external_tls(name, link["CAFile"], link.get("CertFile", ""), link.get("KeyFile", ""))
+    return build_external_tls(name, link.ca_file, link.cert_file, link.key_file)

@@ -3,18 +3,22 @@
 from collections.abc import Iterable
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.chain_records import ChainTarget
+from discovery.features.mesh.entries.stored import to_document
+from discovery.features.mesh.entries.tls import TLSParameters
 from discovery.features.mesh.proxy_values import HOST_NAME, check_cipher_suites
 from discovery.features.mesh.schema import IssuedCertificate
 
 from .inputs import Inputs
-from .values import FROM_AGENT, HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, build_extension, get_setting, is_ip_address, omit_unset
+from .values import FROM_AGENT, HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, build_extension, is_ip_address, omit_unset
 
 LEAF: Final = "leaf"
 ROOTS: Final = "roots"
-_CLIENT_VERSIONS: Final = {"TLSMaxVersion": "TLSv1_3"}
-"""Envoy's default for clients is at most TLS 1.2, which would fail with servers that require 1.3."""
+_CLIENT_MAX_VERSION: Final = "TLSv1_3"
+"""Default for outgoing connections. Envoy's own default is TLS 1.2, which would fail with servers that require 1.3."""
 
 
 def build_secrets(inputs: Inputs) -> dict[str, Json]:
@@ -30,19 +34,20 @@ def build_leaf_secret(name: str, leaf: IssuedCertificate) -> dict[str, Json]:
 
 def build_inbound_tls(inputs: Inputs, protocol: str, secret: str, callers: Json) -> Json:
     """Return a transport socket that accepts only certificates whose URI matches `callers`."""
-    context = _build_context(get_setting(inputs.mesh.get("TLS"), "incoming") or {}, protocol, [secret])
+    context = _build_context((inputs.mesh.tls and inputs.mesh.tls.incoming) or TLSParameters(), protocol, [secret])
     context |= _require_uri(callers)
     return build_tls_socket("Downstream", common_tls_context=context, require_client_certificate=True)
 
 
 def build_outbound_tls(inputs: Inputs, target: ChainTarget) -> Json:
     """Return a transport socket that accepts only the service of `target`."""
-    context = _build_context({**_CLIENT_VERSIONS, **(get_setting(inputs.mesh.get("TLS"), "outgoing") or {})})
+    parameters = (inputs.mesh.tls and inputs.mesh.tls.outgoing) or TLSParameters()
+    context = _build_context(replace(parameters, tls_max_version=parameters.tls_max_version or _CLIENT_MAX_VERSION))
     context |= _require_uri({"exact": service_uri(inputs.roots.trust_domain, target.datacenter, target.service)})
     return build_tls_socket("Upstream", common_tls_context=context, sni=target.sni if HOST_NAME.fullmatch(target.sni) else None)
 
 
-def build_gateway_tls(parameters: Json, protocol: str, secrets: Iterable[str] = (LEAF,)) -> Json:
+def build_gateway_tls(parameters: TLSParameters, protocol: str, secrets: Iterable[str] = (LEAF,)) -> Json:
     """Return a transport socket for clients outside the mesh, which have no certificate."""
     return build_tls_socket("Downstream", common_tls_context=_build_context(parameters, protocol, secrets))
 
@@ -50,7 +55,7 @@ def build_gateway_tls(parameters: Json, protocol: str, secrets: Iterable[str] = 
 def build_external_tls(name: str, ca_file: str, cert_file: str, key_file: str) -> Json:
     """Return a transport socket for a server outside the mesh. Without `name`, it accepts any certificate of the authority."""
     names = [{"san_type": "IP_ADDRESS" if is_ip_address(name) else "DNS", "matcher": {"exact": name}}] if name else []
-    context = _build_context(_CLIENT_VERSIONS, secrets=())
+    context = _build_context(TLSParameters(tls_max_version=_CLIENT_MAX_VERSION), secrets=())
     context["validation_context"] = {"trusted_ca": {"filename": ca_file}, "match_typed_subject_alt_names": names}
     if cert_file:
         context["tls_certificates"] = [{"certificate_chain": {"filename": cert_file}, "private_key": {"filename": key_file}}]
@@ -61,12 +66,12 @@ def build_tls_socket(direction: str, **fields: Any) -> Json:
     return build_extension("transport_sockets.tls", f"transport_sockets.tls.v3.{direction}TlsContext", **fields)
 
 
-def _build_context(parameters: Json, protocol: str = "", secrets: Iterable[str] = (LEAF,)) -> Json:
+def _build_context(parameters: TLSParameters, protocol: str = "", secrets: Iterable[str] = (LEAF,)) -> Json:
     context: Json = {
         "tls_certificate_sds_secret_configs": [{"name": name, "sds_config": FROM_AGENT} for name in secrets],
         "tls_params": omit_unset(
-            tls_minimum_protocol_version=parameters.get("TLSMinVersion"),
-            tls_maximum_protocol_version=parameters.get("TLSMaxVersion"),
+            tls_minimum_protocol_version=parameters.tls_min_version or None,
+            tls_maximum_protocol_version=parameters.tls_max_version or None,
             cipher_suites=list_cipher_suites(parameters),
         ),
     }
@@ -75,10 +80,10 @@ def _build_context(parameters: Json, protocol: str = "", secrets: Iterable[str] 
     return context
 
 
-def list_cipher_suites(parameters: Json) -> list[str]:
+def list_cipher_suites(parameters: TLSParameters) -> list[str]:
     """Return the `CipherSuites` with the names that OpenSSL uses. Raises `ValueError`."""
-    check_cipher_suites(parameters)
-    return [_to_openssl_name(suite) for suite in parameters.get("CipherSuites") or ()]
+    check_cipher_suites(to_document(parameters))
+    return [_to_openssl_name(suite) for suite in parameters.cipher_suites or ()]
 
 
 def _to_openssl_name(suite: str) -> str:

@@ -1,7 +1,7 @@
 """Outbound listener of a transparent sidecar. It receives all connections of the application, and reads where each was going.
 
 The listener selects a filter chain with a tree of matchers: by the address, and then by the port and the server name. Envoy's
-older conditions of filter chains would not do, because a chain for one port hides all others on that port.
+older conditions of filter chains would not work, because a chain for one port hides all others on that port.
 """
 
 from collections.abc import Iterator
@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from discovery.features.mesh.ca.identity import service_host
+from discovery.features.mesh.entries.defaults import ExternalDestination
 from discovery.features.mesh.proxy_values import HOST_NAME
 
 from .clusters import build_clusters
@@ -25,7 +26,6 @@ from .values import (
     build_address,
     build_extension,
     format_duration,
-    get_setting,
     is_ip_address,
     pack,
 )
@@ -34,18 +34,18 @@ DEFAULT_OUTBOUND_PORT: Final = 15001
 _PASSTHROUGH: Final = "original-destination"
 _CLOSED: Final = "closed"
 _CLOSED_PREFIXES: Final = ("240.", "127.")
-"""A virtual IP exists nowhere outside the mesh, and a connection to the listener itself would return to it without end."""
+"""Addresses that are never passed through. Virtual IPs exist only in the mesh, and a connection to the listener would loop."""
 _CONNECT_NANOSECONDS: Final = 5 * 10**9
 _MAX_ADDRESSES: Final = 1000
-"""Number of addresses of a destination. Each has a cluster, and a proxy with too many would get no further updates."""
+"""Maximum number of addresses of a destination. Each has a cluster, and a proxy with too many would get no further updates."""
 
 _Claims: TypeAlias = dict[tuple[str, int], dict[str, str]]
 """For each host and port, the services that claim it, with the names of their chains. The port 0 stands for all."""
 
 
-def list_destination_addresses(external: Json) -> list[str]:
+def list_destination_addresses(external: ExternalDestination) -> list[str]:
     """Return the addresses of a `Destination`. Raises `ValueError` if proxies cannot use all of them."""
-    addresses: list[str] = external["Addresses"]
+    addresses = external.addresses or []
     if len(addresses) > _MAX_ADDRESSES:
         raise ValueError(f"its Destination has {len(addresses)} addresses, expected at most {_MAX_ADDRESSES}")
     by_name: dict[str, str] = {}
@@ -54,6 +54,8 @@ def list_destination_addresses(external: Json) -> list[str]:
             raise ValueError(f"its Destination has the address {address!r:.100}, expected an IP address or a host name")
         if (other := by_name.setdefault(get_destination_name(address, ""), address)) != address:
             raise ValueError(f"a gateway cannot distinguish its addresses {other} and {address}, give each its own Destination")
+    if not addresses or not external.port:
+        raise ValueError("its Destination lacks Addresses or Port")
     return addresses
 
 
@@ -77,7 +79,7 @@ class _Builder:
 
     def __init__(self, common: Inputs) -> None:
         self._common = common
-        self._is_mesh_only = bool(get_setting(common.mesh.get("TransparentProxy"), "mesh_destinations_only"))
+        self._is_mesh_only = common.mesh.transparent_proxy.mesh_destinations_only
         self.resources = Resources()
         self._chains: dict[str, list[Json]] = {_CLOSED: []}
         self._by_virtual_ip: dict[str, str] = {}
@@ -91,7 +93,7 @@ class _Builder:
         """Add the chains of a service. Raises `ValueError`."""
         if upstream.external is not None:
             for address in list_destination_addresses(upstream.external):
-                self._add_external(upstream, address, upstream.external["Port"])
+                self._add_external(upstream, address, upstream.external.port)
             return
         common, chain, service = self._common, upstream.destination.chain, upstream.upstream.destination_name
         resources, name = build_clusters(common, upstream.destination, upstream.upstream.config), f"service:{service}"

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 
-from discovery.model.duration import Duration
 from discovery.model.naming import get_key
 
 Json: TypeAlias = dict[str, Any]
@@ -95,11 +94,6 @@ def get_timeout(config: object, name: str) -> str | None:
     """Return a setting in milliseconds as a protobuf duration. Raises `ValueError`."""
     milliseconds = get_number(config, name)
     return None if milliseconds is None else format_duration(milliseconds * 10**6)
-
-
-def get_duration(entry: Json, field: str) -> int:
-    """Return a field of an entry in nanoseconds, or 0."""
-    return Duration.parse(str(entry.get(field) or "0"))
 
 
 def get_protocol(config: object) -> str:

@@ -7,6 +7,9 @@ from typing import Any, Final
 
 from discovery.cli.client import Client
 from discovery.features.mesh.ca.identity import parse_uri, service_uri, service_uri_prefix
+from discovery.features.mesh.entries.cluster import MeshTLS
+from discovery.features.mesh.entries.stored import to_record
+from discovery.features.mesh.entries.tls import TLSParameters
 from discovery.features.mesh.envoy.tls import list_cipher_suites
 from discovery.features.mesh.envoy.values import Json
 from discovery.telemetry import fields
@@ -31,16 +34,17 @@ class Certificates:
         self._service = service
         self._roots: dict[str, Any] = {}
         self._leaf: dict[str, Any] = {}
-        self._parameters: Json = {}
+        self._parameters = MeshTLS()
         self.is_current = False
         """Whether the contexts have the latest roots and settings. Otherwise they must not be used."""
         self.loaded = asyncio.Event()
 
-    def set_parameters(self, parameters: Json) -> None:
+    def set_parameters(self, document: Json) -> None:
         """Apply the field `TLS` of the `mesh` entry. Raises `ValueError` if the proxy cannot comply with it."""
-        for direction in parameters.values():
+        parameters = to_record(document, MeshTLS, "mesh", "mesh")
+        for direction in filter(None, (parameters.incoming, parameters.outgoing)):
             list_cipher_suites(direction)
-            if direction.get("TLSMaxVersion") in ("TLSv1_0", "TLSv1_1"):
+            if direction.tls_max_version in ("TLSv1_0", "TLSv1_1"):
                 raise ValueError("the built-in proxy needs at least TLS 1.2, raise TLSMaxVersion in the mesh entry")
         if parameters != self._parameters:
             self._parameters = parameters
@@ -88,11 +92,9 @@ class Certificates:
 
     def _create_context(self, *, is_server: bool) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-        parameters = self._parameters.get("Incoming" if is_server else "Outgoing") or {}
-        context.minimum_version = (
-            ssl.TLSVersion.TLSv1_3 if parameters.get("TLSMinVersion") == "TLSv1_3" else ssl.TLSVersion.TLSv1_2
-        )
-        if parameters.get("TLSMaxVersion") == "TLSv1_2":
+        parameters = (self._parameters.incoming if is_server else self._parameters.outgoing) or TLSParameters()
+        context.minimum_version = ssl.TLSVersion.TLSv1_3 if parameters.tls_min_version == "TLSv1_3" else ssl.TLSVersion.TLSv1_2
+        if parameters.tls_max_version == "TLSv1_2":
             context.maximum_version = ssl.TLSVersion.TLSv1_2
         context.set_ciphers(":".join(list_cipher_suites(parameters)) or _DEFAULT_CIPHER_SUITES)
         # The identity is a URI, which the caller compares after the handshake.

@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
 
-import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
@@ -12,6 +11,14 @@ from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.ca.identity import datacenter_host, service_host
 from discovery.features.mesh.chain_records import ChainTarget, ResolverSubset
+from discovery.features.mesh.entries.base import ConfigEntry
+from discovery.features.mesh.entries.cluster import Mesh
+from discovery.features.mesh.entries.defaults import ExternalDestination, ProxyDefaults, ServiceDefaults
+from discovery.features.mesh.entries.gateways import IngressGateway, TerminatingGateway
+from discovery.features.mesh.entries.gateways import LinkedService as Link
+from discovery.features.mesh.entries.replies import BoundGateway
+from discovery.features.mesh.entries.routing import ServiceResolver
+from discovery.features.mesh.entries.stored import Document, StoredEntry, if_set
 from discovery.features.mesh.envoy import api_gateway, ingress
 from discovery.features.mesh.envoy.access_logs import add_access_logs
 from discovery.features.mesh.envoy.inputs import (
@@ -40,7 +47,7 @@ from discovery.features.mesh.envoy.terminating import build_terminating
 from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
 from discovery.features.mesh.envoy.values import Json, get_number, get_protocol
 from discovery.features.mesh.state.chain_check import find_excess
-from discovery.features.mesh.state.entry_limits import measure_entry, measure_sources
+from discovery.features.mesh.state.entry_limits import measure_entry
 from discovery.features.mesh.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.config_entries import WILDCARD
@@ -48,7 +55,7 @@ from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import get_kind, lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, AccessLogs, NodeService, Proxy, Upstream
-from discovery.state.config_entries import SERVICE_DEFAULTS, list_linked_services
+from discovery.state.config_entries import SERVICE_DEFAULTS
 from discovery.tasks import Pauses
 
 from . import reads
@@ -56,10 +63,16 @@ from .budget import TargetBudget, TooManyTargets
 from .queries import Query, QuerySet
 
 T = TypeVar("T")
+E = TypeVar("E", bound=ConfigEntry)
 Build: TypeAlias = Callable[[], Resources]
 """Function that returns the resources of a proxy. Any thread may call it. Raises `ValueError`."""
 
+_Defaults: TypeAlias = Mapping[str, StoredEntry[ServiceDefaults]]
+"""Entries of the kind `service-defaults`, by their folded names."""
+
 _PROXY_DEFAULTS: Final = ("proxy-defaults", "global")
+_NO_DEFAULTS: Final = StoredEntry(ServiceDefaults())
+_NO_RESOLVER: Final = StoredEntry(ServiceResolver())
 _ALL_INSTANCES: Final = ResolverSubset()
 _MANY_UPSTREAMS: Final = 1000
 
@@ -89,18 +102,22 @@ class Collector:
         self._pauses = Pauses()
         self.budget = TargetBudget(queries, caller)
         self._access_logs: AccessLogs | None = None
+        self._unreadable: dict[EntryName, str] = {}
+        """Errors of the `proxy-defaults` and `service-defaults` entries that cannot be converted."""
         self._is_computing = False
         """Whether a result that needs no server is about to arrive."""
         self.is_complete = True
         self.problems: list[str] = []
 
     async def collect(self, dns_domains: Sequence[str], checks: CheckPaths | None) -> Build | None:
-        """Return the function that builds the resources, or None while an input is unknown without which none must be sent.
+        """Return the function that builds the resources, or None while a required input is unknown.
 
         `checks` is None if the agent cannot know whether the proxy exposes them, because it does not read the defaults.
         """
-        if self._service.kind in (INGRESS, API_GATEWAY):
+        if self._service.kind == INGRESS:
             build = await self._collect_ingress(dns_domains)
+        elif self._service.kind == API_GATEWAY:
+            build = await self._collect_api_gateway()
         elif self._service.kind == TERMINATING:
             build = await self._collect_terminating()
         elif self._service.kind == MESH_GATEWAY:
@@ -119,25 +136,31 @@ class Collector:
         return query.value
 
     def _get_valid(self, query: Query[T]) -> T | None:
-        """Return a value of one upstream. If it is invalid, the others must not wait for it."""
+        """Return a value of one upstream. Return None if it is invalid, so that the other upstreams do not wait for it."""
         return None if query.is_invalid else self._get_value(query)
 
-    def _read_entry(self, kind: str, name: str) -> Json:
-        return self._get_value(self._watch(reads.read_entry, self._caller, kind, name)) or {}
+    def _read_entry(self, record: type[E], name: str) -> StoredEntry[E]:
+        return self._get_value(self._watch(reads.read_entry, self._caller, record, name)) or StoredEntry(record())
 
-    def _read_entries(self, kind: str) -> Mapping[str, Json]:
-        return self._get_value(self._watch(reads.read_entries, self._caller, kind)) or {}
+    def _read_entries(self, record: type[E]) -> Mapping[str, StoredEntry[E]]:
+        return self._get_value(self._watch(reads.read_entries, self._caller, reads.KIND_NAMES[record])) or {}
 
     def _collect_common(self, dns_names: tuple[str, ...] | None) -> Inputs | None:
-        """`dns_names` are those of the proxy's own certificate. None: it needs none."""
+        """Return the inputs that all proxies need, or None while one is unknown.
+
+        `dns_names` are the names in the proxy's own certificate. None means that the proxy needs no certificate.
+        """
         roots = self._watch(reads.read_roots, self._caller).value
         leaf = None if dns_names is None else self._watch(reads.read_leaf, self._caller, self._name, dns_names).value
-        mesh = self._watch(reads.read_entry, self._caller, "mesh", "mesh").value
-        entries = {name: self._read_entry(*name) for name in list_entry_names(self._service)}
+        mesh = self._watch(reads.read_entry, self._caller, Mesh, "mesh").value
+        entries = self._select_defaults(self._service)
         if roots is None or (leaf is None and dns_names is not None) or mesh is None or not self.is_complete:
             return None
         # The agent's own merge is optional and may lag. A proxy must not start without a protection that these entries request.
-        proxy, refusals = _merge(self._service, entries)
+        proxy, refusals = self._merge(self._service, entries)
+        # A mesh gateway uses no setting of the `mesh` entry.
+        if mesh.error and self._service.kind != MESH_GATEWAY:
+            refusals.append(mesh.error)
         self._access_logs = proxy.access_logs
         self.problems += [f"all traffic is refused: {each}" for each in refusals] or find_ignored_settings(proxy)
         return Inputs(
@@ -146,28 +169,38 @@ class Collector:
             proxy=proxy,
             roots=roots,
             leaf=leaf,
-            mesh=mesh,
+            mesh=mesh.record,
             refusals=refusals,
         )
 
-    def _select_defaults(self, service: NodeService, defaults: Mapping[str, Json]) -> dict[EntryName, Json]:
-        """Return the entries that apply to a service. `defaults` has all `service-defaults`."""
-        common = self._read_entry(*_PROXY_DEFAULTS)
-        return {key: common if key == _PROXY_DEFAULTS else defaults.get(fold(key[1]), {}) for key in list_entry_names(service)}
+    def _select_defaults(self, service: NodeService, defaults: _Defaults | None = None) -> dict[EntryName, Document]:
+        """Return the entries that `merge_defaults` needs. Without `defaults`, read each `service-defaults` entry separately.
+
+        An unreadable entry is empty in the result, and `_unreadable` gets its error.
+        """
+        documents = {}
+        entry: StoredEntry[ProxyDefaults] | StoredEntry[ServiceDefaults]
+        for kind, name in list_entry_names(service):
+            if kind != SERVICE_DEFAULTS:
+                entry = self._read_entry(ProxyDefaults, name)
+            else:
+                entry = self._read_entry(ServiceDefaults, name) if defaults is None else defaults.get(fold(name), _NO_DEFAULTS)
+            documents[kind, name] = entry.document
+            if entry.error:
+                self._unreadable[kind, name] = entry.error
+        return documents
+
+    def _merge(self, service: NodeService, entries: Mapping[EntryName, Document]) -> tuple[Proxy, list[str]]:
+        """Return the effective settings of a service, and the reasons why it must pass no traffic."""
+        proxy, own = merge_defaults(service, entries), (SERVICE_DEFAULTS, get_service_name(service))
+        errors = [self._unreadable[key] for key in (_PROXY_DEFAULTS, own) if key in self._unreadable]
+        return proxy, errors + find_refusals(proxy, entries.get(own, {}))
 
     def _allows_by_default(self, intentions: Intentions) -> bool:
         return self._access.connects_by_default(self._authorizer, is_denied_by_servers=intentions.denies_by_default)
 
     def _to_inbound(self, config: Json | None, intentions: Intentions, *, allows_by_default: bool) -> Inbound:
-        if intentions.requires_jwt or any(item.get("JWT") for match in intentions.matches for item in match.permissions or ()):
-            self.problems.append("JWT requirements are not supported, so the requests that they apply to are refused")
-        size = measure_sources([match.permissions for match in intentions.matches if match.permissions], {})
-        if excess := find_excess(size):
-            self.problems.append(f"sources with Permissions are refused: the entry of the intentions {excess}")
-            denials = [
-                replace(each, action="deny", permissions=None) if each.permissions else each for each in intentions.matches
-            ]
-            intentions = replace(intentions, matches=denials)
+        self.problems += intentions.problems
         return Inbound(config, intentions, allows_by_default)
 
     # --- Sidecars -----------------------------------------------------------------------------------------------------
@@ -205,7 +238,7 @@ class Collector:
         was_complete, self.is_complete = self.is_complete, True
         services = self._get_value(self._watch(reads.read_virtual_ips, self._caller)) or {}
         decisions = self._get_value(self._watch(reads.read_decisions, self._caller, self._name))
-        defaults = self._read_entries(SERVICE_DEFAULTS)
+        defaults = self._read_entries(ServiceDefaults)
         names = []
         if decisions is not None and self.is_complete:
             for_others = decisions.get(WILDCARD, self._allows_by_default(intentions))
@@ -231,14 +264,17 @@ class Collector:
         is_known, self.is_complete = self.is_complete, self.is_complete and was_complete
         return upstreams if is_known else None
 
-    def _select_externals(self, names: list[str], defaults: Mapping[str, Json]) -> dict[str, Json]:
+    def _select_externals(self, names: list[str], defaults: _Defaults) -> dict[str, ExternalDestination]:
         """Return the `Destination` of each service that a gateway links. Without a link, it could only close its addresses."""
-        externals = {name: external for name in names if (external := defaults.get(fold(name), {}).get("Destination"))}
+        externals = {
+            name: external for name in names if (external := if_set(defaults.get(fold(name), _NO_DEFAULTS).record.destination))
+        }
         # If the token may not read the entry with the link, the traffic must still not avoid the gateway.
         if not externals or not self._authorizer.allows_all(SERVICE, Access.READ):
             return externals
-        linked = {fold(name) for entry in self._read_entries(TERMINATING).values() for name in list_linked_services(entry)}
-        if self.is_complete and WILDCARD not in linked:
+        gateways = self._read_entries(TerminatingGateway).values()
+        linked = set(map(fold, _list_links(gateways)))
+        if self.is_complete and WILDCARD not in linked and not any(gateway.error for gateway in gateways):
             for name in [name for name in externals if fold(name) not in linked]:
                 self.problems.append(f"the Destination of {name} has no effect, link it to a terminating gateway")
                 del externals[name]
@@ -267,6 +303,8 @@ class Collector:
         if upstream.destination_type == "prepared_query":
             query = self._watch(reads.read_prepared_query, self._caller, name, overrides, trust_domain)
             return None if get_kind(query.error) is ErrorKind.QUERY_NOT_FOUND else self._get_value(query)
+        if error := self._unreadable.get((SERVICE_DEFAULTS, name)):
+            raise ValueError(error)
         return self._collect_chain(name, overrides)
 
     def _collect_chain(self, name: str, overrides: reads.Overrides) -> Destination | None:
@@ -321,7 +359,7 @@ class Collector:
     def _collect_endpoints(
         self, service: str, datacenter: str, subset: ResolverSubset, *, has_choice: bool
     ) -> list[Endpoint] | None:
-        """Return the sidecars and terminating gateways of a service. `has_choice`: the caller has other targets too."""
+        """Return the sidecars and terminating gateways of a service. `has_choice` means that the chain has other targets."""
         query = self._watch_endpoints(service, datacenter, subset)
         if query.value is None:
             # Without endpoints, Envoy would wait for them instead of using a failover target.
@@ -342,26 +380,37 @@ class Collector:
     # --- Gateways -----------------------------------------------------------------------------------------------------
 
     async def _collect_ingress(self, dns_domains: Sequence[str]) -> Build | None:
-        """Collect for an ingress or API gateway. It waits for all chains, because routes without one interrupt its service."""
-        is_ingress = self._service.kind == INGRESS
-        if is_ingress:
-            entry = self._watch(reads.read_entry, self._caller, INGRESS, self._name).value
-        else:
-            query = self._watch(reads.read_api_gateway, self._caller, self._name)
-            entry = {} if query.is_refused else query.value
-        if entry is None:
+        if (stored := self._watch(reads.read_entry, self._caller, IngressGateway, self._name).value) is None:
             return None
-        if is_ingress and entry and (excess := find_excess(measure_entry(entry))):
-            self.problems.append(f"all ports are closed: its entry {excess}")
-            entry = {}
-        common = self._collect_common(
-            ingress.list_certificate_names(entry, self._caller.datacenter, dns_domains) if is_ingress else ()
-        )
-        names = {service["Name"] for service in (ingress if is_ingress else api_gateway).list_services(entry)}
-        if is_ingress and WILDCARD in names:
+        if stored.document and (excess := find_excess(measure_entry(stored.document))):
+            stored = StoredEntry(IngressGateway(), error=f"its entry {excess}")
+        entry = self._get_gateway(stored)
+        common = self._collect_common(ingress.list_certificate_names(entry, self._caller.datacenter, dns_domains))
+        names = {service.name for service in ingress.list_services(entry)}
+        if WILDCARD in names:
             names |= self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
-        if common is None:
+        if common is None or (destinations := await self._collect_destinations(common, names)) is None:
             return None
+        return partial(ingress.build_ingress, IngressInputs(common=common, entry=entry, destinations=destinations))
+
+    async def _collect_api_gateway(self) -> Build | None:
+        query = self._watch(reads.read_api_gateway, self._caller, self._name)
+        if (stored := StoredEntry(BoundGateway()) if query.is_refused else query.value) is None:
+            return None
+        entry, common = self._get_gateway(stored), self._collect_common(())
+        names = {service.name for service in api_gateway.list_services(entry)}
+        if common is None or (destinations := await self._collect_destinations(common, names)) is None:
+            return None
+        return partial(api_gateway.build_api_gateway, IngressInputs(common=common, entry=entry, destinations=destinations))
+
+    def _get_gateway(self, stored: StoredEntry[E]) -> E:
+        """Return the record of the gateway's own entry. That of an unreadable entry has no listeners and no services."""
+        if stored.error:
+            self.problems.append(f"all ports are closed: {stored.error}")
+        return stored.record
+
+    async def _collect_destinations(self, common: Inputs, names: set[str]) -> dict[str, Destination] | None:
+        """Return the services of a gateway, or None while a chain is unknown: routes without it would interrupt its service."""
         # The chain applies the mode of `proxy-defaults` itself, after that of its service.
         destinations, overrides = {}, reads.Overrides(gateway_mode=self._service.proxy.mesh_gateway.mode)
         for name in sorted(names - {WILDCARD}):
@@ -371,15 +420,13 @@ class Collector:
                     destinations[name] = destination
             except TooManyTargets as error:
                 self.problems.append(f"the service {name} is closed: {error}")
-        inputs = IngressInputs(common=common, entry=entry, destinations=destinations)
-        build = ingress.build_ingress if is_ingress else api_gateway.build_api_gateway
-        return partial(build, inputs) if self.is_complete or common.refusals else None
+        return destinations if self.is_complete or common.refusals else None
 
     async def _collect_terminating(self) -> Build | None:
-        entry = self._read_entry(TERMINATING, self._name)
-        defaults, resolvers = self._read_entries(SERVICE_DEFAULTS), self._read_entries("service-resolver")
-        links = {fold(link["Name"]): link for link in entry.get("Services") or ()}
-        for name in (link["Name"] for key, link in links.items() if key != WILDCARD):
+        entry = self._get_gateway(self._read_entry(TerminatingGateway, self._name))
+        defaults, resolvers = self._read_entries(ServiceDefaults), self._read_entries(ServiceResolver)
+        links = {fold(link.name): link for link in entry.services or ()}
+        for name in (link.name for key, link in links.items() if key != WILDCARD):
             await self._pauses.pause_if_due()
             if self._derive(reads.derive_has_instances_in_mesh, self._caller, name).value:
                 self.problems.append(
@@ -387,39 +434,41 @@ class Collector:
                 )
         if wildcard := links.pop(WILDCARD, None):
             names = self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
-            names = names | {each["Name"] for each in defaults.values() if each.get("Destination")}
-            links = {fold(name): {**wildcard, "Name": name} for name in sorted(names)} | links
+            names = names | {each.record.name for each in defaults.values() if each.error or if_set(each.record.destination)}
+            links = {fold(name): replace(wildcard, name=name) for name in sorted(names)} | links
         if (common := self._collect_common(None)) is None:
             return None
         services = []
         for key, link in links.items():
             await self._pauses.pause_if_due()
             try:
-                if service := self._collect_linked(common, link, defaults, resolvers.get(key, {})):
+                if service := self._collect_linked(common, link, defaults, resolvers.get(key, _NO_RESOLVER)):
                     services.append(service)
             except ValueError as error:
-                self.problems.append(f"the service {link['Name']} is closed: {error}")
+                self.problems.append(f"the service {link.name} is closed: {error}")
         return None if self._is_computing else partial(build_terminating, TerminatingInputs(common=common, services=services))
 
-    def _collect_linked(self, common: Inputs, link: Json, defaults: Mapping[str, Json], resolver: Json) -> LinkedService | None:
+    def _collect_linked(
+        self, common: Inputs, link: Link, defaults: _Defaults, resolver: StoredEntry[ServiceResolver]
+    ) -> LinkedService | None:
         """Return a service of a terminating gateway, or None if it is unknown. Raises `ValueError` if it must pass no traffic."""
-        name, domain = link["Name"], common.roots.trust_domain
-        # The agent hands out a certificate that it already has without asking the servers.
+        name, domain = link.name, common.roots.trust_domain
+        # The agent returns a cached certificate without a call to the servers, which would check the token.
         if not self._authorizer.allows(SERVICE, Access.WRITE, name):
             raise ValueError("the token of the gateway needs service:write on it")
         service = NodeService(service=name)
-        proxy, refusals = _merge(service, self._select_defaults(service, defaults))
-        if refusals:
-            raise ValueError(refusals[0])
+        proxy, refusals = self._merge(service, self._select_defaults(service, defaults))
+        if refusals or resolver.error:
+            raise ValueError(resolver.error or refusals[0])
         leaf = self._get_value(self._watch(reads.read_leaf, self._caller, name, ()))
         intentions = self._get_value(self._watch(reads.read_intentions, self._caller, name))
         endpoints: dict[str, list[Endpoint]] = {}
-        if external := defaults.get(fold(name), {}).get("Destination"):
+        if external := if_set(defaults.get(fold(name), _NO_DEFAULTS).record.destination):
             for address in list_destination_addresses(external):
                 host = get_destination_name(address, service_host(domain, common.datacenter, name))
-                endpoints[host] = [Endpoint(address, external["Port"], is_healthy=True, weight=1)]
+                endpoints[host] = [Endpoint(address, external.port, is_healthy=True, weight=1)]
         else:
-            for label, subset in self._list_subsets(name, resolver):
+            for label, subset in self._list_subsets(name, resolver.record):
                 query = self._derive(reads.derive_linked_instances, self._caller, name, common.datacenter, subset)
                 if (found := self._get_value(query)) is not None:
                     endpoints[service_host(domain, common.datacenter, name, label)] = found
@@ -429,31 +478,35 @@ class Collector:
         if leaf is None or intentions is None:
             return None
         inbound = self._to_inbound(proxy.config, intentions, allows_by_default=self._allows_by_default(intentions))
-        return LinkedService(name, link, leaf, inbound, resolver, endpoints, is_destination=bool(external))
+        return LinkedService(name, link, leaf, inbound, resolver.record, endpoints, is_destination=bool(external))
 
-    def _list_subsets(self, name: str, resolver: Json) -> list[tuple[str, ResolverSubset]]:
+    def _list_subsets(self, name: str, resolver: ServiceResolver) -> list[tuple[str, ResolverSubset]]:
         """Return the subset of all instances, and the named ones if they fit in the budget."""
-        named = resolver.get("Subsets") or {}
+        named = resolver.subsets or {}
         try:
             self.budget.take(1 + len(named))
         except TooManyTargets as error:
             self.problems.append(f"the subsets of {name} are closed: {error}")
             named = {}
-        return [("", _ALL_INSTANCES), *((label, msgspec.convert(subset, ResolverSubset)) for label, subset in named.items())]
+        return [("", _ALL_INSTANCES), *named.items()]
 
     async def _collect_mesh_gateway(self) -> Build | None:
         names = self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
         datacenters = self._get_value(self._watch(reads.read_datacenters, self._caller)) or []
-        resolvers, terminating = self._read_entries("service-resolver"), self._read_entries(TERMINATING)
+        resolvers, terminating = self._read_entries(ServiceResolver), self._read_entries(TerminatingGateway)
         if (common := self._collect_common(None)) is None:
             return None
-        names = names | {name for entry in terminating.values() for name in list_linked_services(entry)} - {WILDCARD}
+        names = names | _list_links(terminating.values()) - {WILDCARD}
+        unreadable = {key: entry.error for key, entry in resolvers.items() if entry.error}
+        for error in (*unreadable.values(), *(entry.error for entry in terminating.values() if entry.error)):
+            self.problems.append(f"the services of an entry are not forwarded: {error}")
         domain, endpoints = common.roots.trust_domain, dict[str, list[Endpoint] | None]()
-        by_host: dict[str, Json] = {}
+        by_host: dict[str, ServiceResolver] = {}
         subsets = [
             (label, name, subset)
             for name in sorted(names)
-            for label, subset in self._list_subsets(name, resolvers.get(fold(name), {}))
+            if fold(name) not in unreadable
+            for label, subset in self._list_subsets(name, resolvers.get(fold(name), _NO_RESOLVER).record)
         ]
         for label, name, subset in sorted(subsets, key=lambda item: item[:2]):
             await self._pauses.pause_if_due()
@@ -464,7 +517,7 @@ class Collector:
                 found = self._collect_endpoints(name, common.datacenter, subset, has_choice=False)
                 host = service_host(domain, common.datacenter, name, label)
                 endpoints.setdefault(host, found)
-                by_host.setdefault(host, resolvers.get(fold(name), {}))
+                by_host.setdefault(host, resolvers.get(fold(name), _NO_RESOLVER).record)
         for datacenter in datacenters:
             if datacenter != common.datacenter:
                 # While they are unknown, Envoy continues with the gateways that it has.
@@ -477,10 +530,8 @@ def _build_with_logs(build: Build, settings: AccessLogs | None) -> Resources:
     return add_access_logs(build(), settings)
 
 
-def _merge(service: NodeService, entries: Mapping[EntryName, Json]) -> tuple[Proxy, list[str]]:
-    """Return the effective settings of a service, and the reasons why it must pass no traffic."""
-    proxy, own = merge_defaults(service, entries), entries.get((SERVICE_DEFAULTS, get_service_name(service)), {})
-    return proxy, find_refusals(proxy, own)
+def _list_links(gateways: Iterable[StoredEntry[TerminatingGateway]]) -> set[str]:
+    return {link.name for gateway in gateways for link in gateway.record.services or ()}
 
 
 def _is_local_service(upstream: Upstream, datacenter: str) -> bool:

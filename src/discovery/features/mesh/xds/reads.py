@@ -1,6 +1,7 @@
 """Reads from the cluster, in the form that `QuerySet.watch` needs.
 
 Their values omit what proxies do not need, such as the output of checks, so that such changes cause no update.
+Proxies with the same token share a read, so the reads also convert the configuration entries to records (`entries/stored.py`).
 """
 
 import asyncio
@@ -9,15 +10,27 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.dns.addresses import select_named_port
 from discovery.dns.answers import filter_healthy
 from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.ca.identity import service_host
 from discovery.features.mesh.chain_records import Chain, ChainNode, ChainResolver, ChainTarget, ResolverSubset
+from discovery.features.mesh.entries.base import ConfigEntry
+from discovery.features.mesh.entries.kinds import KINDS
+from discovery.features.mesh.entries.replies import (
+    BoundGateway,
+    IntentionsEntry,
+    ProxyChain,
+    ProxyIntention,
+    convert_chain,
+    convert_gateway,
+    convert_intention,
+)
+from discovery.features.mesh.entries.stored import Document, StoredEntry, convert_entry
 from discovery.features.mesh.envoy.clusters import list_targets, to_endpoint
 from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, Destination, Endpoint, Intentions
-from discovery.features.mesh.envoy.values import Json
 from discovery.features.mesh.schema import (
     CONFIG_ENTRY_LIST,
     CONNECT_CA_ROOTS,
@@ -27,11 +40,14 @@ from discovery.features.mesh.schema import (
     INTERNAL_VIRTUAL_IPS,
     CaRoots,
     DiscoveryChainRequest,
+    Intention,
     IntentionMatchEntry,
     IntentionQueryMatch,
     IntentionQueryRequest,
     IssuedCertificate,
 )
+from discovery.features.mesh.state.chain_check import find_excess
+from discovery.features.mesh.state.entry_limits import measure_sources
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
@@ -53,7 +69,9 @@ from .queries import Query, QuerySet
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
 T = TypeVar("T")
+E = TypeVar("E", bound=ConfigEntry)
 
+KIND_NAMES: Final = {record: kind for kind, record in KINDS.items()}
 _BYTES_PER_TARGET: Final = 1024
 _WAIT_SECONDS: Final = 600
 _POLL_SECONDS: Final = 5.0
@@ -101,7 +119,7 @@ class Overrides(NamedTuple):
 
 
 class SizedChain(NamedTuple):
-    chain: Chain
+    chain: ProxyChain
     size: int
     """Number of its targets, or more if its routes or texts are large."""
 
@@ -131,23 +149,29 @@ async def read_leaf(index: int, caller: Caller, service: str, dns_names: tuple[s
     return leaf.reply.modify_index, leaf.reply
 
 
-async def read_entry(index: int, caller: Caller, kind: str, name: str) -> tuple[int, Json]:
-    """Read a config entry. It is empty if it does not exist."""
+async def read_entry(index: int, caller: Caller, record: type[E], name: str) -> tuple[int, StoredEntry[E]]:
+    """Read the config entry whose kind has the type `record`. The entry is empty if it does not exist."""
+    index, document = await _read_document(index, caller, KIND_NAMES[record], name)
+    return index, convert_entry(document, record)
+
+
+async def _read_document(index: int, caller: Caller, kind: str, name: str) -> tuple[int, Document]:
     request = r.ConfigEntryQuery(kind=kind, name=name, **caller.build_options(index))
     reply = await caller.delegate.call(methods.CONFIG_ENTRY_GET, request)
     return reply.index, reply.entries[0] if reply.entries else {}
 
 
-async def read_entries(index: int, caller: Caller, kind: str) -> tuple[int, dict[str, Json]]:
-    """Read the entries of a kind that the token may read, by their folded names."""
+async def read_entries(index: int, caller: Caller, kind: str) -> tuple[int, dict[str, StoredEntry[Any]]]:
+    """Read all entries of a kind that the token may read. The keys are their folded names."""
     reply = await caller.delegate.call(CONFIG_ENTRY_LIST, r.ConfigEntryQuery(kind=kind, **caller.build_options(index)))
-    return reply.index, {fold(entry["Name"]): entry for entry in reply.entries or ()}
+    entries = [convert_entry(each, KINDS[kind]) async for batch in in_batches(reply.entries or ()) for each in batch]
+    return reply.index, {fold(entry.record.name): entry for entry in entries}
 
 
-async def read_api_gateway(index: int, caller: Caller, name: str) -> tuple[int, Json]:
-    """Read the result of `ApiGateways.read_for_proxy`. It is empty if the gateway has no entry."""
+async def read_api_gateway(index: int, caller: Caller, name: str) -> tuple[int, StoredEntry[BoundGateway]]:
+    """Read an API gateway with its routes and certificates. The result is empty if the gateway has no entry."""
     reply = await caller.delegate.call(INTERNAL_API_GATEWAY, r.ConfigEntryQuery(name=name, **caller.build_options(index)))
-    return reply.index, reply.entries[0] if reply.entries else {}
+    return reply.index, convert_gateway(reply.entries[0] if reply.entries else {})
 
 
 async def read_virtual_ips(index: int, caller: Caller) -> tuple[int, dict[str, list[str]]]:
@@ -157,7 +181,7 @@ async def read_virtual_ips(index: int, caller: Caller) -> tuple[int, dict[str, l
 
 
 async def read_decisions(index: int, caller: Caller, source: str) -> tuple[int, dict[str, bool]]:
-    """Read whether the intentions let `source` call a destination, by its folded name or `*`. Permissions count as a yes."""
+    """Read whether the intentions let `source` call a destination, by its folded name or `*`. Permissions count as allowed."""
     match = IntentionQueryMatch(type="source", entries=[IntentionMatchEntry("default", source)])
     reply = await caller.delegate.call(INTENTION_MATCH, IntentionQueryRequest(match=match, **caller.build_options(index)))
     matches = sorted(reply.matches[0] if reply.matches else [], key=lambda intention: intention.precedence)
@@ -171,8 +195,28 @@ async def read_intentions(index: int, caller: Caller, service: str) -> tuple[int
     reply = await caller.delegate.call(INTENTION_MATCH, IntentionQueryRequest(match=match, **caller.build_options(index)))
     matches = reply.matches[0] if reply.matches else []
     names = {intention.destination_name for intention in matches}
-    entries = [(await read_entry(0, caller, SERVICE_INTENTIONS, name))[1] for name in names]
-    return reply.index, Intentions(matches, any(entry.get("JWT") for entry in entries), reply.denies_by_default)
+    documents = [(await _read_document(0, caller, SERVICE_INTENTIONS, name))[1] for name in names]
+    requires_jwt = any(entry.error or entry.record.jwt for entry in (convert_entry(each, IntentionsEntry) for each in documents))
+    problems: list[str] = []
+    if excess := find_excess(measure_sources([each.permissions for each in matches if each.permissions], {})):
+        problems.append(f"sources with Permissions are refused: the entry of the intentions {excess}")
+        matches = [_deny(each) if each.permissions else each for each in matches]
+    converted = [_convert_or_deny(each, problems) async for batch in in_batches(matches) for each in batch]
+    if requires_jwt or any(permission.jwt for each in converted for permission in each.permissions):
+        problems.append("JWT requirements are not supported, so the requests that they apply to are refused")
+    return reply.index, Intentions(converted, requires_jwt, reply.denies_by_default, problems)
+
+
+def _convert_or_deny(intention: Intention, problems: list[str]) -> ProxyIntention:
+    try:
+        return convert_intention(intention)
+    except ValueError as error:
+        problems.append(f"the source {intention.source_name} is refused because of its Permissions: {error}")
+        return ProxyIntention(_deny(intention))
+
+
+def _deny(intention: Intention) -> Intention:
+    return replace(intention, action="deny", permissions=None)
 
 
 async def read_mesh_services(index: int, caller: Caller) -> tuple[int, set[str]]:
@@ -196,10 +240,11 @@ async def read_chain(index: int, caller: Caller, service: str, overrides: Overri
     reply = await caller.delegate.call(DISCOVERY_CHAIN_GET, request)
     if reply.chain is None:
         raise RequestFailed(f"the servers have sent no discovery chain for {service}")
+    chain = convert_chain(reply.chain)
     # A failover target gets a cluster for each resolver that names it.
-    targets = sum(len(list_targets(reply.chain, node)) for node in reply.chain.nodes.values() if node.resolver)
+    targets = sum(len(list_targets(chain, node)) for node in chain.nodes.values() if node.resolver)
     size = max(1, targets, len(msgspec.msgpack.encode(reply.chain, enc_hook=str)) // _BYTES_PER_TARGET)
-    return reply.index, SizedChain(reply.chain, size)
+    return reply.index, SizedChain(chain, size)
 
 
 async def read_endpoints(
@@ -268,7 +313,7 @@ async def _read_gateway_names(index: int, caller: Caller, datacenter: str) -> tu
 
 
 async def derive_mesh_gateways(queries: QuerySet, _previous: object, caller: Caller, datacenter: str) -> list[Endpoint] | None:
-    """Return the mesh gateways of a datacenter. Those of another one have their WAN addresses."""
+    """Return the mesh gateways of a datacenter. The gateways of a remote datacenter have their WAN addresses."""
     names = queries.watch(_read_gateway_names, caller, datacenter).get()
     results = [queries.watch(_read_health, caller, name, datacenter, connect=False).get() for name in names or ()]
     if names is None or None in results:
@@ -349,7 +394,7 @@ async def read_prepared_query(
     )  # fmt: skip
     endpoints = await _to_endpoints(reply.nodes or (), only_passing=False, is_remote=reply.datacenter != caller.datacenter)
     # The query has selected the instances by its own rules, which may ignore checks.
-    return 1, Destination(chain, {name: sorted(endpoint._replace(is_healthy=True) for endpoint in endpoints)})
+    return 1, Destination(convert_chain(chain), {name: sorted(endpoint._replace(is_healthy=True) for endpoint in endpoints)})
 
 
 async def _to_endpoints(instances: Sequence[CheckServiceNode], *, only_passing: bool, is_remote: bool) -> list[Endpoint]:
