@@ -142,7 +142,7 @@ def test_old_commands_have_the_outcomes_of_the_previous_release(previous: Releas
     require_same_outcomes(previous, [to_command(generate_write(rng)) for _ in range(count)])
 
 
-@pytest.mark.parametrize("count", [250, pytest.param(4000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [400, pytest.param(4000, marks=pytest.mark.long)])
 async def test_previous_release_applies_admitted_commands_alike(tmp_path: Path, previous: Release, count: int) -> None:
     rng, commands = random.Random(count), []
     names: dict[type, Any] = {
