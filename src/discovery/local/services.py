@@ -25,6 +25,7 @@ from discovery.model.delegate import Delegate
 from discovery.model.dns_name import find_service_dns_warnings
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
+from discovery.model.problems import refuse_added
 from discovery.model.records import (
     CRITICAL,
     LOST_CHECK_PREFIX,
@@ -38,7 +39,7 @@ from discovery.model.records import (
 )
 from discovery.model.service_rules import CONNECT_PROXY
 from discovery.model.sizes import require_sizes
-from discovery.model.support import find_service_gaps, refuse_added_protections
+from discovery.model.support import find_service_gaps, list_protections
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields
@@ -252,7 +253,8 @@ class LocalState:
         refuse_mistakes(*services, *checks)
         permit(services, checks)
         for new in services:
-            refuse_added_protections(find_service_gaps(new), find_service_gaps(self.registration(new.id)))
+            stored = self.registration(new.id)
+            refuse_added(list_protections(find_service_gaps(new)), list_protections(find_service_gaps(stored)))
         require_free_ids([service.spec for service in prepared], checks, self._registry.services, self._registry.checks)
         for service in prepared:
             self._register(service)

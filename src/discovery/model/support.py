@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from .naming import fold_key
-from .problems import Problem, refuse_added
+from .problems import Problem
 from .records import NO_PROXY, NodeService
 from .service_rules import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY, WAN_FEDERATION_KEY
 
@@ -312,17 +312,11 @@ def find_service_gaps(service: NodeService | None) -> Iterator[Finding]:
         yield from find_definition_gaps(msgspec.to_builtins(service, enc_hook=str) | {"Connect": None})
 
 
-def refuse_added_protections(new: Iterable[Finding], stored: Iterable[Finding]) -> None:
-    """Raise `InvalidRequest` if a write adds an unimplemented field that would protect traffic in Consul.
-
-    `new` and `stored` are the findings in the new and the stored document. A field that is already stored may stay, change its
-    value, or move within a list.
-    """
-    refuse_added(list_protections(new), list_protections(stored))
-
-
 def list_protections(findings: Iterable[Finding]) -> Iterator[Problem]:
-    """Yield a problem for each finding that is a protection."""
+    """Yield a problem for each unimplemented field that would protect traffic in Consul.
+
+    A field that is already stored may stay, change its value, or move within a list.
+    """
     for field, gap in _select_protections(findings):
         text = f"{field} is not supported, and cannot be added: with it, {gap.effect.value}. {gap.reason}"
         yield Problem(text, fold_key(field), amount=1)
