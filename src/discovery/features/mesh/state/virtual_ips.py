@@ -39,9 +39,9 @@ _ENTRY_KINDS: Final = ("service-defaults", "service-resolver", "service-router",
 
 
 def parse_manual_ip(text: str) -> str:
-    """Return the one spelling of an address. Raises `InvalidRequest`.
+    """Return the canonical form of an IP address. Raises `InvalidRequest`.
 
-    A proxy refuses its listener if two services have the same address.
+    Two spellings of one address must be recognized as equal, because Envoy rejects a listener in which two services share it.
     """
     try:
         address = ip_address(text if "%" not in text else "")
@@ -55,7 +55,7 @@ def parse_manual_ip(text: str) -> str:
 
 
 class VirtualIps:
-    """Virtual IPs, with the position of the next one."""
+    """Table of the virtual IPs, and the cursor from which the next address is assigned."""
 
     def __init__(self, core: CoreTables) -> None:
         self.table = core.catalog.virtual_ips
@@ -73,7 +73,7 @@ class VirtualIps:
         }
 
     def take_over(self, replaced: "VirtualIps") -> None:
-        """Continue after the addresses that were issued since the backup, because clients may still use them."""
+        """Advance the restored cursor past the addresses that were issued since the backup. Clients may still use them."""
         # The table gets a new version, because a change that was planned before the restore must not apply to it.
         version = self._core.changes.index if self.cursor.version else 0
         if issued := max(self.cursor.issued, replaced.cursor.issued):
@@ -94,7 +94,10 @@ class VirtualIps:
         return True
 
     def _set_row(self, name: str, row: VirtualIp | None, *, is_repeated: bool) -> Steps[None]:
-        """Store or remove a row. A repeated one counts as changed, so that its reads have the same index on all servers."""
+        """Store a row, or remove it if `row` is None.
+
+        With `is_repeated`, even an equal row counts as changed, so that reads of it return the same index on all servers.
+        """
         topics, services = self._core.topics, self._core.catalog.services
         old = None if is_repeated and row is not None else self.table.rows.get(name)
         versions = [each for each in (old, row) if each is not None]
@@ -117,13 +120,13 @@ class VirtualIps:
         yield
 
     def plan_repetition(self) -> VirtualIpChange:
-        """Return the command that gives all servers this table."""
+        """Return the command that replaces the table of every server by this one."""
         return VirtualIpChange(0, self.cursor.issued, self.list_all().value, [])
 
     def plan_manual(self, service: str, addresses: Sequence[str]) -> VirtualIpChange | None:
-        """Return the command that sets the manual addresses of a service. None: it has no virtual IP.
+        """Return the command that sets the manual addresses of a service, or None if the service has no virtual IP.
 
-        Its first row is that of the service. The others are those of the services that lose an address.
+        The command's first row is that of the service. The other rows are those of the services that lose one of the addresses.
         """
         name, rows, taken = fold(service), self.table.rows, set(addresses)
         if name not in rows:
@@ -140,7 +143,11 @@ class VirtualIps:
 
 
 class Comparison:
-    """Comparison of the virtual IPs with the instances, entries and intentions that refer to services. It is not replicated."""
+    """Search for rows of virtual IPs that do not match the instances, entries and intentions that refer to services.
+
+    It observes these tables, and queues the name of each service that a change concerns. `compare` works through that queue. Each
+    server has its own comparison, which is not replicated.
+    """
 
     def __init__(self, virtual_ips: VirtualIps, core: CoreTables, intentions: Intentions) -> None:
         self.virtual_ips = virtual_ips

@@ -1,8 +1,11 @@
-"""Limit for the targets of all upstreams of one proxy, or of all names of one gRPC client.
+"""Limit for the number of targets in all upstreams of one proxy, or in all names that one gRPC client resolves.
 
-Each discovery chain has a limit of its own, but a proxy can use thousands of chains, or one chain with thousands of different
-overrides. The size of a chain is known only after the servers have compiled it. So only some chains are read at a time, and a
-service's further chains wait for its first one, whose size then stands for theirs.
+A *discovery chain* is the compiled router, splitter and resolver of a service. A *target* is a set of instances to which a chain
+can send requests, such as a subset or a failover datacenter. Each target costs a query and an Envoy cluster.
+
+Each chain has a limit of its own. But a proxy can use thousands of chains, or one chain with thousands of different overrides,
+and a chain's size is known only after the servers have compiled it. So the agent reads only some chains at a time. If several
+upstreams use the same service, it reads one chain first, and assumes that the others have the same size.
 """
 
 from typing import Final
@@ -13,14 +16,14 @@ from . import reads
 from .queries import Query, QuerySet
 
 MAX_TARGETS: Final = 10_000
-"""Limit for the targets beyond the first of each upstream. So large chains do not displace those with a single target."""
+"""Maximum total number of targets. The first target of each upstream is free, so large chains do not displace plain services."""
 _MAX_LOADING: Final = 64
 _CHAIN_KINDS: Final = ("service-router", "service-splitter", "service-resolver")
 """Kinds of entries without which the chain of a service has a single target."""
 
 
 class TooManyTargets(ValueError):
-    """Refusal of an upstream that does not fit in the budget."""
+    """Error for an upstream whose targets do not fit in the budget."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -30,29 +33,35 @@ class TooManyTargets(ValueError):
 
 
 class TargetBudget:
-    """Budget for one pass over the upstreams. Earlier ones take precedence, so each pass needs the same order."""
+    """Count of the targets during one pass over a proxy's upstreams.
+
+    Earlier upstreams take precedence, so each pass must visit them in the same order.
+    """
 
     def __init__(self, queries: QuerySet, caller: reads.Caller) -> None:
         self._queries = queries
         self._caller = caller
         self._used = 0
         self._refused = 0
-        """Targets of the chains that were read and did not fit. Their queries continue, to notice when they shrink."""
+        """Number of targets in the chains that were read and did not fit. Their queries continue, in case the chains shrink."""
         self._loading = 0
         self.has_waiting = False
         """Whether a chain waits for others, so that its query has not started."""
         self._first: dict[str, Query[reads.SizedChain]] = {}
 
     def take(self, targets: int) -> None:
-        """Count the targets of one upstream. Raises `TooManyTargets`, and then counts nothing."""
+        """Add the targets of one upstream to the count.
+
+        If they do not fit, raise `TooManyTargets` and leave the count unchanged.
+        """
         if self._used + targets - 1 > MAX_TARGETS:
             raise TooManyTargets
         self._used += targets - 1
 
     def watch_chain(self, service: str, overrides: reads.Overrides) -> Query[reads.SizedChain] | None:
-        """Return the query of a chain. Raises `TooManyTargets`.
+        """Return the query for a service's chain, and count its targets. Raises `TooManyTargets`.
 
-        While the chain must wait for others, return None or the query for which it waits, which has no value.
+        If the read must wait for other chains, return the pending query for the same service, or None if there is none.
         """
         may_read = self._refused <= MAX_TARGETS or self._require_no_entries(service)
         first = self._first.get(fold(service))
@@ -78,9 +87,10 @@ class TargetBudget:
         return query
 
     def _require_no_entries(self, service: str) -> bool:
-        """Raise `TooManyTargets` if the chain of a service may be large. Return False while that is unknown.
+        """Raise `TooManyTargets` if a service has a router, splitter or resolver. Return False while that is unknown, else True.
 
-        So the large chains of one owner stop further costly reads, but do not close the plain services of others.
+        This check applies once many targets have been refused. It stops further costly reads of chains that may be large, and
+        still admits the plain services.
         """
         lists = [self._queries.watch(reads.read_entries, self._caller, kind) for kind in _CHAIN_KINDS]
         if any(each.error if each.value is None else fold(service) in each.value for each in lists):

@@ -1,14 +1,18 @@
-"""Streams of gRPC clients that resolve `xds:///NAME` at the agent.
+"""xDS streams of gRPC clients that resolve `xds:///NAME` at the agent, and then call the instances without a proxy.
 
-A client asks for the listener NAME, then for the clusters of its routes, and then for their endpoints. It uses the variant
-"state of the world" of xDS: each request lists all wanted names of a type, and a listener or cluster that a response omits
-is deleted. All streams with the same token and name share one set of encoded resources.
+A client requests the listener NAME, then the clusters of its routes, and then their endpoints. It uses the variant "state of the
+world" of xDS: each request lists all wanted names of a type, and a listener or cluster that a response omits is deleted. All
+streams with the same token and name share one set of encoded resources.
 
-A client continues with its last resources when its stream fails. So an error ends the stream only if the client has nothing yet,
-and its calls then fail with the text of that error. Later, a refusal removes the instances, and an outage changes nothing.
+When its stream fails, a client keeps using its last resources. So ending the stream cannot take instances away from it, and
+errors are handled in three ways:
 
-So a stream with a refused token can stay open, and the port's budget counts all that it keeps. The queries outlive their streams,
-and have a limit of their own, of which each token gets a share.
+- If the client has no resources yet, the error ends the stream. The client's calls then fail with the text of that error.
+- If a read is refused later, the stream stays open, and sends resources without instances.
+- If no server is reachable later, nothing changes.
+
+Since a stream with a refused token can stay open, all its memory counts towards the budget of the gRPC port. Queries outlive
+their streams, so they have a limit of their own, of which each token gets a share.
 """
 
 import asyncio
@@ -60,11 +64,11 @@ from .server import RETENTION_SECONDS, SESSION_BYTES, THREAD, TOKEN_CHECK_SECOND
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
 MAX_LISTENERS: Final = 100
-"""Names that one stream can resolve. Current clients have a stream for each name."""
+"""Maximum number of names that one stream can resolve. Current clients open a stream for each name."""
 _MAX_CLUSTERS: Final = 1000
 _MAX_NAME_LENGTH: Final = 2048
 _MAX_TOTAL_LENGTH: Final = 256 * 1024
-"""Limit for all names of one request."""
+"""Maximum total length of the names in one request."""
 _MAX_QUERIES: Final = 30_000
 """Limit for the queries of all gRPC clients. A name needs two, and one for each target of its chain."""
 _RESERVED_QUERIES: Final = 10_000
@@ -80,17 +84,20 @@ _UNNAMED_SECONDS: Final = 5.0
 _WAITING_SECONDS: Final = 5.0
 """Time for which the calls of a new client wait for the servers, before they fail."""
 _RECONNECT_SECONDS: Final = 30.0
-"""Time for which a client that reconnects does not lose all instances: a restarted agent must register and check them again."""
+"""Time after a reconnection in which a client keeps its instances even if none is healthy.
+
+The agent may have restarted, and must first register and check them again.
+"""
 
 
 class _TooManyQueries(DiscoveryError):
-    """Refusal of a query, because its token has used up its share."""
+    """Error for a query whose token has used up its share of the queries."""
 
 
 def _acquire_query(counts: Counter[str], accessor: str) -> Callable[[], None]:
-    """Count a query of a token, and return the function that ends this. Raises `_TooManyQueries`.
+    """Count a new query for a token, and return the function to call when the query ends. Raises `_TooManyQueries`.
 
-    A token gets another query while it has fewer than are free. So it can use half of what the others have left.
+    A token may start a query as long as it has fewer queries than remain free. So it can use half of what other tokens have left.
     """
     free = _MAX_QUERIES - counts.total()
     if free <= 0:

@@ -1,4 +1,16 @@
-"""Blocking queries that proxies share. Each retains its last value while the servers are away."""
+"""Blocking queries that the proxies of an agent share. Each keeps its last value while no server is reachable.
+
+Which queries a proxy needs depends on the results of other queries. So its configuration is computed in *passes*. A pass calls
+`QuerySet.watch` for each value that it needs, and never waits for a result. For example:
+
+1. The first pass watches the discovery chain of `db`. The query starts, and has no value yet.
+2. The chain arrives, which sets `QuerySet.changed`. The second pass watches the chain again, and the instances of its target.
+3. The instances arrive, and the third pass has all that it needs.
+4. An operator removes the upstream `db`. The next pass does not watch these queries, so `release_unused` unsubscribes from them.
+   They stop unless another proxy uses them.
+
+Two proxies share a query if they watch the same function with the same arguments, which include the token.
+"""
 
 import asyncio
 import logging
@@ -22,9 +34,10 @@ _CHANGED_INDEX_SECONDS: Final = 0.05
 
 
 class Query(Generic[T]):
-    """Latest result of a read. `value` is None before the first success. `error` is None if the last read succeeded.
+    """Task that repeats a blocking read, with its latest result.
 
-    `read` receives the index to wait for, and returns the next index and the value.
+    `value` is None before the first success. `error` is None if the last read succeeded. The function `read` receives the index
+    to wait for, and returns the next index and the value.
     """
 
     def __init__(self, read: Callable[[int], Awaitable[tuple[int, T]]]) -> None:
@@ -42,7 +55,10 @@ class Query(Generic[T]):
 
     @property
     def is_refused(self) -> bool:
-        """Whether the token was never allowed to read the value. A later refusal concerns the token, which its stream checks."""
+        """Whether the token has never been allowed to read the value.
+
+        A refusal after a success does not count. It means that the token has changed, and the proxy's stream handles that.
+        """
         return self.value is None and self.error is not None and is_lasting_refusal(self.error)
 
     @property
@@ -97,7 +113,7 @@ Acquire: TypeAlias = Callable[[], Callable[[], None]]
 
 
 class _DerivedQuery(Query[T]):
-    """Value that `compute` derives from further queries, again after each change of them."""
+    """Query whose value `compute` derives from other queries. It is computed again whenever one of them changes."""
 
     def __init__(self, inputs: "QuerySet", compute: Callable[["QuerySet", T | None], Awaitable[T | None]]) -> None:
         self._inputs = inputs
@@ -125,7 +141,10 @@ class _DerivedQuery(Query[T]):
 
 
 class QuerySet:
-    """Queries of one proxy. `changed` is set when one of them has a new result. `acquire` also applies to derived ones."""
+    """Queries to which one proxy subscribes. `changed` is set when one of them has a new result.
+
+    `acquire` is called before a query starts, even if a derived query starts it, and may refuse it.
+    """
 
     def __init__(self, shared: SharedQueries, acquire: Acquire = lambda: lambda: None) -> None:
         self.acquire = acquire
@@ -145,9 +164,10 @@ class QuerySet:
     def derive(
         self, compute: Callable[Concatenate["QuerySet", T | None, P], Awaitable[T | None]], *args: P.args, **kwargs: P.kwargs
     ) -> Query[T]:
-        """Return a query like `watch`, whose function watches further ones.
+        """Return a shared query whose value `compute` derives from other queries.
 
-        It receives its own queries and its previous value. It returns None if it has no new value, or raises `DiscoveryError`.
+        `compute` receives a `QuerySet` of its own, its previous value, and the arguments. It returns the new value, or None if it
+        has none yet. It may raise `DiscoveryError`.
         """
         return self._subscribe(
             (compute, args, *kwargs.items()),
@@ -170,7 +190,7 @@ class QuerySet:
         return {error.text for key in self._subscribed if (error := self._shared[key].error)}
 
     def is_loading(self) -> bool:
-        """Return whether a query has neither succeeded nor failed yet."""
+        """Return whether any of the queries has neither succeeded nor failed yet."""
         return any(self._shared[key].is_loading for key in self._subscribed)
 
     def mark_unused(self) -> None:
@@ -184,9 +204,9 @@ class QuerySet:
         self._subscribed &= self._used
 
     def close(self, retention_seconds: float = 0) -> None:
-        """Unsubscribe from all queries, which continue for at least `retention_seconds`.
+        """Unsubscribe from all queries. They continue for at least `retention_seconds`, in case the proxy reconnects.
 
-        The timer belongs to the query, so that a client leaves nothing behind however often it connects.
+        Each query has at most one such timer, so a client that reconnects often does not accumulate timers.
         """
         for key in self._subscribed if retention_seconds else ():
             query = self._shared[key]

@@ -1,8 +1,9 @@
-"""Streams of proxies: access control, and an update whenever an input changes.
+"""xDS streams of Envoy proxies. Each stream checks its token, and sends an update whenever one of its inputs changes.
 
-The port's budget counts the memory that a client can choose: a stream that is not authorized yet, names that the agent does not
-know, and further streams of the same proxy. It does not count a proxy's own resources. The budget closes the largest connection,
-so a caller without a token could otherwise make it close that of a large proxy.
+The gRPC port has a memory budget, and closes the largest connection when that is exceeded. A stream counts towards the budget
+only with the memory that a client can cause at will: a stream that is not authorized yet, names that the agent does not know, and
+additional streams for the same proxy. A proxy's own resources do not count. Otherwise a caller without a token could fill the
+budget, and so make the port close the connection of a large proxy.
 """
 
 import asyncio
@@ -48,13 +49,16 @@ _log = logging.getLogger("discovery.xds")
 _limited_log = RateLimitedLog(_log, burst=10)
 
 THREAD: Final = ThreadPoolExecutor(1, "xds")
-"""Builds and encodes resources. With many upstreams or instances, this takes too long for the event loop."""
+"""Thread that builds and encodes resources. With many upstreams or instances, that would block the event loop for too long."""
 _REGISTRATION_SECONDS: Final = 300.0
 """Time for which a stream waits until its proxy is registered."""
 RETENTION_SECONDS: Final = 300.0
-"""Time for which the queries of a closed stream continue, so that its proxy can restart while the servers are away."""
+"""Time for which the queries of a closed stream continue, so that its proxy can restart while no server is reachable."""
 TOKEN_CHECK_SECONDS: Final = 60.0
-"""Interval for changes that nothing reports: a token expires, or changes in the primary datacenter and is not copied."""
+"""Interval at which a stream checks its token again.
+
+No watch reports that a token has expired, or that it has changed in the primary datacenter without being replicated.
+"""
 SESSION_BYTES: Final = 16 * 1024
 """Estimated memory of the tasks and tables of a stream."""
 _LOADING_SECONDS: Final = 3.0
@@ -75,9 +79,9 @@ class XdsServer(NamedTuple):
     is_leaving: Callable[[], bool]
     queries: SharedQueries
     query_counts: Counter[str]
-    """Queries that gRPC clients have started, by the accessor of their token."""
+    """Number of queries that gRPC clients have started, by the accessor of their token."""
     stream_counts: Counter[str]
-    """Authorized streams, by the ID of their proxy."""
+    """Number of authorized streams, by the ID of their proxy."""
 
 
 async def serve(server: XdsServer, stream: Call) -> None:
@@ -117,7 +121,7 @@ class _Session:
         self._snapshot: Snapshot = {}
         self._is_complete = False
         self._loading_ends = 0.0
-        """Until when the first update with new queries waits for them. 0: it was sent."""
+        """Time until which the first update waits for the results of new queries. It is 0 once that update has been sent."""
         self._problems: set[str] = set()
         self._is_duplicate = False
         self._own_bytes = SESSION_BYTES

@@ -1,4 +1,18 @@
-"""State of one delta xDS stream: what the proxy wants, what it has, and what to send next.
+"""State of one delta xDS stream: which resources the proxy wants, which it has, and what to send next.
+
+A proxy subscribes to resources by type and name. The agent sends only those that have changed. Each response has a *nonce*, and
+the proxy's next request for that type repeats the nonce to accept or reject the response. Only one response of each type is
+pending at a time. A *snapshot* is the set of all resources that the proxy should have.
+
+The order matters, because a route to a missing cluster fails its requests. So clusters, endpoints and secrets are sent before
+listeners and routes, and old clusters are removed last.
+
+A proxy that rejects a resource keeps its previous version, which may allow more than the new one. So the agent then *closes* the
+resource: it removes it, or replaces a route table by one that refuses all requests. For example:
+
+1. The agent sends the listeners `a` and `b`. The proxy rejects the response, but its error does not identify the listener.
+2. The agent sends each listener alone. The proxy accepts `a`, and rejects `b`.
+3. The agent removes `b`, and sends it again only when its content changes.
 
 Source: Envoy's documentation, "xDS REST and gRPC protocol", sections on incremental xDS and on eventual consistency.
 """
@@ -29,14 +43,17 @@ from .messages import (
 
 _ALL: Final = "*"
 _MANY_ROUTES: Final = 50
-"""Number of route tables from which they share a response, because one exchange for each would take too long."""
+"""Number of changed route tables at which they are sent in one response. Sending each alone would then take too long."""
 _MAX_CLOSED_ROUTES: Final = 500
 """Number of unknown route tables that one response closes. The others follow after its acknowledgement."""
 _NEEDED_TYPE: Final = {CLUSTERS: ENDPOINTS, LISTENERS: ROUTES}
 
 
 class _Subscription:
-    """State of one type."""
+    """State of the stream for one type of resource.
+
+    `names` are those that the proxy wants, and `versions` what was sent to it.
+    """
 
     def __init__(self) -> None:
         self.names: set[str] = set()
@@ -111,11 +128,14 @@ class Subscriptions:
             subscription.pending_nonce = ""
 
     def measure_unknown(self, snapshot: Snapshot) -> int:
-        """Return the bytes of the names that only the proxy has chosen, because the snapshot lacks them."""
+        """Return the estimated memory for the names that the proxy has sent, but that the snapshot lacks."""
         return sum(measure_names(each.list_names().difference(snapshot.get(kind, ()))) for kind, each in self._by_type.items())
 
     def take_responses(self, snapshot: Snapshot, *, is_complete: bool) -> Iterator[Response]:
-        """Yield the responses that are due, and record them as sent. An incomplete snapshot removes no upstream."""
+        """Yield the responses that are due, and record them as sent.
+
+        Unless `is_complete`, some upstreams are not known yet, so those that the snapshot lacks are not removed from the proxy.
+        """
         listeners = self._by_type[LISTENERS].apply_fallbacks(snapshot[LISTENERS])
         snapshot = self._close_rejected({**snapshot, LISTENERS: listeners})
         for kind in TYPES:
