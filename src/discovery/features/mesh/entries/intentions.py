@@ -1,4 +1,4 @@
-"""The kind `service-intentions`. The store checks the rules that it shares with the other intentions."""
+"""The kind `service-intentions`. `intention_problems.py` has the rules that its sources share with all other intentions."""
 
 from typing import Final
 

@@ -1,8 +1,7 @@
 """Validation and normalization of single config entries.
 
 This module has the rules of Consul 1.8.7, in its order and with its errors. Newer fields are checked by the `validate` methods of
-their records. The store checks rules that depend on other entries (`state.config_entries`), and `problems` has
-the rules that stored entries may break.
+their records. `admission.py` applies the rules that depend on other entries, and those that stored entries may break.
 """
 
 import re

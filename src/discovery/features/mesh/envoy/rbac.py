@@ -1,10 +1,14 @@
-"""Conversion of intentions to the rules of Envoy's RBAC filters.
+"""Conversion of intentions to the rules of Envoy's filters for role-based access control (RBAC).
 
-The first matching intention or permission decides, but Envoy's rules have no order. So the rules list what is allowed, and
-each one excludes the cases that an earlier intention or permission decides.
+The first matching intention or permission decides, but Envoy's rules have no order. So the rules list what is allowed, and each
+one excludes the cases that an earlier intention or permission decides. For example:
 
-For TCP, the filter is not enough. It decides at the client's first byte, so a silent client would receive all that the service
-sends first. The TLS handshake therefore accepts only the allowed services, by a regular expression for their URIs.
+1. An intention for `web` first denies the path `/admin`, and then allows the method GET. A second intention allows `*`.
+2. The first rule allows `web` the requests that use GET and are not for `/admin`.
+3. The second rule allows all requests of every service other than `web`.
+
+For TCP, the filter is not enough. It decides at the client's first byte, so a silent client would receive everything that the
+service sends first. The TLS handshake therefore accepts only the allowed services, by a regular expression for their URIs.
 """
 
 import re
@@ -59,10 +63,10 @@ def match_services(trust_domain: str) -> Json:
 
 
 def _build_complement(texts: Iterable[str]) -> str:
-    """Return a regular expression for all other texts. Envoy's expressions and matchers have no negation.
+    """Return a regular expression that matches every text except `texts`. Envoy's expressions and matchers have no negation.
 
-    After each common beginning, another text continues with a different character, or ends too early. For `a`, that is
-    `(?:[^a]|$|a(?:.)).*`. The size is proportional to that of the texts.
+    Any other text shares some prefix with `texts`, and then continues with a different character or ends too early. For the
+    single text `a`, the result is `(?:[^a]|$|a(?:.)).*`. Its size is proportional to the total size of `texts`.
     """
     tree: Json = {}
     for text in texts:

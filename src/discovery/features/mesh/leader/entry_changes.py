@@ -19,7 +19,7 @@ from discovery.state.config_entries import without_indexes
 LOCAL_KIND: Final = "exported-services"
 """Kind that each datacenter has for itself, as in Consul."""
 MAX_GROUP_BYTES: Final = 32 << 20
-"""Half of the largest message between servers."""
+"""Maximum size of the commands in one `Group`. It is half the maximum size of a message between servers."""
 
 Key = tuple[str, str]
 """Kind and folded name."""
@@ -28,7 +28,7 @@ Group = list[ConfigEntryChange | IntentionChange]
 """Commands that must be in one log entry."""
 
 _OTHER_NAMESPACES: Final = (SERVICE_INTENTIONS, "")
-"""Key of the intentions that no entry shows."""
+"""Key for the intentions that name another namespace, and so belong to no `service-intentions` entry."""
 
 
 class Content(NamedTuple):

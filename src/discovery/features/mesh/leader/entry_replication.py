@@ -1,7 +1,9 @@
-"""Replication of configuration entries and intentions from the primary datacenter. It runs on the leader of each other one.
+"""Replication of configuration entries and intentions from the primary datacenter. It runs on the leader of each secondary one.
 
-A datacenter may have entries of its own, from an earlier release or from a time without a primary datacenter. It copies too, but
-keeps some of them (`own_entries.py`). `ReplicationStart` records that none are left, so that all later rounds are plain copies.
+Usually each round makes the local entries and intentions equal to those of the primary datacenter. But a datacenter may have *own
+objects*, which it wrote under an earlier release or while it had no primary datacenter. It then copies too, but keeps some of
+these objects (`own_entries.py`). When none are left, the command `ReplicationStart` records that, and all later rounds are plain
+copies.
 """
 
 import asyncio
@@ -31,7 +33,7 @@ _LISTED_PER_SECOND: Final = 5000
 
 
 class EntryReplicator:
-    """Task of the leader, which also decides where writes of entries and intentions are executed."""
+    """Leader task that copies the entries and intentions. It also decides in which datacenter a client's write is executed."""
 
     def __init__(self, server: ServerContext, primary: PrimaryDatacenter) -> None:
         self._primary = primary
@@ -40,7 +42,10 @@ class EntryReplicator:
         self._log = server.log
         self._options = server.options
         self._copies: set[bytes] = set()
-        """Objects that the primary datacenter has or had. One that it deleted before this server led counts as an own one."""
+        """Identities of the objects that this leader has seen in the primary datacenter.
+
+        An object that was deleted there before this server became the leader is missing here, so it counts as an own object.
+        """
         self._length = 0
         """Number of entries and intentions in the last reply."""
         self._start_lock = asyncio.Lock()
@@ -79,7 +84,10 @@ class EntryReplicator:
         return bool(self._store.feature(MeshState).replication_source)
 
     async def _is_local_write(self, request: Request) -> bool:
-        """Return True for the deletion of an own object, and if servers are too old to copy. Raise for other obstacles."""
+        """Return whether a write must be executed here instead of in the primary datacenter.
+
+        That is the case for the deletion of an own object, and while servers are too old to copy. Other obstacles raise an error.
+        """
         try:
             return (await self._merge(await self._read_remote(0))).is_deletion_of_own(request)
         except NoLeader:

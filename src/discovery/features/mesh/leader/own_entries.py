@@ -37,7 +37,10 @@ _Rows = Mapping[ServicePair, Intention]
 
 
 class Merge(NamedTuple):
-    """What the datacenter is to store, and the parts of it that the primary one lacks. `entries` has kinds and folded names."""
+    """Result of `merge`. `wanted` is what the datacenter must store.
+
+    `intentions` and `entries` are the parts of it that the primary datacenter lacks. `entries` has kinds and lower-case names.
+    """
 
     wanted: MeshConfiguration
     intentions: list[Intention]
@@ -58,7 +61,7 @@ class Merge(NamedTuple):
 
 
 def identify_all(configuration: MeshConfiguration) -> set[bytes]:
-    """Return a value for each entry, intention and requirement of a JWT, which is equal for all copies of it."""
+    """Return an identity for each entry, intention and JWT requirement. An object and its copies have the same identity."""
     entries = (_identify_entry(entry) for entry in index_entries(configuration).values())
     return {*entries, *map(_identify_intention, configuration.intentions)}
 
@@ -73,7 +76,10 @@ def _identify_intention(row: Intention) -> bytes:
 
 
 def merge(local: MeshConfiguration, remote: MeshConfiguration, copies: Collection[bytes], *, allows_by_default: bool) -> Merge:
-    """Add the own entries and denials of `local` to `remote`. `copies` identifies what the primary datacenter has or had."""
+    """Return `remote` with the own entries and denials of `local` added.
+
+    `copies` has the identities of all objects that the primary datacenter has or had. Any other local object is an own one.
+    """
     present, entries, own = index_entries(local), index_entries(remote), []
     for key, entry in present.items():
         if _identify_entry(entry) in copies:
@@ -116,7 +122,10 @@ def merge(local: MeshConfiguration, remote: MeshConfiguration, copies: Collectio
 def _merge_intentions(
     local: _Rows, remote: _Rows, denials: set[ServicePair], required: set[ServicePair], default: str
 ) -> list[Intention]:
-    """Return intentions that decide like `remote`, except where one of the local `denials` decides. `required` pairs get one."""
+    """Return intentions that decide like `remote`, except where one of the local `denials` decides.
+
+    Each pair of services in `required` gets an intention, even if a wildcard already gives it the same decision.
+    """
     fallback = Intention(action=default)
     taken_ids = {row.id for row in remote.values()}
     merged: dict[ServicePair, Intention] = {}
@@ -136,7 +145,7 @@ def _merge_intentions(
 
 
 def _list_overlaps(rows: Collection[Intention]) -> Iterator[Intention]:
-    """Yield the pairs that both an intention for all destinations and one for all sources match."""
+    """Yield an intention for `a => b` wherever `rows` has both `a => *` and `* => b`, because both match that pair."""
     sources = {pair_key(row): row for row in rows if row.destination_name == WILDCARD}
     destinations = {(row.destination_ns, row.destination_name) for row in rows if row.source_name == WILDCARD}
     for row, (namespace, name) in product(sources.values(), sorted(destinations)):

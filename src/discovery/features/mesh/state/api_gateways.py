@@ -1,4 +1,8 @@
-"""Binding of routes to the listeners of API gateways, and the status that shows its result.
+"""Binding of routes to the listeners of API gateways, and the status that shows the result.
+
+An `api-gateway` entry has listeners. An `http-route` or `tcp-route` entry names its *parents*, the gateways or listeners that
+should serve it. A route is *bound* to each of these listeners that accepts it. The *status* of an entry lists conditions, which
+tell the operator whether that has worked, and why not.
 
 Consul's leader stores the status in the entries. Here it is computed for each read, by the function that also configures the
 gateways, so the two cannot differ. Source: Consul's documentation of `api-gateway`, `http-route` and `tcp-route`.
@@ -30,7 +34,10 @@ _HOST: Final = re.compile(r"\*|(\*\.)?[a-z0-9_.-]{1,253}")
 
 
 class _Binding(NamedTuple):
-    """Listener with what it refers to. Each of the three texts is empty, or the reason why it passes no traffic."""
+    """Listener with its bound routes and its certificates.
+
+    `conflict`, `missing` and `unsupported` are each empty, or a reason why the listener passes no traffic.
+    """
 
     listener: ConfigEntry
     routes: list[ConfigEntry]
@@ -56,7 +63,10 @@ def has_valid_host(listener: ConfigEntry) -> bool:
 
 
 def covers(pattern: str, host: str) -> bool:
-    """Return whether `pattern` accepts all that `host` does. `*.example.com` keeps its dot, so it excludes `badexample.com`."""
+    """Return whether `pattern` accepts every name that `host` accepts. Both may have a wildcard.
+
+    The dot of `*.example.com` is a part of the comparison, so that pattern does not cover `badexample.com`.
+    """
     return host.endswith(pattern[1:]) if pattern.startswith(_ANY_HOST) else pattern == host
 
 
@@ -71,7 +81,7 @@ def find_unsupported(owner: ConfigEntry) -> str:
 
 
 class ApiGateways:
-    """Views of the gateways and routes. They depend on entries of many kinds, so their readers watch all."""
+    """Reads of gateways and routes with their status. It depends on many kinds of entries, so readers watch all kinds."""
 
     def __init__(self, topics: Topics, entries: ConfigEntries) -> None:
         self._topics = topics
@@ -133,7 +143,7 @@ class ApiGateways:
         return excess and f'{GATEWAY} "{gateway["Name"]}" {excess}; delete or shrink it or its routes'
 
     def _bind(self, gateway: ConfigEntry) -> list[_Binding]:
-        """Return no listeners for a gateway above a limit."""
+        """Return the binding of each listener of a gateway, or none if the gateway exceeds a size limit."""
         if self._find_excess(gateway):
             return []
         routes = [

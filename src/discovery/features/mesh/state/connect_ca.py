@@ -1,4 +1,4 @@
-"""Certificate authority: its root certificates and its settings with the private key."""
+"""Tables of the certificate authority: its certificates, and its settings with the private key."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -17,7 +17,7 @@ _KEY: Final = "authority"
 
 
 class ConnectCa:
-    """Tables of the certificate authority. Both are empty while there is none."""
+    """Tables of the certificate authority. Both are empty until the authority is created."""
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
         self._roots: Table[str, CaRoot] = Table(changes)
@@ -26,7 +26,10 @@ class ConnectCa:
         self._topics = topics
 
     def apply(self, command: CaChange) -> None:
-        """Replace the settings, the key and all roots, if they are still those that the change was computed from."""
+        """Replace the settings, the key and all roots.
+
+        Raises `RequestFailed` if the authority has changed since the leader read it.
+        """
         existing = self._authority.rows.get(_KEY)
         if (existing.version if existing is not None else 0) != command.expected_version:
             raise RequestFailed("could not atomically update roots and config")
@@ -61,7 +64,7 @@ class ConnectCa:
             self._topics.touch(ROOTS)
 
     def next_serial(self, _command: CaSerial) -> int:
-        """Return the state index, which no other certificate of this cluster has as its serial number."""
+        """Return the command's state index as a serial number. It is unique, because each command has its own index."""
         return self._changes.index
 
     def authority(self) -> QueryResult[CaAuthority | None]:

@@ -37,9 +37,9 @@ GATEWAY: Final = "api-gateway"
 ROUTE_KINDS: Final = ("http-route", "tcp-route")
 
 MAX_STEPS: Final = 250_000
-"""Limit for the routes, splits, redirects and failover targets that one change makes each server check."""
+"""Maximum number of routes, splits, redirects and failover targets that the check of one change may visit."""
 SOURCES: Final = Limit(5000, "Sources")
-"""All servers apply an entry in one step, which must be much shorter than the election timeout."""
+"""Limit for the sources of one entry. Servers apply an entry in one step, which must be far shorter than the election timeout."""
 _NAME: Final = Limit(1024, "characters in its Name")
 _SUBSETS: Final = Limit(1000, "Subsets")
 _PERMISSIONS: Final = Limit(MAX_EXPANDED_BYTES, "bytes of Permissions when each denial is repeated for all later ones that allow")
@@ -130,7 +130,7 @@ def measure_gateway(gateway: ConfigEntry, routes: Iterable[ConfigEntry]) -> Size
 
 
 def _measure_chain(checker: ChainChecker, service: str) -> Size:
-    """Return no size for an invalid chain, which no reader expands."""
+    """Return the size of a service's discovery chain. An invalid chain has an empty size, because no reader expands it."""
     try:
         return checker.measure(service)
     except InvalidRequest:

@@ -1,7 +1,9 @@
-"""`service-intentions` entries, which are a second view of the intentions.
+"""`service-intentions` entries, which show the intentions grouped by their destination.
 
-An intention with an ID is a row of `Intentions.table`. An intention without an ID is a source in a stored entry. Both views show
-both. As in Consul, writing or deleting an entry replaces all intentions of its destination.
+Consul has two APIs for intentions, and each stores them in its own way. An intention that was created at `/v1/connect/intentions`
+has an ID, and is a row of `Intentions.table`. Any other intention has no ID, and is one of the `Sources` in a stored entry. Both
+APIs return the intentions of both kinds. As in Consul, writing or deleting an entry replaces all intentions of its destination,
+including those with an ID.
 """
 
 import weakref

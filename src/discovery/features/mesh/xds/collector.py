@@ -1,4 +1,15 @@
-"""Collection of the inputs of one proxy from the latest results of its queries."""
+"""Collection of the inputs from which one proxy's resources are built, from the latest results of its queries.
+
+A `Collector` makes one *pass*: it looks up each value that the proxy needs, starts the queries that are missing, and never waits
+for a server. The stream makes another pass whenever a result arrives. `queries.py` has an example.
+
+A value can therefore be unknown, and what happens then depends on the value:
+
+- A *required* input, such as the roots or a sidecar's intentions, stops the pass. The proxy gets no update.
+- An unknown upstream is left out, and the pass is marked as incomplete. The proxy gets the rest, and keeps what it has for that
+  upstream. So one slow upstream cannot delay a new intention.
+- An upstream or service with unusable settings is *closed*: it passes no traffic, and `problems` gets the reason.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -129,14 +140,17 @@ class Collector:
     # --- All kinds ----------------------------------------------------------------------------------------------------
 
     def _get_value(self, query: Query[T]) -> T | None:
-        """Return a value without which the proxy can work, or None if it is unknown or the token may not read it."""
+        """Return the value of a query without which the proxy can work, or None if it is unknown or the token may not read it.
+
+        An unknown value marks the pass as incomplete. A refused value does not, because it will not arrive.
+        """
         if query.is_refused:
             return None
         self.is_complete &= query.value is not None
         return query.value
 
     def _get_valid(self, query: Query[T]) -> T | None:
-        """Return a value of one upstream. Return None if it is invalid, so that the other upstreams do not wait for it."""
+        """Return a value like `_get_value`, but do not mark the pass as incomplete if the servers have reported it as invalid."""
         return None if query.is_invalid else self._get_value(query)
 
     def _read_entry(self, record: type[E], name: str) -> StoredEntry[E]:
@@ -234,7 +248,10 @@ class Collector:
         return partial(build_sidecar, inputs)
 
     async def _collect_transparent(self, common: Inputs, intentions: Intentions) -> list[TransparentUpstream] | None:
-        """Return the services that the intentions allow, or None while one is unknown: the listener would interrupt it."""
+        """Return the upstreams of a transparent proxy, which are all services that the intentions allow it to call.
+
+        Return None while any of them is unknown. They share one listener, so an update without one would end its connections.
+        """
         was_complete, self.is_complete = self.is_complete, True
         services = self._get_value(self._watch(reads.read_virtual_ips, self._caller)) or {}
         decisions = self._get_value(self._watch(reads.read_decisions, self._caller, self._name))
@@ -265,7 +282,10 @@ class Collector:
         return upstreams if is_known else None
 
     def _select_externals(self, names: list[str], defaults: _Defaults) -> dict[str, ExternalDestination]:
-        """Return the `Destination` of each service that a gateway links. Without a link, it could only close its addresses."""
+        """Return the field `Destination`, with addresses outside the catalog, of each service that a terminating gateway links.
+
+        A destination that no gateway links is left out, because the proxy could only refuse the connections to its addresses.
+        """
         externals = {
             name: external for name in names if (external := if_set(defaults.get(fold(name), _NO_DEFAULTS).record.destination))
         }
@@ -410,7 +430,10 @@ class Collector:
         return stored.record
 
     async def _collect_destinations(self, common: Inputs, names: set[str]) -> dict[str, Destination] | None:
-        """Return the services of a gateway, or None while a chain is unknown: routes without it would interrupt its service."""
+        """Return the chain and endpoints of each service of a gateway, or None while a chain is unknown.
+
+        An update whose routes lack that chain would interrupt its service.
+        """
         # The chain applies the mode of `proxy-defaults` itself, after that of its service.
         destinations, overrides = {}, reads.Overrides(gateway_mode=self._service.proxy.mesh_gateway.mode)
         for name in sorted(names - {WILDCARD}):
@@ -540,7 +563,10 @@ def _is_local_service(upstream: Upstream, datacenter: str) -> bool:
 
 
 def _lead_to(gateways: list[Endpoint] | None, instances: list[Endpoint]) -> list[Endpoint] | None:
-    """Return gateways that are healthy only while an instance behind them is. Otherwise no failover would happen."""
+    """Return `gateways`, marked as unhealthy if none of the `instances` behind them is healthy.
+
+    Otherwise Envoy would keep using the healthy gateways, and would never fail over to another target.
+    """
     if gateways is None or any(instance.is_healthy for instance in instances):
         return gateways
     return [gateway._replace(is_healthy=False) for gateway in gateways]

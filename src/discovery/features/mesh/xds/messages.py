@@ -49,23 +49,23 @@ ROUTES: Final = "type.googleapis.com/envoy.config.route.v3.RouteConfiguration"
 TYPES: Final = (CLUSTERS, ENDPOINTS, SECRETS, LISTENERS, ROUTES)
 """Types of resources, in the order in which a proxy needs them."""
 MAX_NAMES: Final = 20_000
-"""Limit for the resources of one type that a proxy can name."""
+"""Maximum number of resources of one type that a proxy may name."""
 _NAME_BYTES: Final = 150
 _RESOURCE_BYTES: Final = 500
 """Estimated memory for the entries of a name, and of a resource, in the tables of a stream."""
 _MAX_METADATA_BYTES: Final = 64 * 1024
 _MAX_VERSION_LENGTH: Final = 64
-"""Our versions are shorter, so a truncated one still differs from all of them."""
+"""Length to which a version from a proxy is cut. Our versions are shorter, so a cut version still differs from all of them."""
 
 
 class Resource(NamedTuple):
-    """Encoded resource. `needs` are the names of the endpoints of a cluster, or of the routes of a listener."""
+    """Encoded resource. `needs` names the resources that it refers to: a cluster's endpoints, or a listener's route tables."""
 
     version: str
     data: bytes
     needs: tuple[str, ...] = ()
     fallback: "Resource | None" = None
-    """Version for a proxy that rejects this one."""
+    """Simpler version of the resource, which is sent if the proxy rejects this one."""
 
 
 Snapshot: TypeAlias = Mapping[str, Mapping[str, Resource]]
@@ -134,7 +134,10 @@ _MESSAGES: Final = _define_messages(
         6: "Error error",
     },
 )
-"""Requests with only the fields that the agent reads. With Envoy's types, 2 kB of gzip can become a million nested objects."""
+"""Protobuf types for requests, which have only the fields that the agent reads.
+
+Envoy's full types would be unsafe, because 2 kB of compressed data could decode to a million nested objects.
+"""
 
 
 def decode_request(data: bytes) -> Request:
@@ -225,7 +228,10 @@ def encode_closed_routes(name: str) -> Resource:
 
 
 def add_name(template: Resource, name: str) -> Resource:
-    """Return a cluster or route table from one without a name. A client can ask for thousands, so this must cost little."""
+    """Return a cluster or route table with `name`, from a template without one.
+
+    It must be cheap: a client can request thousands.
+    """
     return Resource(template.version, encode_message({1: name}) + template.data)
 
 

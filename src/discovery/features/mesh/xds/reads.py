@@ -94,7 +94,11 @@ class Leaves(Protocol):
 
 
 class Caller(NamedTuple):
-    """Access to the cluster with a token. `permissions` identifies its rules: when they change, all queries start again."""
+    """Token and delegate with which the reads call the cluster.
+
+    `permissions` identifies the token's rules. It is a part of each query's key, so all queries start again when the rules
+    change.
+    """
 
     delegate: Delegate
     leaves: Leaves
