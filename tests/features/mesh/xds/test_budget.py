@@ -10,6 +10,7 @@ import pytest
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
 
 from discovery.features.mesh.chain_records import Chain
+from discovery.features.mesh.entries.replies import convert_chain
 from discovery.features.mesh.xds import budget, reads
 from discovery.features.mesh.xds.messages import CLUSTERS
 from discovery.features.mesh.xds.queries import QuerySet
@@ -29,7 +30,7 @@ def load(upstreams: Sequence[tuple[str, int]], monkeypatch: pytest.MonkeyPatch) 
         if index:
             await asyncio.Event().wait()
         started.append(overrides)
-        return 1, reads.SizedChain(CHAIN, upstreams[int(overrides.datacenter)][1])
+        return 1, reads.SizedChain(convert_chain(CHAIN), upstreams[int(overrides.datacenter)][1])
 
     async def read_entries(index: int, _caller: object, kind: str) -> tuple[int, dict[str, object]]:
         if index:

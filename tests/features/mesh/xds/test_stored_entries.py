@@ -58,7 +58,7 @@ def store(agent: Agent, entry: dict[str, Any]) -> None:
 
 
 # Each row has the proxy, its entries, the change that makes the last entry unreadable, its field, and what closes and remains.
-CASES = {
+CASES: dict[str, tuple[Any, ...]] = {
     "mesh": (SIDECAR, [{"Kind": "mesh", "Name": "mesh"}], {"TLS": {"Incoming": {"TLSMinVersion": 3}}}, "TLSMinVersion", DB, ""),
     "own defaults": (
         SIDECAR, [{"Kind": "service-defaults", "Name": "web"}], {"Expose": {"Checks": "x"}}, "Expose.Checks", DB, "",
