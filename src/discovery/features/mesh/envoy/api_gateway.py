@@ -67,8 +67,9 @@ _SPLIT_BYTES: Final = Limit(4 * MAX_EXPANDED_BYTES, "bytes when its Splits and L
 
 def list_services(entry: BoundGateway) -> list[RouteService]:
     """Return the services of all routes of a gateway."""
-    routes = (route for listener in entry.listeners for route in listener.routes)
-    return [each for route in routes for each in (*route.services, *(s for rule in route.rules for s in rule.services or ()))]
+    routes = [route for listener in entry.listeners for route in listener.routes]
+    lists = (services for route in routes for services in (route.services, *(rule.services for rule in route.rules)))
+    return [service for services in lists for service in services or ()]
 
 
 def build_api_gateway(inputs: IngressInputs[BoundGateway]) -> Resources:
