@@ -376,7 +376,7 @@ def create_mesh_copier(log: Log, *, allows_by_default: bool = True) -> Callable[
 
 def validate_chains(store: StateStore) -> None:
     for name in SERVICES:
-        ChainChecker(store.config_entries.find, "dc1").validate(name)
+        ChainChecker(store.config_entries.find, "dc1").measure(name)
 
 
 def create_secondary(history: Sequence[c.Command]) -> Log:
@@ -426,6 +426,45 @@ def test_old_rules_accept_all_copies_while_a_rollback_is_possible(rng: random.Ra
     with contextlib.suppress(RequestFailed):
         copy_mesh(create_store([*history[: rng.choice([0, len(history)])], *generate_mesh_history(rng)]), log)
     assert describe_mesh(replay_with_old_rules(history, log)) == describe_mesh(log.store)
+
+
+@split_examples(short=15, long=150)
+@given(choose_seeds(150))
+def test_any_entries_are_copied_in_one_log_entry_after_the_end_of_the_rollback(rng: random.Random) -> None:
+    def generate_unchecked() -> list[c.Command]:
+        return [replace(cast(ConfigEntryChange, command), is_admitted=True) for command in generate_mesh_history(rng)]
+
+    history = generate_unchecked()
+    log = create_secondary([*history, c.UseNewRules()])
+    primary = create_store([*history[: rng.choice([0, len(history)])], *generate_unchecked()])
+    for _ in range(2):
+        copy_mesh(primary, log)
+        assert describe_mesh(log.store) == describe_mesh(primary)
+        assert len(log.blocks) <= 1
+
+
+@separate_entries
+def test_separate_log_entries_of_a_plain_copy_keep_denials_and_valid_chains() -> None:
+    before = [*write_split_services("http")[:3], intention(2, "thief", "*", action="deny"), c.UseNewRules()]
+    log, follower = create_secondary(before), create_store(before)
+    copy_mesh(primary := create_store(write_split_services("grpc")), log)
+    for block in log.blocks:
+        follower.apply(SCHEMA.decode_block(block))
+        ChainChecker(follower.config_entries.find, "dc1").measure("web")
+        assert follower.feature(MeshState).intentions.allows(("default", "thief"), ("default", "web")) is False
+    assert describe_mesh(follower) == describe_mesh(primary)
+
+
+def test_copy_leaves_the_exported_services_that_were_written_meanwhile() -> None:
+    log = create_secondary([config_entry("exported-services", "default")])
+
+    def write_before_proposal(_command: c.Command) -> bool:
+        return log.store.apply([config_entry("exported-services", "default", Meta={"from": "dc2"})]) == [True]
+
+    log.has_space = write_before_proposal
+    copy_mesh(create_store([*write_split_services("http"), config_entry("exported-services", "default", Meta={})]), log)
+    assert log.store.config_entries.find("service-splitter", "web")
+    assert (log.store.config_entries.find("exported-services", "default") or {})["Meta"] == {"from": "dc2"}
 
 
 def test_full_disk_holds_back_only_deletions_that_depend_on_a_write() -> None:
