@@ -75,7 +75,7 @@ def test_duplicate_path_needs_all_servers_and_then_prevents_rollback(tmp_path: P
         return status, text.decode()
 
     def read_proxies(server: Agent) -> list[object]:
-        return list(server.http("GET", "/v1/catalog/service/web-proxy?stale"))
+        return [each["ServiceProxy"] for each in server.http("GET", "/v1/catalog/service/web-proxy?stale")]
 
     proxy = create_proxy("web", ("/health", 21500), ("/health", 21501))
     cluster = Cluster(tmp_path, 3, flags=["-hcl=autopilot { cleanup_dead_servers = false }"])
