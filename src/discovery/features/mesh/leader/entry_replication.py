@@ -11,9 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from discovery.acl.authorizer import ALLOW_ALL
-from discovery.features.mesh.schema import ENTRY_REPLICATION, INTERNAL_MESH_CONFIGURATION, MeshConfiguration, ReplicationStart
+from discovery.features.mesh.schema import INTERNAL_MESH_CONFIGURATION, MeshConfiguration, ReplicationStart
 from discovery.features.mesh.state import State as MeshState
-from discovery.model import capabilities as features
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.requests import ConfigEntryRequest, Request
@@ -86,15 +85,13 @@ class EntryReplicator:
     async def _is_local_write(self, request: Request) -> bool:
         """Return whether a write must be executed here instead of in the primary datacenter.
 
-        That is the case for the deletion of an own object, and while servers are too old to copy. Other obstacles raise an error.
+        That is the case for the deletion of an own object. Raises `RequestFailed` if the primary datacenter cannot be read.
         """
         try:
             return (await self._merge(await self._read_remote(0))).is_deletion_of_own(request)
         except NoLeader:
             raise
         except DiscoveryError as error:
-            if features.is_unavailable(error):
-                return True
             raise RequestFailed(
                 f"replication from the primary datacenter {self._primary.name} has not started: {error}"
             ) from None
@@ -160,7 +157,6 @@ class EntryReplicator:
         return f"correct or delete these entries in the primary datacenter: {_summarize(refused)}" if refused else ""
 
     async def _read_remote(self, index: int) -> MeshConfiguration:
-        self._replica.hooks.require_capability(ENTRY_REPLICATION)
         remote = await self._primary.read(INTERNAL_MESH_CONFIGURATION, index, choose_copy_wait_ns(self._length))
         if remote.is_from_consul:
             module = await load_module("discovery.features.mesh.entries.from_consul")
