@@ -129,19 +129,39 @@ async def test_loosened_rule_ends_the_rollback_when_it_is_used(
     assert has_ended_rollback(leader)
 
 
-async def test_write_behind_a_restore_is_judged_with_the_restored_state(leader: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("begins_in_check", [False, True])
+async def test_write_waits_for_a_restore_and_is_admitted_with_the_restored_state(
+    leader: Node, monkeypatch: pytest.MonkeyPatch, begins_in_check: bool
+) -> None:
     replica, store = leader.server.replica, leader.server.store
-    backup, propose = b"".join(store.capture().chunks()), replica.propose
-    assert await write(leader, HTTP) == ""
-    await propose(RestoreChunk("id", backup, last=False))
+    propose, proposed = replica.propose, list[Any]()
+    assert await write(leader, ALL_HTTP) == ""
+    chunks = [RestoreChunk("id", b"".join(store.capture().chunks()), last=False)]
+    assert await write(leader, TCP) == ""
 
-    def propose_after_restore(command: Any) -> Any:
+    async def begin_restore(_pauses: object = None) -> None:
+        if chunks:
+            await propose(chunks.pop())
+
+    def record(command: Any) -> Any:
         if isinstance(command, schema.ConfigEntryChange):
-            propose(RestoreChunk("id", b"", last=True))
+            proposed.append((command.is_admitted, store.is_restoring))
         return propose(command)
 
-    monkeypatch.setattr(replica, "propose", propose_after_restore)
-    assert "does not permit advanced routing" in await write(leader, ROUTER)
+    monkeypatch.setattr(replica, "propose", record)
+    monkeypatch.setattr(Pauses, "pause_if_due", begin_restore)
+    # The lock keeps the leader from discarding the restore as an abandoned one.
+    async with leader.server._restores._lock:
+        if not begins_in_check:
+            await begin_restore()
+        # Only the restored state allows the router, and only the present one the listener.
+        listener = entry("ingress-gateway", "edge", Listeners=[{"Port": 80, "Protocol": "tcp", "Services": [{"Name": "web"}]}])
+        writes = asyncio.gather(write(leader, listener), write(leader, ROUTER))
+        await asyncio.sleep(0.3)
+        await propose(RestoreChunk("id", b"", last=True))
+    refused, accepted = await writes
+    assert "does not match defined listener protocol" in refused
+    assert (accepted, proposed) == ("", [(True, False)])
 
 
 def test_store_checks_only_the_shape_of_an_admitted_entry() -> None:

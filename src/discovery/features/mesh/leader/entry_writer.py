@@ -1,7 +1,7 @@
 """Admission of the changes of entries and intentions, and warnings about stored ones above a limit.
 
 Two changes can be harmless alone and forbidden together. So the leader checks a change only when all earlier ones are applied,
-and proposes it in the same term.
+and proposes it in the same term. It also waits for the end of a restore, which may replace the entries.
 """
 
 import asyncio
@@ -27,6 +27,7 @@ from discovery.state.store import StateStore
 from discovery.tasks import Pauses, load_module
 from discovery.telemetry import fields
 
+_RESTORE_CHECK_SECONDS: Final = 0.1
 _SCAN_PAUSE_SECONDS: Final = 5.0
 _SCANNED_PER_SECOND: Final = 100
 
@@ -47,15 +48,12 @@ class EntryWriter:
         """Return the result of a normalized change. Raises the error of the first rule that refuses it, and those of a write."""
         replica, store = self._server.replica, self._server.store
         with ExitStack() as locks:
-            ends_rollback = await self._admit(command, locks)
-            if ends_rollback:
+            if await self._admit(command, locks):
                 # A write that fails anyway must not end the rollback.
                 self._try(command)
                 end_rollback(replica)
             is_deleted = isinstance(command, ConfigEntryChange) and _deletes_nothing(store, command.request)
-            # A restore may replace the checked state before the write is applied. All servers then judge it as 0.4.0 does.
-            admitted = replace(command, is_admitted=ends_rollback or not store.is_restoring)
-            result = replica.propose(self._server.add_author(admitted))
+            result = replica.propose(self._server.add_author(replace(command, is_admitted=True)))
             # The command stays in the log if its request ends, and the next check must still wait for it.
             held = locks.pop_all()
             result.add_done_callback(lambda _: held.close())
@@ -74,10 +72,21 @@ class EntryWriter:
         store = self._server.store
         store.try_change(partial(store.feature(MeshState).apply_change, replace(command, is_admitted=True)))
 
+    async def _wait_for_store(self) -> None:
+        """Wait until no entry is half applied, and until a restore has ended or this server no longer leads.
+
+        The last chunk of a restore is proposed only when an earlier one is applied. So it follows a command that is proposed now.
+        """
+        replica = self._server.replica
+        await replica.finish_entry()
+        while self._server.store.is_restoring and replica.leader_ready:
+            await replica.wait_for_leadership_change(_RESTORE_CHECK_SECONDS)
+            await replica.finish_entry()
+
     async def _admit(self, command: Change, locks: ExitStack) -> bool:
         """Apply the rules, and return whether the store of 0.4.0 would refuse the change. `locks` gets the locks to release.
 
-        Raises `NoLeader` if another leader may have changed the entries meanwhile.
+        Raises `NoLeader` if another leader or a restore may have changed the entries meanwhile.
         """
         replica, store, request, pauses = self._server.replica, self._server.store, command.request, Pauses()
         admission = await load_module("discovery.features.mesh.entries.admission")
@@ -85,12 +94,12 @@ class EntryWriter:
         async def take(lock: asyncio.Lock) -> None:
             await lock.acquire()
             locks.callback(lock.release)
-            await replica.finish_entry()
+            await self._wait_for_store()
 
         async def run(steps: Iterable[None]) -> None:
             for _ in chain([None], steps):
                 await pauses.pause_if_due()
-                await replica.finish_entry()
+                await self._wait_for_store()
                 if not replica.leader_ready or replica.term != term or store.feature(MeshState) is not state:
                     raise NoLeader
 
