@@ -93,6 +93,8 @@ _MAX_CHECKS: Final = 100
 """Maximum number of checks in a registration that is compared with the catalog, which cannot pause."""
 _MAX_TRIAL_STEPS: Final = 500
 """Maximum number of steps of a write that is only tried, which cannot pause either."""
+_MAX_TRIAL_CHANGES: Final = 20_000
+"""Number of changed rows at which such a write is given up too. A single step may delete hundreds of keys."""
 _NO_TOPICS: Final = ()
 _WITHOUT_OBJECTS: Final = frozenset({c.Register, c.RegisterMany, c.Deregister, c.Txn, c.CoordinateBatch})
 """Frequent commands that change no named objects, unless they end a session.
@@ -436,6 +438,8 @@ class StateStore:
             with closing(self._write_catalog(command, checks)) as steps:
                 for _ in range(_MAX_TRIAL_STEPS):
                     next(steps)
+                    if len(self._changes.journal) > _MAX_TRIAL_CHANGES:
+                        break
         except StopIteration as end:
             return end.value
         finally:

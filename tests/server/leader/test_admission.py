@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from discovery.model.problems import Problem
 from discovery.model.support import find_service_gaps
 from discovery.server.leader import admission
 from tests.server.rig import Node, start_cluster, wait_until
+from tests.state.store_helpers import kv_op
 
 PATHS = [m.ExposePath(path="/h", listener_port=port) for port in (21500, 21501)]
 PLAIN = m.NodeService(id="s", service="s", port=1)
@@ -65,6 +67,30 @@ async def test_only_a_newly_allowed_write_ends_the_rollback(
         assert await write(leader, way, service) == ""
         assert leader.server.store.catalog.find_service("n", "s")
         assert has_ended_rollback(leader) == ends_rollback
+
+
+@pytest.mark.parametrize(("port", "start"), [(1, "failed inserting service: Invalid Service Meta"), (0, "Invalid Service Meta")])
+async def test_api_gateway_with_invalid_metadata_keeps_its_error(tmp_path: Path, port: int, start: str) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        error = await write(await cluster.leader(), "single", replace(PLAIN, kind="api-gateway", port=port, meta={"a b": ""}))
+        assert error.startswith(start)
+
+
+async def test_refused_transaction_does_not_try_to_delete_a_large_tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.state.store._MAX_TRIAL_CHANGES", 100)
+    async with start_cluster(tmp_path, 1) as cluster:
+        leader, count = await cluster.leader(), 3000
+        for start in range(0, count, 250):
+            ops = [kv_op("set", f"k{start + number}") for number in range(250)]
+            await leader.call(methods.TXN_APPLY, r.TxnRequest(datacenter="dc1", ops=ops))
+        kv = leader.server.store.kv
+        ops = [kv_op("delete-tree", "k"), r.TxnOp(service=r.TxnServiceOp("set", "n", replace(PLAIN, meta={"a b": ""})))]
+        with patch.object(type(kv), "revert", autospec=True, side_effect=type(kv).revert) as revert:
+            reply = await leader.call(methods.TXN_APPLY, r.TxnRequest(datacenter="dc1", ops=ops))
+        assert [error.op_index for error in reply.errors or ()] == [1]
+        assert len(kv.rows) == count
+        # The trial and its undo block the event loop.
+        assert 0 < revert.call_count < count / 2
 
 
 def test_gateway_for_federation_gets_a_warning() -> None:

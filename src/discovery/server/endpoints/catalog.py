@@ -222,10 +222,8 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     _require_own_node(server.store, request)
     admission = Admission(server.replica, server.store)
     admission.add_registration(request.node, command.request.service)
-    if admission.is_refused:
-        await admission.admit(command)
     await _remove_other_spelling(server, request)
-    if not server.store.is_registered(command.request):
+    if admission.is_refused or not server.store.is_registered(command.request):
         if sender and (request.switched_by or not request.received_by) and _changes_registration(server.store, command.request):
             # An agent syncs an instance or a check with the token that has registered it there.
             authors.set_author(replace(sender, agent=request.node if is_registered_by_agent(request.node_meta) else ""))
