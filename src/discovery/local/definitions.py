@@ -27,8 +27,9 @@ from discovery.model.records import (
 )
 from discovery.model.service_rules import (
     find_default_port,
-    find_mesh_mistakes,
+    find_service_mistakes,
     format_errors,
+    validate_address,
     validate_mesh_service,
     validate_metadata,
     validate_ports,
@@ -42,7 +43,6 @@ from .settings import Settings
 _INVALID_CHECK: Final = {FILE: "Check is not valid: ", REMOTE: "Invalid check: "}
 
 STATUSES: Final = (PASSING, WARNING, CRITICAL)
-_ANY_ADDRESS: Final = ("0.0.0.0", "::", "[::]")
 _IP_VERSIONS: Final = {"lan_ipv4": 4, "wan_ipv4": 4, "lan_ipv6": 6, "wan_ipv6": 6}
 
 
@@ -55,8 +55,8 @@ def validate_service(spec: ServiceSpec, source: str) -> None:
         raise InvalidRequest("Service name missing" if source == FILE else "Missing service name")
     if fold(spec.id) == CONSUL_SERVICE and fold(spec.name) != CONSUL_SERVICE:
         raise InvalidRequest(f'Service ID "{spec.id}" is reserved for the servers. Choose another ID.')
-    if spec.address in _ANY_ADDRESS:
-        raise InvalidRequest("Invalid service address")
+    if problem := validate_address(spec.address):
+        raise InvalidRequest(problem)
     if spec.weights is not None and (problem := validate_weights(spec.weights)):
         raise InvalidRequest(f"Invalid Weights: {problem}")
     if not is_valid_threshold(spec.panic_threshold):
@@ -149,7 +149,7 @@ def find_mistakes(definition: NodeService | CheckSpec) -> Iterator[str]:
     for tag, tagged in (definition.tagged_addresses or {}).items():
         if tag in _IP_VERSIONS and _find_ip_version(tagged.address) != _IP_VERSIONS[tag]:
             yield f'Tagged address {tag} is "{tagged.address}", expected an IPv{_IP_VERSIONS[tag]} address'
-    yield from find_mesh_mistakes(definition)
+    yield from find_service_mistakes(definition)
 
 
 # --- Checks ----------------------------------------------------------------------------------------------------------

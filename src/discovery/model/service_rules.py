@@ -39,6 +39,12 @@ def format_errors(errors: Sequence[str]) -> str:
     return f"{count} occurred:\n" + "".join(f"\t* {error}\n" for error in errors) + "\n"
 
 
+def validate_address(address: str) -> str:
+    """Return the error in the address of a service, or an empty text."""
+    # A service can listen on such an address, but clients cannot connect to it.
+    return "Invalid service address" if address in ("0.0.0.0", "::", "[::]") else ""
+
+
 def validate_weights(weights: Weights) -> str:
     """Return the error in weights for SRV records, or an empty string."""
     if weights.passing < 1:
@@ -104,10 +110,11 @@ def validate_mesh_service(kind: str, port: int, proxy: Proxy, connect: Connect, 
         yield from _validate_gateway(kind, port, proxy, connect)
 
 
-def find_mesh_mistakes(service: NodeService) -> Iterator[str]:
-    """Yield an error for each mesh setting that would make connections fail, reach the wrong service, or go unlogged.
+def find_service_mistakes(service: NodeService) -> Iterator[str]:
+    """Yield an error for each setting that would make connections fail, reach the wrong service, or go unlogged.
 
-    Call this only for new registrations. Earlier releases accepted such settings, so stored services may have them.
+    Agents and the leader both call this function, so it is the place for a new rule (docs/changing-formats.md).
+    Call it only for new registrations. Earlier releases accepted such settings, so stored services may have them.
     """
     if service.connect.native and not (service.port or service.ports or service.socket_path):
         yield "A service with Connect.Native needs a Port or a SocketPath"

@@ -21,8 +21,9 @@ from discovery.model.records import NodeService
 from discovery.model.requests import RegisterManyResponse, TxnError, TxnOp
 from discovery.model.service_rules import (
     find_default_port,
-    find_mesh_mistakes,
+    find_service_mistakes,
     format_errors,
+    validate_address,
     validate_mesh_service,
     validate_metadata,
     validate_ports,
@@ -61,14 +62,13 @@ def find_problems(rules: Rules, node: str, service: NodeService) -> Iterator[Pro
     elif rules is Rules.IDENTITY:
         if service.id and not service.service:
             yield Problem("Must provide service name (Service.Service) when service ID is provided")
-        # A service can listen on such an address, but clients cannot connect to it.
-        if service.address in ("0.0.0.0", "::", "[::]"):
-            yield Problem("Invalid service address")
+        if text := validate_address(service.address):
+            yield Problem(text)
     elif rules is Rules.META and service.meta:
         for text in validate_metadata(service.meta, service.kind):
             yield Problem(f"Invalid Service Meta for node {node} and serviceID {service.id or service.service}: {text}")
     elif rules is Rules.MISTAKES:
-        yield from map(Problem, (*_validate_mesh(service), *find_mesh_mistakes(service)))
+        yield from map(Problem, (*_validate_mesh(service), *find_service_mistakes(service)))
     elif rules is Rules.PROTECTIONS:
         yield from list_protections(find_service_gaps(service))
 
