@@ -122,6 +122,19 @@ async def test_write_that_fails_anyway_keeps_the_rollback(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("way", WAYS)
+async def test_write_that_the_log_refuses_keeps_the_rollback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        leader = await cluster.wait_for_reconciliation()
+        with monkeypatch.context() as patches:
+            patches.setattr("discovery.server.replication.proposals.MAX_PROPOSAL_BYTES", 2000)
+            assert "can't be stored" in await write(leader, way, replace(GATEWAY, tags=["t" * 100] * 30))
+        leader.server.replica.space.is_low = True
+        assert "no space for new data" in await write(leader, way, GATEWAY)
+        assert await write(leader, "single", None) == ""
+        assert not has_ended_rollback(leader)
+
+
+@pytest.mark.parametrize("way", WAYS)
 async def test_one_function_loosens_and_tightens_the_rules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
     original = admission.find_problems
 

@@ -160,7 +160,7 @@ class Admission:
         if errors := (result.errors if isinstance(result, TxnOutcome | RegisterManyResponse) else None) or self._errors:
             return errors
         try:
-            end_rollback(self._replica)
+            end_rollback(self._replica, command)
         except CapabilityUnavailable as error:
             raise RequestFailed(f"{self._old_refusal}; {error.text}", kind=error.kind) from None
         return []

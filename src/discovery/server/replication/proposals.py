@@ -95,12 +95,7 @@ class Proposals:
         return self._add(commands, is_group=True)
 
     def _add(self, commands: Sequence[c.Command], *, is_group: bool) -> asyncio.Future[Any]:
-        try:
-            encoded = list(map(c.encode_command, commands))
-        except (ValueError, OverflowError) as error:
-            raise InvalidRequest(f"the request can't be stored: {error}") from None
-        if (size := sum(map(len, encoded))) > MAX_PROPOSAL_BYTES:
-            raise TooLarge(f"the request can't be stored: it has {size} bytes, and the limit is {MAX_PROPOSAL_BYTES}")
+        encoded, size = encode_proposal(commands)
         future = self._loop.create_future()
         self._waiting.append(_Proposal(encoded, size, is_group, future))
         self._waiting_bytes += size
@@ -181,6 +176,17 @@ class Proposals:
     def _fail_queued(self) -> None:
         waiting, self._waiting, self._waiting_bytes = self._waiting, deque(), 0
         _fail_all(waiting, NoLeader())
+
+
+def encode_proposal(commands: Sequence[c.Command]) -> tuple[list[bytes], int]:
+    """Return the encoded commands and their total size in bytes. Raises `RequestFailed` if the log cannot store them."""
+    try:
+        encoded = list(map(c.encode_command, commands))
+    except (ValueError, OverflowError) as error:
+        raise InvalidRequest(f"the request can't be stored: {error}") from None
+    if (size := sum(map(len, encoded))) > MAX_PROPOSAL_BYTES:
+        raise TooLarge(f"the request can't be stored: it has {size} bytes, and the limit is {MAX_PROPOSAL_BYTES}")
+    return encoded, size
 
 
 def fail_future(future: "asyncio.Future[Any]", error: Exception) -> None:

@@ -74,7 +74,7 @@ from .disk_space import DiskSpace
 from .disk_watch import DiskWatch
 from .log_writer import LogWriter
 from .metrics import ReplicationMetrics
-from .proposals import IsCommitted, Proposals, fail_future, nothing_committed
+from .proposals import IsCommitted, Proposals, encode_proposal, fail_future, nothing_committed
 from .read_barriers import ReadBarriers
 from .received_blocks import ReceivedBlocks
 
@@ -573,6 +573,11 @@ class Replica:
             for command in commands:
                 self._check_space(command)
         return self._proposals.add_group(commands)
+
+    def check_proposal(self, command: c.Command) -> None:
+        """Raise what `propose` would raise for the size or encoding of a command, or for a lack of disk space."""
+        self._check_space(command)
+        encode_proposal((command,))
 
     def _check_space(self, command: c.Command) -> None:
         """Refuse a command if the disk lacks space for it. Raise `NoLeader` if another server can take over and execute it."""

@@ -51,7 +51,7 @@ class EntryWriter:
             if await self._admit(command, locks):
                 # A write that fails anyway must not end the rollback.
                 self._try(command)
-                end_rollback(replica)
+                end_rollback(replica, command)
             is_deleted = isinstance(command, ConfigEntryChange) and _deletes_nothing(store, command.request)
             result = replica.propose(self._server.add_author(replace(command, is_admitted=True)))
             # The command stays in the log if its request ends, and the next check must still wait for it.
