@@ -190,6 +190,8 @@ def test_old_rules_for_entries_have_few_users_and_call_no_current_rule() -> None
     mesh = [module for module in MODULES if is_below(module, ["features.mesh"])]
     users = {module for module in mesh for node in list_nodes(parse(module)) if getattr(node, "attr", "") == "old_rules"}
     assert users == {"features.mesh.state", "features.mesh.leader.entry_writer"}
+    copies = "features.mesh.leader.old_copies"
+    assert {module for module in MODULES if copies in list_own_imports(module)} == {"features.mesh.leader.entry_replication"}
     imported = {name.removeprefix("features.mesh.") for part in parts for name in list_own_imports(part) - parts}
     assert {name for name in imported if not name.startswith("model.")} == {
         "chain_records", "schema", "state.chains", "state.intentions", "state.service_intentions", "state.tables",
