@@ -22,6 +22,8 @@ SERVICE_INTENTIONS: Final = "service-intentions"
 WILDCARD: Final = "*"
 FIXED_NAMES: Final = {"proxy-defaults": "global", "mesh": "mesh"}
 """Kinds of config entries of which only one entry can exist, each with the required name of that entry."""
+MALFORMED_ERRORS: Final = (AttributeError, KeyError, TypeError, ValueError)
+"""Exceptions of code that reads an entry with a value of the wrong type. A backup is loaded without a check of these types."""
 
 
 def find_protocol(find: FindEntry, service: str) -> str:

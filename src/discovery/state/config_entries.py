@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from discovery.model.config_entries import ConfigEntry, FindEntry
+from discovery.model.config_entries import MALFORMED_ERRORS, ConfigEntry, FindEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
@@ -146,8 +146,10 @@ def hide_private_key(entry: ConfigEntry) -> ConfigEntry:
     return {**shown, "PrivateKey": HIDDEN}
 
 
-def list_linked_services(gateway: ConfigEntry) -> Iterable[str]:
-    """Yield the names of the services of a gateway. An ingress gateway has a list of services for each listener."""
-    for listener in gateway.get("Listeners") or () if gateway["Kind"] == INGRESS_GATEWAY else (gateway,):
-        for service in listener.get("Services") or ():
-            yield str(service.get("Name", ""))
+def list_linked_services(gateway: ConfigEntry) -> list[str]:
+    """Return the names of the services of a gateway, or of all its listeners. A malformed entry from a backup has none."""
+    owners = gateway.get("Listeners") or () if gateway["Kind"] == INGRESS_GATEWAY else (gateway,)
+    try:
+        return [str(service.get("Name", "")) for owner in owners for service in owner.get("Services") or ()]
+    except MALFORMED_ERRORS:
+        return []

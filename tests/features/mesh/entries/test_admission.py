@@ -169,6 +169,6 @@ def test_store_checks_only_the_shape_of_an_admitted_entry() -> None:
     for request in (ROUTER, L7_ENTRY, JWT_ENTRY):
         assert harness.expect_error(schema.ConfigEntryChange(request))
         assert harness.apply(schema.ConfigEntryChange(request, is_admitted=True)) is True
-    for kind, field in (("service-router", "Routes"), ("service-intentions", "Sources"), ("ingress-gateway", "Listeners")):
+    for kind, field in (("service-router", "Routes"), ("service-intentions", "Sources")):
         command = schema.ConfigEntryChange(replace(entry(kind), entry={field: [1]}), is_admitted=True)
         assert "malformed configuration entry" in harness.expect_error(command)

@@ -5,10 +5,19 @@ Stored entries may break them, so they never stop the start of an agent.
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import chain
 from typing import Final
 
-from discovery.model.config_entries import GLOBAL, PROTOCOL_KINDS, WILDCARD, ConfigEntry, FindEntry, find_protocol
+from discovery.model.config_entries import (
+    GLOBAL,
+    MALFORMED_ERRORS,
+    PROTOCOL_KINDS,
+    WILDCARD,
+    ConfigEntry,
+    FindEntry,
+    find_protocol,
+)
 from discovery.model.filters.syntax import FilterError, parse_filter
 from discovery.model.identifiers import fold
 from discovery.model.log_formats import find_format_mistakes
@@ -69,7 +78,14 @@ def _check_other_entries(entry: ConfigEntry, find: FindEntry) -> _Problems:
 
 def _check_listeners(gateways: list[ConfigEntry], find: FindEntry, only_service: str | None) -> _Problems:
     """Yield the services that an ingress listener cannot serve. TCP fits any service that has no router or splitter."""
-    for listener in (listener for gateway in gateways for listener in gateway.get("Listeners") or ()):
+    for gateway in gateways:
+        # A malformed gateway from a backup serves no traffic, and must not prevent the changes of all services.
+        with suppress(*MALFORMED_ERRORS):
+            yield from _check_gateway_listeners(gateway, find, only_service)
+
+
+def _check_gateway_listeners(gateway: ConfigEntry, find: FindEntry, only_service: str | None) -> _Problems:
+    for listener in gateway.get("Listeners") or ():
         expected = listener["Protocol"]
         for name in (service["Name"] for service in listener.get("Services") or ()):
             if name == WILDCARD or only_service not in (None, fold(name)) or find_protocol(find, name) == expected:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from discovery.features.mesh.chain_records import Chain, ChainOverrides
-from discovery.model.config_entries import CHAIN_KINDS, GLOBAL, PROTOCOL_KINDS, ConfigEntry
+from discovery.model.config_entries import CHAIN_KINDS, GLOBAL, MALFORMED_ERRORS, PROTOCOL_KINDS, ConfigEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
@@ -57,7 +57,11 @@ class Chains:
         """Return the discovery chain of a service for clients in `datacenter`. Raises `InvalidRequest`."""
         if len(datacenter) > _MAX_DATACENTER_LENGTH:
             raise InvalidRequest(f"the datacenter has {len(datacenter)} characters, expected at most {_MAX_DATACENTER_LENGTH}")
-        size = ChainChecker(self.entries.find, datacenter).measure(service, overrides.override_protocol.lower())
-        if excess := find_excess(size):
-            raise InvalidRequest(f'discovery chain "{service}" {excess}; delete or shrink its router, splitters or resolvers')
-        return self._topics.read(compile_chain(self.entries.find, service, datacenter, overrides, trust_domain), CONFIG_ENTRIES)
+        try:
+            size = ChainChecker(self.entries.find, datacenter).measure(service, overrides.override_protocol.lower())
+            if excess := find_excess(size):
+                raise InvalidRequest(f'discovery chain "{service}" {excess}; delete or shrink its router, splitters or resolvers')
+            chain = compile_chain(self.entries.find, service, datacenter, overrides, trust_domain)
+        except MALFORMED_ERRORS as error:
+            raise InvalidRequest(f'discovery chain "{service}" has a malformed entry ({error!r:.300}), write it again') from None
+        return self._topics.read(chain, CONFIG_ENTRIES)

@@ -6,10 +6,17 @@ refuse to expand these, and a change is allowed if it does not raise the excess.
 
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, ParamSpec
 
 from discovery.features.mesh.schema import Intention, IntentionRequest
-from discovery.model.config_entries import CHAIN_KINDS, PROTOCOL_KINDS, SERVICE_INTENTIONS, WILDCARD, ConfigEntry
+from discovery.model.config_entries import (
+    CHAIN_KINDS,
+    MALFORMED_ERRORS,
+    PROTOCOL_KINDS,
+    SERVICE_INTENTIONS,
+    WILDCARD,
+    ConfigEntry,
+)
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.problems import Problem, Problems
@@ -53,6 +60,7 @@ _BINDINGS: Final = Limit(500_000, "combinations of Listeners with each other and
 _GATEWAY_BYTES: Final = Limit(4 * MAX_EXPANDED_BYTES, "bytes when the Rules of its routes are expanded for all Listeners")
 
 _Rows = Mapping[tuple[str, str], ConfigEntry]
+P = ParamSpec("P")
 
 
 class Rule(NamedTuple):
@@ -129,11 +137,11 @@ def measure_gateway(gateway: ConfigEntry, routes: Iterable[ConfigEntry]) -> Size
     return {_BINDINGS: listeners * comparisons, _GATEWAY_BYTES: size}
 
 
-def _measure_chain(checker: ChainChecker, service: str) -> Size:
-    """Return the size of a service's discovery chain. An invalid chain has an empty size, because no reader expands it."""
+def _measure_stored(measure: Callable[P, Size], *args: P.args, **kwargs: P.kwargs) -> Size:
+    """Return the size of stored entries. It is empty if they are invalid or malformed, because no reader expands them."""
     try:
-        return checker.measure(service)
-    except InvalidRequest:
+        return measure(*args, **kwargs)
+    except (InvalidRequest, *MALFORMED_ERRORS):
         return {}
 
 
@@ -150,9 +158,8 @@ def find_size_problems(kind: str, name: str, size: Size) -> Problems:
 
 def compare_sizes(new: ConfigEntry, old: ConfigEntry | None) -> Rule:
     """Return the rule for the size of an entry alone."""
-    return Rule(
-        find_size_problems(new["Kind"], new["Name"], measure_entry(new)), list_excesses(measure_entry(old) if old else {})
-    )
+    before = _measure_stored(measure_entry, old) if old else {}
+    return Rule(find_size_problems(new["Kind"], new["Name"], measure_entry(new)), list_excesses(before))
 
 
 def compare_sources(intentions: Intentions, entry: ConfigEntry | None, intention: Intention) -> Rule:
@@ -200,7 +207,7 @@ def compare_gateways(rows: _Rows, new: ConfigEntry | None) -> Iterator[Rule]:
     for name in dict.fromkeys(fold(each["Name"]) for each in ([new] if new["Kind"] == GATEWAY else new.get("Parents") or ())):
         if gateway := changed.get((GATEWAY, name)):
             old = rows.get((GATEWAY, name))
-            before = measure_gateway(old, old_routes) if old else {}
+            before = _measure_stored(measure_gateway, old, old_routes) if old else {}
             yield Rule(find_size_problems(GATEWAY, gateway["Name"], measure_gateway(gateway, routes)), list_excesses(before))
 
 
@@ -244,7 +251,7 @@ def compare_chains(chains: Chains, request: ConfigEntryRequest, new: ConfigEntry
 
 
 def _find_chain_excesses(checker: ChainChecker, service: str) -> Problems:
-    yield from list_excesses(_measure_chain(checker, service))
+    yield from list_excesses(_measure_stored(checker.measure, service))
 
 
 def _leads_to_all_referrers(chains: Chains, service: str) -> Generator[Rule, None, bool]:
@@ -273,7 +280,8 @@ def find_oversized(rows: _Rows, datacenter: str) -> Iterator[tuple[str, str, str
     checker, routes = ChainChecker(lambda kind, name: rows.get((kind, fold(name))), datacenter), _list_routes(rows)
     chains: set[str] = set()
     for (kind, name), entry in rows.items():
-        yield kind, entry["Name"], find_excess(measure_gateway(entry, routes) if kind == GATEWAY else measure_entry(entry))
+        size = _measure_stored(measure_gateway, entry, routes) if kind == GATEWAY else _measure_stored(measure_entry, entry)
+        yield kind, entry["Name"], find_excess(size)
         if kind in CHAIN_KINDS and name not in chains:
             chains.add(name)
-            yield "discovery chain", entry["Name"], find_excess(_measure_chain(checker, entry["Name"]))
+            yield "discovery chain", entry["Name"], find_excess(_measure_stored(checker.measure, entry["Name"]))

@@ -19,15 +19,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.requests import ConfigEntryRequest
-from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
-from discovery.state.config_entries import (
-    ConfigEntries,
-    build_content,
-    entry_topic,
-    has_expected_index,
-    kind_topic,
-    list_linked_services,
-)
+from discovery.state.config_entries import ConfigEntries, build_content, entry_topic, has_expected_index, kind_topic
 from discovery.state.tables import Topics
 
 from .chain_compiler import related_services
@@ -156,12 +148,10 @@ def read_given_sources(entry: ConfigEntry) -> list[Intention]:
 
 
 def _require_shape(kind: str, entry: ConfigEntry) -> None:
-    """Refuse an entry in which the indexes and the reads of the catalog cannot find the names of services."""
+    """Refuse an entry in which the indexes cannot find the names of services."""
     try:
         if kind in CHAIN_KINDS:
             related_services(entry)
-        elif kind in (INGRESS_GATEWAY, TERMINATING_GATEWAY):
-            list(list_linked_services(entry))
     except (AttributeError, TypeError) as error:
         raise InvalidRequest(f"malformed configuration entry: {error!r}") from None
 
