@@ -103,12 +103,13 @@ async def test_secondary_that_becomes_primary_can_create_a_root(link: Link, tmp_
     assert "chain.pem: OK" in verify(tmp_path, active(after).root_cert, (await sign(node)).cert_pem, time.time_ns())
 
 
-async def test_write_stays_local_only_if_the_primary_is_too_old(link: Link) -> None:
+async def test_write_does_not_stay_local_if_the_primary_cannot_be_read(link: Link) -> None:
     with pytest.raises(RequestFailed, match="has not started: No path"):
         await write(link.secondary, "service-defaults")
     link.error = RemoteError("rpc: can't find method Internal.MeshConfiguration")
-    await write(link.secondary, "service-defaults")
-    assert read(link.secondary, "service-defaults")
+    with pytest.raises(RequestFailed, match=r"has not started: .*can't find method"):
+        await write(link.secondary, "service-defaults")
+    assert not read(link.secondary, "service-defaults")
 
 
 async def test_validation_uses_the_entries_of_the_primary_and_changes_nothing(link: Link) -> None:
