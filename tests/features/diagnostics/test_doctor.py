@@ -349,12 +349,12 @@ def test_different_releases_get_a_warning(server: Agent, monkeypatch: pytest.Mon
 def test_files_that_the_agent_has_not_loaded_are_named(tmp_path: Path, start: Start) -> None:
     (folder := tmp_path / "config").mkdir()
     for name in ("changed", "removed", "rewritten"):
-        (folder / f"{name}.hcl").write_text("")
+        (folder / f"{name}.hcl").write_text(f"# {name}")
     agent = start(Agent(tmp_path, "s1", "-server", "-bootstrap", SHORT_TIMEOUTS, f"-config-dir={folder}")).ready()
     (folder / "shop.hcl").write_text('service { name = "shop" }')
     (folder / "changed.hcl").write_text("ports { dns = 8653 }")
     (folder / "removed.hcl").unlink()
-    (folder / "rewritten.hcl").write_text("")
+    (folder / "rewritten.hcl").write_text("# rewritten")
     files = f"{folder}/changed.hcl (changed), {folder}/removed.hcl (removed), {folder}/shop.hcl (new)"
     assert f"The files differ from what the agent has loaded: {files}." in examine(agent)["warning configuration"]
     agent.http("PUT", "/v1/agent/reload")
