@@ -9,7 +9,7 @@ from .history import CI_SEEDS, MIN_FAULTS, MIN_OPERATIONS, count_faults, list_si
 pytestmark = pytest.mark.timeout(2400)  # A seed needs up to 200 s of processor time, and gets a fraction of a core.
 
 _simulate_once = cache(simulate)
-_MISSED_STEPS = "depose_writing_leader:1 change_leader_in_lock_delay:1 change_leader_in_lock_delay:2"
+_MISSED_STEPS = "change_leader_in_lock_delay:1 depose_writing_leader:1 change_leader_in_lock_delay:2"
 """Steps whose situations the seeds happen to miss. A short history with them costs far less than a further seed."""
 
 
