@@ -234,6 +234,7 @@ def test_empty_lists_of_sources_open_nothing() -> None:
     assert not any(list_open_ports(objects, role, source, {}) for role in ("server", "client") for source in ("shop", ""))
 
 
+@needs("helm")
 def test_pods_have_the_flags_of_their_model() -> None:
     objects = render({})
     for kind, flags in (("StatefulSet", SERVER_FLAGS), ("DaemonSet", CLIENT_FLAGS)):
@@ -241,6 +242,7 @@ def test_pods_have_the_flags_of_their_model() -> None:
         assert set(flags) <= set(workload["spec"]["template"]["spec"]["containers"][0]["args"])
 
 
+@needs("helm")
 def test_scaling_replaces_no_pod() -> None:
     small, large = (render({"servers": {"replicas": replicas}}) for replicas in (3, 5))
     name = next(name for name in small if name.startswith("StatefulSet/"))
