@@ -210,16 +210,16 @@ def test_leaked_token_is_traced_after_its_deletion_and_each_removal_works(cluste
     tokens = [thief.token]
     for _ in range(2):
         tokens.append(send(server, "PUT", f"acl/token/{accessor}/clone", {}, tokens[-1]["SecretID"]))
-    heir = partial(send, server, token=tokens[-1]["SecretID"])
-    heir("PUT", "txn", [{"Service": {"Verb": "set", "Node": "Lair", "Service": {"ID": hostile, "Service": "shop"}}}])
-    session, ended = (heir("PUT", "session/create", {})["ID"] for _ in range(2))
-    heir("PUT", f"session/destroy/{ended}")
-    heir("PUT", f"kv/unrecorded/lock?acquire={session}", b"1")
-    heir("PUT", "kv/k/planted", b"1")
-    heir("PUT", "acl/policy", {"Name": "planted"})
-    heir("PUT", "config", {"Kind": "service-defaults", "Name": "planted"})
-    unnamed = heir("POST", "query", {"Session": session, "Service": {"Service": "shop"}})["ID"]
-    heir("POST", "query", {"Name": "planted", "Service": {"Service": "shop"}})
+    child = partial(send, server, token=tokens[-1]["SecretID"])
+    child("PUT", "txn", [{"Service": {"Verb": "set", "Node": "Lair", "Service": {"ID": hostile, "Service": "shop"}}}])
+    session, ended = (child("PUT", "session/create", {})["ID"] for _ in range(2))
+    child("PUT", f"session/destroy/{ended}")
+    child("PUT", f"kv/unrecorded/lock?acquire={session}", b"1")
+    child("PUT", "kv/k/planted", b"1")
+    child("PUT", "acl/policy", {"Name": "planted"})
+    child("PUT", "config", {"Kind": "service-defaults", "Name": "planted"})
+    unnamed = child("POST", "query", {"Session": session, "Service": {"Service": "shop"}})["ID"]
+    child("POST", "query", {"Name": "planted", "Service": {"Service": "shop"}})
     assert f"The token {accessor} still works" in report(client, accessor).out
     send(server, "DELETE", f"acl/token/{accessor}")
 
