@@ -174,6 +174,7 @@ class LimitedDelegate:
     def __init__(self, server: Delegate, limits: RequestLimits) -> None:
         self._server = server
         self._limits = limits
+        self.holds_lease: Callable[[], bool] = server.holds_lease
 
     def _check(self, method: Method[Any, Any]) -> None:
         if self._limits.is_enabled and not is_request_counted.get():
@@ -189,9 +190,6 @@ class LimitedDelegate:
 
     def read_now(self, method: Method[Request, Reply], request: Request, *, watched: bool) -> None:
         """Return None, so that the caller uses the normal path, on which the rate limits can refuse the request."""
-
-    def holds_lease(self) -> bool:
-        return self._server.holds_lease()
 
     def leader_contact(self) -> LeaderContact | None:
         return self._server.leader_contact()

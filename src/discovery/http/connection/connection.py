@@ -719,8 +719,8 @@ class Connection(BaseConnection):
         request.cache_key = key
         if query.index > cached.index:
             return False
-        response = fast_path.encode(cached)
-        if response is None or not self.admit():
+        headers = fast_path.encode_headers(cached.policy)
+        if headers is None or not self.admit():
             return False
         if query.index and query.index == cached.index:
             self._blocking_query = BlockingQuery(fast_path, self, request, query, cached)
@@ -730,7 +730,7 @@ class Connection(BaseConnection):
             # A large response is not found by the bytes of its request, so a second entry would only displace others.
             if data is not None and not query.index and len(cached.rest) <= LARGE_BYTES:
                 fast_path.remember(data, query, cached)
-            self.send_cached(cached, response)
+            self.send_cached(cached, cached.start + headers + cached.rest)
         return True
 
     async def _respond_consistently(self, request: HttpRequest, cache_key: str) -> None:

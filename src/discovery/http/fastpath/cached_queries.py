@@ -23,7 +23,7 @@ from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import parse_wait
-from discovery.http.response.cache_policy import leader_headers
+from discovery.http.response.cache_policy import CachePolicy, leader_headers
 from discovery.http.response.reply import encode_date_header
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import LeaderContact
@@ -126,15 +126,17 @@ class FastPath(msgspec.Struct):
 
     def encode(self, cached: CachedResponse) -> bytes | None:
         """Return the complete response with its current headers, or None if its cache policy does not allow to send it."""
-        policy = cached.policy
+        headers = self.encode_headers(cached.policy)
+        return None if headers is None else cached.start + headers + cached.rest
+
+    def encode_headers(self, policy: CachePolicy) -> bytes | None:
+        """Return the headers that change with time, or None if `policy` does not allow to send a cached response now."""
         if not policy.stale:
-            is_current = policy.consistent or self.holds_lease()
-            return cached.start + encode_date_header(int(self.clock.time())) + cached.rest if is_current else None
+            return encode_date_header(int(self.clock.time())) if policy.consistent or self.holds_lease() else None
         contact = self.leader_contact()
         if contact is None or 0 < policy.max_stale < contact.age:
             return None
-        date = encode_date_header(int(self.clock.time()))
-        return cached.start + date + leader_headers(contact.known, contact.age) + cached.rest
+        return encode_date_header(int(self.clock.time())) + leader_headers(contact.known, contact.age)
 
     def count_hit(self, cached: CachedResponse) -> None:
         self.hits += 1
@@ -289,7 +291,7 @@ class BlockingQuery:
 
     def receive_response(self, cached: CachedResponse, response: bytes) -> None:
         self.end()
-        if self._fast_path.is_current(self._request):
+        if self._fast_path.find_key(self._query) == self._request.cache_key:
             self._client.send_cached(cached, response)
         else:
             self._client.read(self._without_wait())

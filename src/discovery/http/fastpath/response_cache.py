@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from itertools import islice
 from typing import Final, Protocol
 
 import msgspec
@@ -155,10 +156,10 @@ class Subscribers:
 
     def _notify(self, notify: Callable[[Subscriber], None]) -> None:
         """Notify all subscribers. There may be thousands, so each iteration of the event loop handles only some of them."""
-        for _ in range(_NOTIFIED_AT_ONCE):
-            subscriber = next(iter(self._subscribers), None)
-            if subscriber is None:
-                return
-            del self._subscribers[subscriber]
-            notify(subscriber)
-        asyncio.get_running_loop().call_soon(self._notify, notify)
+        # Each new iterator of a dictionary first passes over all deleted entries, so one for each subscriber would be quadratic.
+        for subscriber in list(islice(self._subscribers, _NOTIFIED_AT_ONCE)):
+            if subscriber in self._subscribers:
+                del self._subscribers[subscriber]
+                notify(subscriber)
+        if self._subscribers:
+            asyncio.get_running_loop().call_soon(self._notify, notify)
