@@ -1,10 +1,10 @@
-"""Count the work of everyday operations, and fail if a figure exceeds its budget by more than 10 %."""
+"""Count the work of everyday operations, and fail if a figure exceeds its budget by more than 10 % or is below half of it."""
 
 import argparse
 import sys
 
 from .cluster import run_cluster
-from .figures import FILE, format_figures, list_excesses
+from .figures import FILE, format_figures, list_deviations
 from .operations import OPERATIONS, measure
 
 
@@ -26,9 +26,9 @@ def main() -> int:
     text = format_figures({name: each.figures for name, each in work.items()})
     if arguments.write:
         FILE.write_text(text)
-    excesses = [line for name, each in work.items() for line in list_excesses(name, each.figures)]
-    print(text, *(f"over budget: {line}\n" for line in excesses), sep="", end="")
-    return 1 if excesses else 0
+    deviations = [line for name, each in work.items() for line in list_deviations(name, each.figures)]
+    print(text, *(f"differs from the budget: {line}\n" for line in deviations), sep="", end="")
+    return 1 if deviations else 0
 
 
 if __name__ == "__main__":

@@ -21,13 +21,16 @@ def read_figures() -> dict[str, Figures]:
     return {name: Figures(*map(int, values)) for name, *values in rows}
 
 
-def list_excesses(name: str, figures: Figures) -> list[str]:
-    """Describe each figure of an operation that exceeds the one in the file by more than a tenth."""
+def list_deviations(name: str, figures: Figures) -> list[str]:
+    """Describe each figure of an operation that exceeds the one in the file by more than a tenth, or is less than half of it.
+
+    After such a fall, either the work is no longer counted, or the budget would let it double unnoticed.
+    """
     budget = read_figures().get(name)
     if budget is None:
         return [f"{name} has no budget"]
     return [
         f"{name}: {found} {unit} instead of {allowed}"
         for unit, found, allowed in zip(Figures._fields, figures, budget, strict=True)
-        if 100 * found > (100 + _MAX_GROWTH_PERCENT) * allowed
+        if 100 * found > (100 + _MAX_GROWTH_PERCENT) * allowed or 2 * found < allowed
     ]

@@ -74,6 +74,16 @@ def run_http_check(cluster: CountedCluster) -> None:
         cluster.call(client, "PUT", "/v1/agent/service/deregister/checked")
 
 
+def change_check(cluster: CountedCluster, *, recovers: bool) -> None:
+    """Count one direction of a change. If the repetitions had both, the cheaper one would hide a loss in the other."""
+    with _registered(cluster, "changed"):
+        for _ in _REPETITIONS:
+            _toggle_check(cluster, "changed", not recovers)
+            with cluster.counting():
+                expected = _toggle_check(cluster, "changed", recovers)
+            assert len(cluster.call(cluster.leader, "GET", "/v1/health/service/changed?passing")) == expected
+
+
 def change_watched_check(cluster: CountedCluster, *, at_leader: bool = False) -> None:
     fleet, name = cluster.fleet, f"watched{at_leader:d}"
     passing = [0] * _WATCHERS
@@ -167,6 +177,8 @@ def run_transaction(cluster: CountedCluster) -> None:
 OPERATIONS: Final[dict[str, Callable[[CountedCluster], None]]] = {
     "idle_minute": stay_idle,
     "http_check": run_http_check,
+    "check_failure": partial(change_check, recovers=False),
+    "check_recovery": partial(change_check, recovers=True),
     "change_with_100_watchers": change_watched_check,
     "change_with_100_watchers_at_leader": partial(change_watched_check, at_leader=True),
     "registration": partial(register, is_new=True),

@@ -12,7 +12,7 @@ from discovery.model.requests import DCSpecificRequest
 
 from .cluster import CountedCluster, run_cluster
 from .counting import Figures
-from .figures import list_excesses, read_figures
+from .figures import list_deviations, read_figures
 from .operations import OPERATIONS, measure
 
 
@@ -24,10 +24,15 @@ def cluster() -> Iterator[CountedCluster]:
 
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_operation_stays_within_its_budget(cluster: CountedCluster, name: str) -> None:
-    assert not list_excesses(name, measure(cluster, name).figures), (
-        f"`scripts/budget --only {name} --functions` shows the calls. If the work is necessary, run `scripts/budget --write`, "
-        "and give the reason in the commit message."
+    deviations = list_deviations(name, measure(cluster, name).figures)
+    assert not deviations, (
+        f"{'; '.join(deviations)}. Compare `scripts/budget --only {name} --functions` before and after your change. "
+        "If the difference is intended, run `scripts/budget --write`, and give the reason in the commit message."
     )
+
+
+def test_file_has_exactly_the_operations_that_are_counted() -> None:
+    assert read_figures().keys() == OPERATIONS.keys(), "run `scripts/budget --write`"
 
 
 def test_extra_rpc_in_a_lookup_exceeds_the_budget(cluster: CountedCluster) -> None:
@@ -38,9 +43,9 @@ def test_extra_rpc_in_a_lookup_exceeds_the_budget(cluster: CountedCluster) -> No
         return await look_up(mode, *arguments)
 
     with mock.patch.object(ClientMode, "look_up", ask_for_leader_first):
-        excesses = "\n".join(list_excesses("first_dns_lookup", measure(cluster, "first_dns_lookup").figures))
-    assert " calls " in excesses
-    assert " messages " in excesses
+        deviations = "\n".join(list_deviations("first_dns_lookup", measure(cluster, "first_dns_lookup").figures))
+    assert " calls " in deviations
+    assert " messages " in deviations
 
 
 def test_write_counts_one_sync_on_each_server(cluster: CountedCluster) -> None:
@@ -51,5 +56,13 @@ def test_write_counts_one_sync_on_each_server(cluster: CountedCluster) -> None:
 def test_figure_may_grow_by_a_tenth_and_no_more(unit: str) -> None:
     budget = read_figures()["idle_minute"]
     limit = getattr(budget, unit) * 11 // 10
-    assert not list_excesses("idle_minute", budget._replace(**{unit: limit}))
-    assert len(list_excesses("idle_minute", budget._replace(**{unit: limit + 1}))) == 1
+    assert not list_deviations("idle_minute", budget._replace(**{unit: limit}))
+    assert len(list_deviations("idle_minute", budget._replace(**{unit: limit + 1}))) == 1
+
+
+@pytest.mark.parametrize("unit", Figures._fields)
+def test_figure_may_fall_to_a_half_and_no_further(unit: str) -> None:
+    budget = read_figures()["idle_minute"]
+    limit = (getattr(budget, unit) + 1) // 2
+    assert not list_deviations("idle_minute", budget._replace(**{unit: limit}))
+    assert len(list_deviations("idle_minute", budget._replace(**{unit: limit - 1}))) == 1
