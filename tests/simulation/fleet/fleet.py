@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar, cast
 from dnslib import EDNS0, DNSRecord
 
 from tests.cluster.agents import DNS_PORT, Agent
+from tests.cluster.unapplied_entries import remove_planted_tracebacks
 from tests.cluster.virtual_agents import VirtualBackEnd
 from tests.cluster.virtual_time import VirtualTimeLoop
 from tests.transport.certificates import Authority
@@ -51,6 +52,7 @@ class Machine(Agent):
         super().__init__(folder, name, f"-config-file={self._file}")
         self.config: dict[str, Any] = {}
         self.connections = Connections(self.address, style)
+        self._searched_bytes = 0
 
     def __repr__(self) -> str:
         return self.name
@@ -65,6 +67,19 @@ class Machine(Agent):
 
     def write_config(self) -> None:
         self._file.write_text(json.dumps(self.config))
+
+    def check_new_log_lines(self) -> None:
+        """Fail if the agent has logged an internal error since the last call."""
+        if not self.log_file.exists():
+            return
+        with self.log_file.open("rb") as file:
+            file.seek(self._searched_bytes)
+            text, self._searched_bytes = file.read().decode(errors="replace"), file.tell()
+        before, found, after = remove_planted_tracebacks(text).partition("Traceback")
+        assert not found, f"{self} has logged an internal error: {before[-300:]}{found}{after[:3000]}"
+        # The leader also compares by itself, and a later snapshot or restore can end a difference.
+        _, found, after = text.partition("state of a server differs")
+        assert not found, f"{self} has logged: {found}{after[:300]}"
 
     async def send(
         self, method: str, path: str, body: object = None, *, token: str = ROOT_TOKEN, timeout: float = REQUEST_SECONDS
@@ -318,6 +333,15 @@ class Fleet:
             self._users.kill()
             for machine in self.machines:
                 machine.kill()
+
+    @contextlib.contextmanager
+    def searching_logs(self) -> Iterator[None]:
+        """Search the new lines of all logs at the end. That includes a failure, because an internal error is its likely cause."""
+        try:
+            yield
+        finally:
+            for machine in (*self.machines, *self.retired):
+                machine.check_new_log_lines()
 
     def create_tokens(self, server: Machine) -> None:
         """Create those of `policies` and `tokens` that are missing."""

@@ -218,22 +218,25 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
 
 def _run(fleet: Fleet, steps: Iterable[Step], result: Result) -> None:
     parts, operators = {kind.__name__: part for part in fleet.parts for kind in type(part).__mro__}, fleet.find_part(Operators)
-    operators.wait_until_healthy()
-    for part in fleet.parts:
-        part.prepare()
-    operators.settle()
+    with fleet.searching_logs():
+        operators.wait_until_healthy()
+        for part in fleet.parts:
+            part.prepare()
+        operators.settle()
     for step in steps:
         result.steps.append(step)
         fleet.note(f"--- {step}")
         kind, rng = KINDS[step.name], random.Random(str(step))
         pause_seconds = rng.choice(_PAUSES_SECONDS) if rng.random() < 0.98 else 20
-        has_applied = kind.action(parts[kind.part], rng) is not False
-        result.counts[step.name] += has_applied
-        for part in fleet.parts:
-            part.after_step()
-        fleet.sleep(pause_seconds * has_applied)
+        with fleet.searching_logs():
+            has_applied = kind.action(parts[kind.part], rng) is not False
+            result.counts[step.name] += has_applied
+            for part in fleet.parts:
+                part.after_step()
+            fleet.sleep(pause_seconds * has_applied)
     fleet.note("--- end")
-    operators.settle()
+    with fleet.searching_logs():
+        operators.settle()
 
 
 def reduce(failed: Result, seconds: float) -> Result:

@@ -5,8 +5,6 @@ import signal
 from functools import partial
 from typing import Any, Final
 
-from tests.cluster.unapplied_entries import remove_planted_tracebacks
-
 from .fleet import REFUSED, Fleet, Machine, Part
 from .steps import operation
 
@@ -225,11 +223,3 @@ class Operators(Part):
             gauges = self.fleet.call(server, "GET", "/v1/agent/metrics")["Gauges"]
             values = [gauge["Value"] for gauge in gauges if gauge["Name"].endswith("autopilot.healthy")]
             assert 0 not in values, f"the metrics of {server} call a healthy cluster unhealthy"
-
-    def check_history(self) -> None:
-        for machine in (*self.fleet.machines, *self.fleet.retired):
-            before, found, after = remove_planted_tracebacks(machine.log()).partition("Traceback")
-            assert not found, f"{machine} has logged an internal error: {before[-300:]}{found}{after[:3000]}"
-            # The leader also compares by itself, and a later snapshot or restore can end a difference.
-            _, found, after = machine.log().partition("state of a server differs")
-            assert not found, f"{machine} has logged: {found}{after[:300]}"
