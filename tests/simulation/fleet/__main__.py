@@ -8,6 +8,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
 
+from .deadlines import JUDGED_LOOKUPS, JUDGED_SECONDS
 from .history import (
     FIRST_DISK_SEED,
     FIRST_FEDERATION_SEED,
@@ -56,11 +57,15 @@ def main() -> int:
     failed, counts = [each.seed for each in results if each.failure], sum((each.counts for each in results), Counter[str]())
     hours = sum(each.seconds for each in results) / 3600
     print(f"{len(results)} seeds, {len(failed)} failed {failed}, {hours:.2f} simulated hours, {time.monotonic() - started:.0f} s")
-    for title, is_fault in (("faults", True), ("operations", False)):
-        names = [name for name, kind in list_kinds(arguments.seed).items() if kind.is_fault == is_fault]
-        print(f"{title}:", ", ".join(f"{name} {counts[name]}" for name in names))
     checked = sum((each.checked for each in results), Counter[str]())
-    print("checked:", ", ".join(f"{situation} {checked[situation]}" for situation in list_situations(arguments.seed)))
+    share, lookups = checked[JUDGED_SECONDS] / max(1, 3600 * hours), sum(checked[name] for name in JUDGED_LOOKUPS)
+    print(f"deadlines applied in {share:.0%} of the simulated time, and {lookups} lookups were judged")
+    kinds = {name: kind for each in results for name, kind in list_kinds(each.seed).items()}
+    for title, is_fault in (("faults", True), ("operations", False)):
+        names = [name for name in sorted(kinds) if kinds[name].is_fault == is_fault]
+        print(f"{sum(counts[name] for name in names)} {title}:", ", ".join(f"{name} {counts[name]}" for name in names))
+    situations = dict.fromkeys(situation for each in results for situation in list_situations(each.seed))
+    print("checked:", ", ".join(f"{situation} {checked[situation]}" for situation in situations))
     return 1 if failed else 0
 
 

@@ -35,11 +35,17 @@ class Background(Part, ABC):
         self.rng.seed(self.fleet.create_id())
         self.fleet.spawn(self._keep_acting())
 
+    @property
+    def is_resting(self) -> bool:
+        return self._stepped_at is None
+
+    def find_pause_factor(self) -> float:
+        return 1 if self._stepped_at is None or self.fleet.now() < self._stepped_at + _BUSY_SECONDS else _IDLE_FACTOR
+
     async def _keep_acting(self) -> None:
         while True:
-            is_busy = self._stepped_at is None or self.fleet.now() < self._stepped_at + _BUSY_SECONDS
-            await asyncio.sleep(self.rng.uniform(0, 2 * self.pause_seconds) * (1 if is_busy else _IDLE_FACTOR))
-            if self._stepped_at is not None:
+            await asyncio.sleep(self.rng.uniform(0, 2 * self.pause_seconds) * self.find_pause_factor())
+            if not self.is_resting:
                 self.begin(self.act())
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
@@ -47,8 +53,12 @@ class Background(Part, ABC):
         task.add_done_callback(self._actions.remove)
 
     def complain(self, text: str, is_excused: Callable[[], bool] | None = None) -> None:
-        """Fail after the current step, unless it turns out to be a fault. Some steps update the model only at their end."""
-        self._complaints.append((text, is_excused or (lambda: self.fleet.has_had_outage)))
+        """Fail after the current step, unless a fault excuses this now.
+
+        With `is_excused`, that decides instead, after the step. Some steps update the model only at their end.
+        """
+        if is_excused or not self.fleet.is_disturbed:
+            self._complaints.append((text, is_excused or (lambda: False)))
 
     def _check_complaints(self) -> None:
         for text, is_excused in self._complaints:

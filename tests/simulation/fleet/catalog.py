@@ -264,7 +264,7 @@ class Catalog(Background):
     async def _change_once(self) -> None:
         machine = self.fleet.pick(self.rng)
         # A write that would get no response ends the catalog. It should live through restarts and snapshots instead.
-        if self.fleet.has_had_outage and not await self._get(machine, "kv/missing?consistent", 0.5):
+        if self.fleet.is_disturbed and not await self._get(machine, "kv/missing?consistent", 0.5):
             return
         before = self._model = self._model or _Model(f"listed{self.fleet.tick()}")
         after = copy.deepcopy(before)

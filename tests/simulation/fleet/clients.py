@@ -103,7 +103,9 @@ class Clients(Background):
             self.begin(self._write(directory, Verb("cas", "a"), leader))
             self.begin(self._write(directory, Verb("set", "ab"), leader))
         fleet.sleep(rng.choice([1.5, 3]))
-        self.count("leader that hears nothing while it writes", fleet.has_one_bad_server_at_most())
+        successor = fleet.find_leader()
+        works = successor is not leader and fleet.request(successor, "GET", "/v1/catalog/nodes?consistent", timeout=0.1).status
+        self.count("leader that hears nothing while it writes", works == 200)
         fleet.end_fault(deafness)
         return True
 
@@ -119,7 +121,7 @@ class Clients(Background):
             self._read_everywhere: 1,
             self._read_together: 0.5,
             self._watch_together: 0.7,
-            self._follow_leader: 3 * self.fleet.has_had_outage,
+            self._follow_leader: 3 * self.fleet.is_disturbed,
         }
         await self.rng.choices(list(actions), list(actions.values()))[0](self._pick_directory())
 

@@ -38,7 +38,7 @@ class Commands(Part):
     def transfer_leadership(self, rng: random.Random) -> None:
         fleet, target, machine = self.fleet, rng.choice(self.fleet.servers), self.fleet.pick(rng)
         must_succeed = not fleet.has_had_outage and target is not _find_leader(fleet)
-        fleet.has_had_outage = True
+        fleet.excuse()
         response = fleet.request(machine, "POST", f"/v1/operator/raft/transfer-leader?id={target.config['node_id']}")
         fleet.note(f"transfer to {target} through {machine}: {response}")
         if must_succeed:

@@ -49,7 +49,8 @@ class Federation(Fleet):
         """Time of the first fault in each datacenter since all were healthy."""
 
     def disturb(self, *datacenters: str) -> None:
-        self.has_had_outage = True
+        # Some faults of a datacenter need the operator's work in `settle`.
+        self.excuse(math.inf)
         for name in datacenters:
             self.disturbed_at.setdefault(name, self.now())
 

@@ -131,7 +131,7 @@ class Etcd(Part):
         except OSError:
             return call
         except GrpcError as error:
-            if error.status == Status.UNAVAILABLE or (error.status == Status.RESOURCE_EXHAUSTED and fleet.has_had_outage):
+            if error.status == Status.UNAVAILABLE or (error.status == Status.RESOURCE_EXHAUSTED and fleet.is_disturbed):
                 return call
             call.refusal = f"{error.status.name}: {error}"
         finally:

@@ -62,8 +62,8 @@ class Faults(Part):
         for machine in side:
             self.separate(machine, others, apply)
 
-    def separate(self, machine: Machine, others: list[Machine], apply: Callable[..., object]) -> None:
-        self._add_link_fault(Fault("separated", machine, self._apply_links, others), apply)
+    def separate(self, machine: Machine, others: list[Machine], apply: Callable[..., object], *, is_total: bool = False) -> None:
+        self._add_link_fault(Fault("separated", machine, self._apply_links, others, is_total), apply)
 
     def _disturb(self, rng: random.Random, kind: str, apply: Callable[..., object], *, is_total: bool = False) -> None:
         """Disturb the links between one agent and all others, or some of them."""

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar, cast
 
 from dnslib import EDNS0, DNSRecord
 
+from discovery.gossip.timing import LAN
 from tests.cluster.agents import DNS_PORT, Agent
 from tests.cluster.unapplied_entries import remove_planted_tracebacks
 from tests.cluster.virtual_agents import VirtualBackEnd
@@ -42,6 +43,14 @@ _UDP_BYTES: Final = 32768
 REQUEST_SECONDS: Final = 10.0
 _PROMOTION_SECONDS: Final = 5.0
 """Time in which a new server is certainly not promoted."""
+ANSWER_SECONDS: Final = 1.0
+"""Time in which the result of a check reaches all lookups: Raft's heartbeat timeout, because no step waits for a timer."""
+ATTEMPT_SECONDS: Final = 10.0
+"""Time for one sync: a random delay of up to 3 s after a server has joined, and `rpc_hold_timeout` of 7 s."""
+CONNECTED_SECONDS: Final = 30.0 + ATTEMPT_SECONDS
+"""Time after the end of a fault at which it excuses nothing any more. 30 s is the longest pause before an agent retries."""
+_ELECTION_SECONDS: Final = 2.0
+"""Longest timeout of an election with `raft_multiplier = 1`."""
 
 
 class Machine(Agent):
@@ -155,6 +164,10 @@ class Part:
     def after_step(self) -> None:
         """Note the state after a step, before time passes."""
 
+    def may_hide(self, machine: Machine) -> bool:
+        """Return whether this part has given a node a check, which may keep all its instances out of lookups."""
+        return False
+
     def describe_state(self, machine: Machine) -> object:
         """Return what a backup would contain now. A backup is used only if this is equal before and after it."""
 
@@ -203,6 +216,11 @@ class _Users:
             self.loop.run(asyncio.wait(tasks) if tasks else asyncio.sleep(0))
 
 
+def draw_size(rng: random.Random) -> int:
+    """Return the number of servers. It is the first choice of a fleet, so it can be predicted without running one."""
+    return rng.choice([3, 3, 3, 4, 5])
+
+
 class Fleet:
     """All agents of one history. The token of client agents may write nodes, but not services, as the documentation advises."""
 
@@ -212,7 +230,7 @@ class Fleet:
 
     def __init__(self, folder: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
         self.back_end, self._folder, self._rng = back_end, folder, rng
-        self.sizes = {"dc1": rng.choice([3, 3, 3, 4, 5])}
+        self.sizes = {"dc1": draw_size(rng)}
         """Number of servers in each datacenter."""
         self.has_min_quorum = rng.random() < 0.8
         self.snapshot_threshold = rng.choice([16, 16, 16, 16384])
@@ -235,7 +253,11 @@ class Fleet:
         self.have_lost_power: set[Machine] = set()
         """Servers whose count of writes may be too low, so that they may not notice damage to their last writes."""
         self.has_had_outage = True
-        """Whether there was a fault since the cluster was last healthy."""
+        """Whether there was a fault since the cluster was last healthy. It may have left traces, but see `is_disturbed`."""
+        self.excused_until = math.inf
+        """Time until which the faults so far excuse late lookups, and failed requests unless the cluster was healthy since."""
+        self.first_death: Fault | None = None
+        """Death of a machine in a sound fleet, if nothing has gone wrong since."""
         self.has_hostile_members = False
         self.patient_until = 0.0
         """Time until which the documentation allows that results are outdated, also without a fault."""
@@ -307,6 +329,7 @@ class Fleet:
         for part in self.parts:
             part.before_start(machine)
         machine.start()
+        self.excuse()
         for part in self.parts:
             part.on_start(machine)
 
@@ -331,6 +354,9 @@ class Fleet:
             for machine in (*self.machines, *self.retired):
                 machine.connections.close()
             self._users.kill()
+            for task in [task for task in self._tasks if task.done() and not task.cancelled()]:
+                # asyncio would report a second failure later, in the log of an agent of the next history.
+                task.exception()
             for machine in self.machines:
                 machine.kill()
 
@@ -354,9 +380,46 @@ class Fleet:
 
     # --- Faults ------------------------------------------------------------------------------------------------------
 
+    def excuse(self, seconds: float = CONNECTED_SECONDS) -> None:
+        """Note that something has gone wrong just now, which excuses failures for `seconds`."""
+        self.has_had_outage, self.first_death = True, None
+        self.excused_until = max(self.excused_until, self.now() + seconds)
+
+    @property
+    def is_disturbed(self) -> bool:
+        """Whether a present or recent fault excuses a failed request."""
+        return self.has_had_outage and (bool(self.faults) or self.now() < self.excused_until)
+
+    @property
+    def is_sound_for_long(self) -> bool:
+        return not self.faults and bool(self.list_connected())
+
+    def has_only_dead_minority(self) -> bool:
+        """Return whether the present faults leave a leader, and affect only machines from which nothing is heard."""
+        return not self.faults or (all(fault.is_total for fault in self.faults) and self.has_one_bad_server_at_most())
+
+    def list_connected(self) -> list[Machine]:
+        """Return the agents that have been connected with each other and a leader for so long that deadlines apply."""
+        if self.now() < self.excused_until or self.has_hostile_members or not self.has_only_dead_minority():
+            return []
+        return [machine for machine in self.machines if all(fault.machine is not machine for fault in self.faults)]
+
+    def _find_death_seconds(self) -> float:
+        """Return the time in which lookups drop the instances of a machine that dies in a sound fleet.
+
+        Each agent probes all others in a new random order in each round, so all have probed it within two rounds. Their
+        suspicions confirm each other, which gives the shortest timeout. The machine may also have been the leader.
+        """
+        probes = 2 * (len(self.machines) - 1) + LAN.suspicion_mult
+        return probes * LAN.probe_interval + _ELECTION_SECONDS + ANSWER_SECONDS
+
     def add_fault(self, fault: Fault) -> None:
+        if fault.is_total and self.is_sound_for_long:
+            self.excuse(self._find_death_seconds())
+            self.first_death = fault
+        else:
+            self.excuse()
         self.faults.append(fault)
-        self.has_had_outage = True
         if fault.machine.is_server and not self.has_min_quorum:
             # Autopilot may remove it, and then the others have no spare vote.
             self.damaged.add(fault.machine)
@@ -368,6 +431,7 @@ class Fleet:
             return
         self.note(f"{fault.machine}: no longer {fault.kind}")
         self.faults.remove(fault)
+        self.excuse()
         fault.end()
 
     def on_healthy(self) -> None:
@@ -375,7 +439,8 @@ class Fleet:
         self.damaged.clear()
         self.have_lost_power.clear()
         self.replaced_at.clear()
-        self.has_had_outage = False
+        # Right answers do not prove that no agent still pauses before a retry, for example of a subscription.
+        self.has_had_outage, self.excused_until = False, min(self.excused_until, self.now() + CONNECTED_SECONDS)
 
     def has_fault(self, machine: Machine, *kinds: str) -> bool:
         return any(fault.machine is machine and fault.kind in kinds for fault in self.faults)
@@ -390,6 +455,9 @@ class Fleet:
         self.add_fault(fault := Fault("stopped", machine, lambda: self.start(machine), is_total=True))
         machine.signal(number)
         machine.wait(120)
+        if number != signal.SIGKILL:
+            # It has kept answering probes for a while.
+            self.excuse()
         return fault
 
     def try_damage(self, machine: Machine) -> bool:

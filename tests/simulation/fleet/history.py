@@ -1,5 +1,6 @@
 """Generation, execution and reduction of histories. A history is a seed, which determines the fleet, and a list of steps."""
 
+import math
 import os
 import random
 import tempfile
@@ -8,6 +9,7 @@ import traceback
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -20,10 +22,11 @@ from .commands import Commands, Recovery
 from .connections import Style
 from .copies import Copies
 from .datacenters import Datacenters, Federation
+from .deadlines import Deadlines
 from .disks import Disks
 from .etcd import Etcd
 from .faults import Faults
-from .fleet import Fleet, Part
+from .fleet import Fleet, Part, draw_size
 from .half_applied import HalfApplied
 from .hostile import Hostile
 from .keys import Keys
@@ -44,25 +47,12 @@ from .unapplied import Unapplied
 from .virtual_ips import VirtualIps
 from .watchers import Watchers
 
-PARTS: Final = (
-    Operators,
-    Faults,
-    Disks,
-    Power,
-    Snapshots,
-    Commands,
-    Ranges,
-    Keys,
-    Clients,
-    Tokens,
-    Services,
-    Watchers,
-    Recorders,
-    Options,
-    Sessions,
-    Catalog,
-    LongWork,
-)
+_CONDITIONS: Final = (Disks, Power, Snapshots, Commands, Ranges, LongWork)
+"""Parts that mostly add faults or change the fleet."""
+_WORKLOADS: Final = (Keys, Clients, Tokens, Services, Watchers, Recorders, Options, Sessions, Catalog, Etcd)
+PARTS: Final = (Operators, Faults, *_CONDITIONS, *_WORKLOADS)
+_FULL_SEED_DISTANCE: Final = 11
+"""The multiples of this number have all `PARTS`. It shares no factor with the divisors that decide other properties of a seed."""
 FEDERATION_PARTS: Final = (Datacenters, Faults, Copies, Rights)
 FIRST_FEDERATION_SEED: Final = 1_000_000
 """The fleets from this seed to `FIRST_MESH_SEED` have three datacenters."""
@@ -88,15 +78,22 @@ FIRST_DISK_SEED: Final = 7_000_000
 Some checks apply only while a bad disk is the only fault, which is rare in the other fleets.
 """
 FIRST_HALF_APPLIED_SEED: Final = 8_000_000
-"""The fleets of this seed and all later ones are like the first ones, but pause after every step of a log entry."""
-CI_SEEDS: Final = (3, 4)
-"""Seeds with one datacenter that each run of the suite has. Together they meet all `situations` of the parts."""
-MIN_OPERATIONS: Final = 100
-MIN_FAULTS: Final = 5
+"""The fleets of this seed and all later ones have all `PARTS`, and pause after every step of a log entry."""
+CI_SEEDS: Final = (71, 192, 291, 390, 573, 3847)
+"""Seeds that each run of the suite has. `test_answers.py` adds others for any `situations` of the parts that these miss."""
+_CALM_OPERATIONS: Final = 6
+"""Number of operations after the start and each `settle`, before the next fault."""
 _STYLES: Final = (Style.REUSING, Style.REUSING, Style.SINGLE, Style.REUSING, Style.OLD, Style.REUSING, Style.SINGLE)
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
 _MEMORY_FOLDER: Final = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """Place for the data directories. On a disk, fsync would take most of the time."""
+
+
+class Length(NamedTuple):
+    """Least numbers of steps that apply in a generated history."""
+
+    operations: int
+    faults: int
 
 
 class Step(NamedTuple):
@@ -141,9 +138,22 @@ def count_faults(counts: Counter[str]) -> int:
     return sum(count for name, count in counts.items() if KINDS[name].is_fault)
 
 
+def is_short(seed: int) -> bool:
+    """Return whether a seed draws only a few of the `PARTS`, and a short history."""
+    return seed < FIRST_FEDERATION_SEED and seed % _FULL_SEED_DISTANCE != 0
+
+
+def find_length(seed: int) -> Length:
+    return Length(24, 40) if is_short(seed) else Length(100, 5)
+
+
 def list_parts(seed: int) -> tuple[type[Part], ...]:
+    return (*_choose_parts(seed), Deadlines)
+
+
+def _choose_parts(seed: int) -> tuple[type[Part], ...]:
     if seed >= FIRST_HALF_APPLIED_SEED:
-        return (*list_parts(seed % 3), HalfApplied)
+        return (*_choose_parts(seed % 3 * _FULL_SEED_DISTANCE), HalfApplied)
     if seed >= FIRST_DISK_SEED:
         return DISK_PARTS
     if seed >= FIRST_RECOVERY_SEED:
@@ -156,8 +166,12 @@ def list_parts(seed: int) -> tuple[type[Part], ...]:
         return HOSTILE_PARTS
     if seed >= FIRST_FEDERATION_SEED:
         return FEDERATION_PARTS if seed < FIRST_MESH_SEED else MESH_PARTS
-    # With etcd's API, autopilot removes no dead servers. So every third fleet runs without it.
-    return (*PARTS, Etcd) if seed % 3 else PARTS
+    if not is_short(seed):
+        # With etcd's API, autopilot removes no dead servers. So every third fleet runs without it.
+        return tuple(part for part in PARTS if part is not Etcd or seed % 3)
+    rng = random.Random(f"parts {seed}")
+    drawn = {Operators, Faults, *rng.sample(_CONDITIONS, rng.randint(1, 2)), *rng.sample(_WORKLOADS, rng.randint(1, 2))}
+    return tuple(part for part in PARTS if part in drawn or (part is Watchers and drawn & {Services, Options}))
 
 
 def list_situations(seed: int) -> list[str]:
@@ -173,25 +187,58 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
     """Yield steps until `counts` has enough operations and faults.
 
     Each seed favours some parts and steps, and nearly omits others. That reaches more states than one mix for all seeds
-    (Groce et al., "Swarm Testing", 2012).
+    (Groce et al., "Swarm Testing", 2012). Faults follow each other faster than their excuses end, so a history also has periods
+    without them at its start and its end, and a few operations follow each `settle`.
     """
-    rng = random.Random(f"steps {seed}")
+    rng, length = random.Random(f"steps {seed}"), find_length(seed)
     of_parts = {part.__name__: rng.choice([0.3, 1, 3]) for part in list_parts(seed)}
     kinds = list_kinds(seed)
     weights = {name: kind.weight * of_parts.get(kind.part, 1) * rng.choice([0.1, 1, 1, 3]) for name, kind in kinds.items()}
-    weights["settle"] = sum(weights.values()) * rng.choice([0.01, 0.03, 0.1])
-    while (missing := MIN_OPERATIONS + count_faults(counts) - counts.total()) > 0 or count_faults(counts) < MIN_FAULTS:
-        names = [name for name in weights if missing > 0 or KINDS[name].is_fault]
-        yield Step(rng.choices(names, [weights[name] for name in names])[0], rng.randrange(1000))
+    weights["settle"] = sum(weights.values()) * rng.choice([0.003, 0.01, 0.03] if is_short(seed) else [0.01, 0.03, 0.1])
+
+    def draw(names: list[str]) -> Step:
+        return Step(rng.choices(names, [weights[name] for name in names])[0], rng.randrange(1000))
+
+    faults = [name for name in kinds if kinds[name].is_fault]
+    operations = [name for name in kinds if name not in (*faults, "settle")]
+    yield draw(["wait_for_deadlines"])
+    steps = [*(draw(operations) for _ in range(_CALM_OPERATIONS)), draw(rng.choice([faults, ["lose_machine"]]))]
+    # It needs a sound fleet, which some operations disturb.
+    yield from sorted(steps, key=lambda step: step.name != "lose_machine")
+    while (missing := length.operations + count_faults(counts) - counts.total()) > 0 or count_faults(counts) < length.faults:
+        if is_short(seed):
+            # Both kinds last until the end, whatever their weights are.
+            is_operation = rng.random() * (max(0, missing) + max(1, length.faults - count_faults(counts))) < missing
+            step = draw([*operations, "settle"] if is_operation else faults)
+        else:
+            step = draw(list(kinds) if missing > 0 else faults)
+        yield step
+        if step.name == "settle":
+            yield from (draw(operations) for _ in range(_CALM_OPERATIONS))
+    yield draw(["wait_for_deadlines"])
 
 
-def predict_steps(seed: int) -> list[str]:
-    """Return the names of the first steps of a seed, without running it."""
-    counts, names = Counter[str](), []
+@cache
+def _predict(seed: int) -> Counter[str]:
+    """Return the names of the parts of a seed and the counts of its steps, as if each step applied."""
+    counts = Counter[str]()
     for step in _generate(seed, counts):
         counts[step.name] += 1
-        names.append(step.name)
-    return names
+    fleet = ["four_servers"] * (draw_size(_create_fleet_rng(seed)) == 4)
+    return counts + Counter([*fleet, *(part.__name__ for part in list_parts(seed))])
+
+
+def rank_seeds(seeds: Iterable[int], needs: str) -> list[int]:
+    """Return the seeds that have all `needs`, the most promising first. Short seeds come before long ones.
+
+    `needs` has names of parts and of steps, and perhaps `four_servers`, separated by spaces.
+    """
+    scores = {seed: math.prod(_predict(seed)[name] for name in needs.split()) for seed in seeds}
+    return sorted(filter(scores.get, scores), key=lambda seed: (not is_short(seed), -scores[seed]))
+
+
+def _create_fleet_rng(seed: int) -> random.Random:
+    return random.Random(f"fleet {seed}")
 
 
 def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None = None) -> Result:
@@ -200,15 +247,17 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
     try:
         with tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary, run_virtual_agents(seed) as back_end:
             create_fleet = Federation if FIRST_FEDERATION_SEED <= seed < FIRST_MESH_SEED else Fleet
-            fleet = create_fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
+            fleet = create_fleet(folder or Path(temporary), back_end, _create_fleet_rng(seed))
             # Only with four servers can the three replicas of a range move.
-            fleet.has_range = Ranges in list_parts(seed) and (seed % 2 == 0 or fleet.sizes["dc1"] == 4)
+            fleet.has_range = Ranges in list_parts(seed) and (is_short(seed) or seed % 2 == 0 or fleet.sizes["dc1"] == 4)
             result.trace, result.checked = fleet.trace, fleet.checked
             fleet.style = _STYLES[seed % len(_STYLES)]
             fleet.parts = [part(fleet) for part in list_parts(seed)]
             with fleet.running():
-                _run(fleet, _generate(seed, result.counts) if steps is None else steps, result)
-            result.seconds = fleet.now() - START_SECONDS
+                try:
+                    _run(fleet, _generate(seed, result.counts) if steps is None else steps, result)
+                finally:
+                    result.seconds = fleet.now() - START_SECONDS
     except Exception as error:
         frame = [each for each in traceback.extract_tb(error.__traceback__) if "simulation/fleet" in each.filename][-1]
         result.place = f"{frame.name} ({Path(frame.filename).name}:{frame.lineno})"
@@ -223,6 +272,8 @@ def _run(fleet: Fleet, steps: Iterable[Step], result: Result) -> None:
         for part in fleet.parts:
             part.prepare()
         operators.settle()
+    # The first start of the agents is no fault.
+    fleet.excused_until = fleet.now()
     for step in steps:
         result.steps.append(step)
         fleet.note(f"--- {step}")

@@ -15,6 +15,7 @@ import base64
 import contextlib
 import json
 import logging
+import math
 import random
 import signal
 import uuid
@@ -224,7 +225,7 @@ class Hostile(Part):
         fleet, victim = self.fleet, rng.choice(self.fleet.machines)
         operations = (keys.INSTALL, keys.USE, keys.REMOVE)[: rng.choice([1, 2, 3, 3])]
         old, flags = base64.b64decode(victim.config["encrypt"]), rng.choice([0, NO_BROADCAST, NO_BROADCAST])
-        fleet.has_had_outage = True
+        fleet.excuse(math.inf)
         fleet.damaged.update(fleet.servers)
         self._send(victim, create_key_queries(operations, find_max_time(time_of_day() - 1), old, rng.randbytes(32), flags))
         self._watch(rng)

@@ -77,7 +77,7 @@ class Keys(Part):
         response = await machine.send(method, f"/v1/{path}", body)
         self.fleet.note(f"{method} {path} {body or ''!s} on {machine}: {response.status} {response.body[:80]!r}")
         is_expected = response.status in (200, 404) or b"invalid session" in response.body
-        assert is_expected or self.fleet.has_had_outage, f"{method} {path} on {machine} fails without a fault: {response}"
+        assert is_expected or self.fleet.is_disturbed, f"{method} {path} on {machine} fails without a fault: {response}"
         assert response.status in (200, 403, 404, 429) or not 0 < response.status < 500, f"{path} on {machine}: {response}"
         return response
 

@@ -46,7 +46,7 @@ class Management(Part):
         body: dict[str, list[str]] | None = {"Policies": []} if method == "PUT" else None
         response = fleet.request(machine, method, f"/v1/acl/token/{found.json()['AccessorID']}", body)
         fleet.note(f"{method} of the token with {self._secret} on {machine}: {response.status}")
-        assert response.status == 200 or fleet.has_had_outage, f"{method} of the management token on {machine}: {response}"
+        assert response.status == 200 or fleet.is_disturbed, f"{method} of the management token on {machine}: {response}"
         if response.status == 200 or self._is_valid[self._secret]:
             self._is_valid[self._secret] = False if response.status == 200 else None
         return True

@@ -1,11 +1,13 @@
 """What operators do with the whole cluster, and the checks of its health."""
 
+import asyncio
+import math
 import random
 import signal
 from functools import partial
 from typing import Any, Final
 
-from .fleet import REFUSED, Fleet, Machine, Part
+from .fleet import ATTEMPT_SECONDS, REFUSED, Fleet, Machine, Part
 from .steps import operation
 
 QUIET_SECONDS: Final = 4.0
@@ -17,7 +19,7 @@ HEALING_SECONDS: Final = 180.0
 FAILOVER_SECONDS: Final = 60.0
 """Time after which the failure of a request counts as lasting."""
 FULL_SYNC_SECONDS: Final = 150.0
-"""Time after a restore in which the catalog may still be that of the backup: up to 120 s between full syncs, and a retry."""
+"""Time after a restore in which an agent that has missed its announcement corrects the catalog: up to 120 s, and a retry."""
 _ALIVE: Final = 1
 _STATE_PATHS: Final = ("kv/?recurse&", "catalog/nodes?", "health/state/any?", "session/list?", "acl/tokens?", "acl/policies?")
 
@@ -31,6 +33,35 @@ class Operators(Part):
     def __init__(self, fleet: Fleet) -> None:
         super().__init__(fleet)
         self._backups: list[tuple[bytes, list[object]]] = []
+
+    def prepare(self) -> None:
+        self.fleet.spawn(self._wait_for_gossip())
+
+    async def _wait_for_gossip(self) -> None:
+        """Prolong the excuse of a fault while gossip has not reconnected the agents, by at most `HEALING_SECONDS`.
+
+        Gossip tries a random failed member every 30 s, so its configuration gives no time by which it has certainly succeeded.
+        """
+        fleet, confirmed, prolonged, limit = self.fleet, math.inf, math.inf, math.inf
+        while True:
+            await asyncio.sleep(1)
+            end = fleet.excused_until
+            if end == confirmed or not 0 < end - fleet.now() <= ATTEMPT_SECONDS + 1 or not fleet.has_only_dead_minority():
+                continue
+            limit = limit if end == prolonged else end + HEALING_SECONDS
+            if await self._have_reconnected():
+                confirmed = end
+            elif fleet.excused_until == end:
+                fleet.excused_until = prolonged = min(limit, max(end, fleet.now() + ATTEMPT_SECONDS + 1))
+
+    async def _have_reconnected(self) -> bool:
+        machines = [each for each in self.fleet.machines if all(fault.machine is not each for fault in self.fleet.faults)]
+        for machine in machines:
+            response = await machine.send("GET", "/v1/agent/members", timeout=1)
+            members = response.json() if response.status == 200 else ()
+            if {each.name for each in machines} - {member["Name"] for member in members if member["Status"] == _ALIVE}:
+                return False
+        return True
 
     # --- Servers -----------------------------------------------------------------------------------------------------
 
@@ -88,10 +119,10 @@ class Operators(Part):
             response = self.fleet.request(machine, "GET", "/v1/snapshot")
             after = [part.describe_state(machine) for part in self.fleet.parts]
         except AssertionError:
-            if self.fleet.has_had_outage:
+            if self.fleet.is_disturbed:
                 return False
             raise
-        assert response.status == 200 or self.fleet.has_had_outage, f"backup through {machine}: {response}"
+        assert response.status == 200 or self.fleet.is_disturbed, f"backup through {machine}: {response}"
         if response.status != 200 or before != after:
             return False
         self._backups.append((response.body, before))
@@ -102,14 +133,21 @@ class Operators(Part):
         if not self._backups:
             return False
         fleet, machine, (archive, states) = self.fleet, self.fleet.pick(rng), rng.choice(self._backups)
+        was_disturbed = fleet.is_disturbed
+        fleet.excuse()
         called, response = fleet.tick(), fleet.request(machine, "PUT", "/v1/snapshot", archive)
         fleet.note(f"restore through {machine}: {response}")
-        assert response.status == 200 or fleet.has_had_outage, f"restore through {machine}: {response}"
+        assert response.status == 200 or was_disturbed, f"restore through {machine}: {response}"
         if response.status == REFUSED:
             return False
-        fleet.has_had_outage, fleet.patient_until = True, fleet.now() + FULL_SYNC_SECONDS
         for part, state in zip(fleet.parts, states, strict=True):
             part.on_restore(state, called, response.status == 200)
+        if was_disturbed:
+            fleet.excuse(FULL_SYNC_SECONDS)
+            fleet.patient_until = fleet.now() + FULL_SYNC_SECONDS
+        else:
+            # Gossip announces the restore, and all agents sync before the next fault.
+            fleet.sleep(ATTEMPT_SECONDS)
         if response.status != 200:
             # It may still take effect, and undo what later steps do.
             self.settle()

@@ -131,7 +131,7 @@ class Options(Part):
         text = f"bulk registration {version} of {statuses} on {machine}: {response}"
         self.fleet.note(text)
         expected, wrong = (409, 200) if is_invalid else (200, 409)
-        assert response.status == expected or (self.fleet.has_had_outage and response.status != wrong), text
+        assert response.status == expected or (self.fleet.is_disturbed and response.status != wrong), text
         if response.status == 409:
             assert [error["OpIndex"] for error in response.json()["Errors"]] == [_INSTANCES], text
             self.count("bulk registration refused")
@@ -212,7 +212,7 @@ class Options(Part):
     def create_expiring_token(self, rng: random.Random) -> bool:
         fleet, machine, called = self.fleet, self.fleet.pick(rng), self.fleet.now()
         response = fleet.request(machine, "PUT", "/v1/acl/token", _MANAGEMENT | {"ExpirationTTL": f"{_LIFETIME_SECONDS}s"})
-        assert response.status == 200 or fleet.has_had_outage, f"new token on {machine}: {response}"
+        assert response.status == 200 or fleet.is_disturbed, f"new token on {machine}: {response}"
         if response.status == 200:
             for each in fleet.machines:
                 fleet.spawn(self._outlive(each, response.json()["SecretID"], called + _LIFETIME_SECONDS, self._restores))
@@ -225,10 +225,10 @@ class Options(Part):
         await asyncio.sleep(earliest_end - 2 - fleet.now())
         # The lists of tokens change while other checks compare them.
         fleet.patient_until = max(fleet.patient_until, latest_end + 1)
-        was_disturbed = fleet.has_had_outage
+        was_disturbed = fleet.is_disturbed
         early = await asyncio.gather(*(machine.send("GET", path, token=secret, timeout=1) for path in paths))
         await asyncio.sleep(latest_end + 0.01 - fleet.now())
-        is_excused = was_disturbed or fleet.has_had_outage or restores < self._restores
+        is_excused = was_disturbed or fleet.is_disturbed or restores < self._restores
         for path, before in zip(paths, early, strict=True):
             assert before.status != 403 or is_excused, f"{path} on {machine} refuses a token before its end: {before}"
             after = await machine.send("GET", path, token=secret)
@@ -268,7 +268,7 @@ class Options(Part):
     def fire_event(self, rng: random.Random) -> None:
         machine, letter = self.fleet.pick(rng), rng.choice(["", "s", "c"])
         response = self.fleet.request(machine, "PUT", f"/v1/event/fire/deploy?node=%5E{letter}", b"payload")
-        assert response.status == 200 or self.fleet.has_had_outage, f"event on {machine}: {response}"
+        assert response.status == 200 or self.fleet.is_disturbed, f"event on {machine}: {response}"
         if response.status == 200:
             self._events[response.json()["ID"]] = letter
 

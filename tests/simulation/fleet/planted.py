@@ -1,5 +1,6 @@
 """Bugs that earlier versions had, planted one at a time. Generated histories must find them without a step for the purpose."""
 
+import asyncio
 import contextlib
 from collections.abc import Iterator
 from typing import Any, Final
@@ -7,6 +8,7 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from discovery.dns import cache as dns_cache
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state.keyspace import Keyspace
 from discovery.features.etcd.state.pairs import Pair
@@ -14,11 +16,15 @@ from discovery.features.ranges.logic.freshness import Freshness
 from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.request import read_cache
 from discovery.local import services
+from discovery.local.entries import Change
+from discovery.local.sync import Syncer
 from discovery.local.tag_overrides import TagOverrides
 from discovery.model.acl import TokenBatchReadRequest
 from discovery.model.errors import RequestFailed
 from discovery.model.filters import evaluation
 from discovery.model.methods import ACL_TOKEN_BATCH_READ
+from discovery.model.records import CRITICAL
+from discovery.model.server_members import Member
 from discovery.raft.core import Raft
 from discovery.server.execution import lock_delays
 from discovery.server.leader.access import AccessDuty
@@ -28,12 +34,14 @@ from discovery.server.leader.reconcile import Reconciler
 from discovery.server.leader.session_timers import SessionTimers
 from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
 from discovery.server.replication.replica import Replica
+from discovery.server.subscriptions.publisher import Subscription
 from discovery.state.graveyard import Graveyard
 from discovery.state.key_versions import KeyVersions
 from discovery.state.snapshot import Snapshot
 from discovery.state.tables import Changes, KeyChange
 from discovery.storage.files import LargeFile
 from discovery.storage.log import LogStore
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
 _CREATE_RAFT: Final = Raft.__init__
@@ -47,6 +55,9 @@ _ADD_PAIR: Final = Keyspace.add
 _CONFIGURE_LOG: Final = LogStore._configure
 _PERSIST: Final = Replica._persist
 _READ_ROWS: Final = Snapshot.rows
+_ON_CHANGE: Final = Syncer._on_change
+_WAIT_FOR_UPDATE: Final = Subscription.wait
+_MARK_FAILED: Final = Reconciler._mark_failed
 
 
 def _sync_only_at_checkpoints(log: LogStore) -> None:
@@ -114,7 +125,41 @@ async def _write_tokens_first(replicator: AclReplicator, listed: Any) -> None:
     await _STORE_TOKENS(replicator, listed)
 
 
+def _report_failure_late(syncer: Syncer, change: Change) -> None:
+    entry = syncer._local.check_entries.get(change.check_id)
+    if entry is not None and entry.check.status == CRITICAL and not change.output_only:
+        asyncio.get_running_loop().call_later(20, _ON_CHANGE, syncer, change)
+    else:
+        _ON_CHANGE(syncer, change)
+
+
+def _keep_response_until_it_expires(cache: dns_cache.ResponseCache, key: bytes, now: float) -> bytes | None:
+    cached = cache._entries.get(key)
+    return cached.next_variant(now) if cached is not None and now < cached.valid_until else None
+
+
+async def _publish_late(subscription: Subscription) -> None:
+    await _WAIT_FOR_UPDATE(subscription)
+    await asyncio.sleep(3)
+
+
+async def _mark_failed_late(reconciler: Reconciler, member: Member) -> None:
+    noticed = vars(reconciler).setdefault("noticed", {})
+    if runtime.monotonic() < noticed.setdefault(member.name, runtime.monotonic()) + 20:
+        reconciler.queue.postpone(member)
+    else:
+        await _MARK_FAILED(reconciler, member)
+
+
+LATE_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
+    "failed-check-reported-late": {(Syncer, "_on_change"): _report_failure_late},
+    "dns-cache-waits-for-expiry": {(dns_cache.ResponseCache, "get"): _keep_response_until_it_expires},
+    "subscribers-informed-late": {(Subscription, "wait"): _publish_late},
+    "dead-machine-marked-late": {(Reconciler, "_mark_failed"): _mark_failed_late},
+}
+"""Those of `BUGS` that only make an answer late. The seeds of CI must find them."""
 BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
+    **LATE_BUGS,
     "lost-log-votes": {(Raft, "__init__"): _trust_empty_log},
     "lost-log-never-returns": {(Raft, "_begin_rebuild"): lambda raft: None},
     "range-trusts-stuck-server": {(Freshness, "list_fresher"): lambda freshness, now: []},
@@ -154,17 +199,24 @@ FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
 """The same for bugs that need several datacenters."""
 DISK_BUGS: Final = ("bad-disk-keeps-leading", "slow-disk-keeps-leading")
 """Names in `BUGS` that show only while a bad disk is the only fault."""
-NEEDED_STEPS: Final = {
+NEEDS: Final = {
     "lost-log-votes": "lose_log lose_data_keep_id fail_power_everywhere",
     "lost-log-never-returns": "lose_log",
-    "range-trusts-stuck-server": "hang_disk revoke_token",
-    "filter-matches-missing-key": "register_service settle",
+    "range-trusts-stuck-server": "Ranges hang_disk revoke_token",
+    "filter-matches-missing-key": "register_service",
     "registration-ends-maintenance": "toggle_maintenance register_again",
     "new-tags-reverted": "register_service register_again",
     "bad-disk-keeps-leading": "hang_disk check_availability",
     "slow-disk-keeps-leading": "slow_disk check_availability",
     "former-server-stays": "turn_server_into_client",
     "history-skips-versions": "write_versions kill",
+    "cache-ignores-changes": "Clients",
+    "transaction-not-undone": "Clients",
+    "tree-leaves-no-tombstones": "Clients",
+    "lock-delay-too-short": "Sessions",
+    "renewal-keeps-old-timer": "Sessions",
+    "etcd-reads-own-copy": "Etcd",
+    "etcd-lease-keeps-moved-key": "Etcd",
     "log-not-synced": "fail_power_everywhere",
     "snapshot-not-synced": "fail_power_everywhere",
     "snapshot-lacks-table": "fall_behind",
@@ -175,10 +227,7 @@ NEEDED_STEPS: Final = {
     "replication-stops": "write_token revoke_rights separate_datacenters",
     "empty-primary-copied": "rebuild_datacenter",
 }
-"""Steps without which a bug hardly shows. The test first tries the seeds that have many of them, because a seed takes minutes.
-
-The clients in the background find the other bugs.
-"""
+"""Parts and steps without which a bug hardly shows, for `rank_seeds`. Any seed can find the other bugs."""
 
 
 @contextlib.contextmanager

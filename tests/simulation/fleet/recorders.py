@@ -118,7 +118,7 @@ class Recorders(Part):
         item, machine = rng.choice(idle), self.fleet.pick(rng)
         response = self.fleet.request(machine, "PUT", f"/v1/history/erasure?key={item.name}")
         self.fleet.note(f"erasure of {item.name} on {machine}: {response}")
-        assert response.status == 200 or self.fleet.has_had_outage, f"erasure on {machine}: {response}"
+        assert response.status == 200 or self.fleet.is_disturbed, f"erasure on {machine}: {response}"
         item.is_certain, item.is_erased = False, response.status == 200 or None
         return True
 
@@ -143,7 +143,7 @@ class Recorders(Part):
             item.changes.append(change := _Change(content, token["AccessorID"], machine.name, self._read_clock()))
             response = await machine.send(*self._describe_request(item, content), token=token["SecretID"])
             self.fleet.note(f"{item.name} becomes {content} on {machine}: {response.status} {response.body[:80]!r}")
-            assert response.status == 200 or self.fleet.has_had_outage, f"change of {item.name} on {machine}: {response}"
+            assert response.status == 200 or self.fleet.is_disturbed, f"change of {item.name} on {machine}: {response}"
             if response.status == 200:
                 change.returned, change.tick = self._read_clock(), self.fleet.tick()
             elif response.status == REFUSED:

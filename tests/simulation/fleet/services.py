@@ -123,7 +123,7 @@ class Services(Part):
         """Create the token for registrations if there is none. Return whether that has succeeded."""
         if not self.token:
             response = self.fleet.request(node, "PUT", "/v1/acl/token", {"Policies": [{"Name": "register"}]})
-            assert response.status == 200 or self.fleet.has_had_outage, f"new token on {node}: {response}"
+            assert response.status == 200 or self.fleet.is_disturbed, f"new token on {node}: {response}"
             if response.status == 200:
                 self.token, self.accessor = response.json()["SecretID"], response.json()["AccessorID"]
                 # As in Consul, a follower refuses a token until it has applied its creation.
@@ -205,7 +205,7 @@ class Services(Part):
         response = self.fleet.request(node, "PUT", f"/v1/agent/{path}", body, token=token, timeout=120)
         self.fleet.note(f"PUT {path} {body or ''} on {node}: {response.status} {response.body[:100]!r}")
         assert response.status != NO_RESPONSE, f"PUT {path} on {node} gets no response"
-        assert response.status == 200 or may_fail or self.fleet.has_had_outage, f"PUT {path} on {node}: {response}"
+        assert response.status == 200 or may_fail or self.fleet.is_disturbed, f"PUT {path} on {node}: {response}"
         return response.status == 200
 
     # --- Steps -------------------------------------------------------------------------------------------------------
@@ -331,7 +331,7 @@ class Services(Part):
         if not self.token:
             return False
         response = self.fleet.request(self.fleet.pick(rng), "DELETE", f"/v1/acl/token/{self.accessor}")
-        assert response.status == 200 or self.fleet.has_had_outage, f"deletion of a token: {response}"
+        assert response.status == 200 or self.fleet.is_disturbed, f"deletion of a token: {response}"
         self.deleted_tokens.add(self.token)
         self.token = ""
         return True
@@ -346,6 +346,9 @@ class Services(Part):
     def on_data_lost(self, machine: Machine) -> None:
         self.models[machine] = NodeModel(files=self.models[machine].files)
         self.open_tags |= {port for port, (node, _) in self.instances.items() if node is machine}
+
+    def may_hide(self, machine: Machine) -> bool:
+        return any(not check.service for check in self.models[machine].checks.values())
 
     def describe_state(self, machine: Machine) -> str:
         return self.token

@@ -42,15 +42,22 @@ _UNKNOWN: Final = Response(NO_RESPONSE)
 
 @dataclass(eq=False)
 class _Call:
-    """Request of a worker. `is_calm` says that there was no fault until its response, and `tick` is that of the response."""
+    """Request of a worker. `tick` is that of the response."""
 
     kind: str
     called: float
     value: str
     returned: float = math.inf
     tick: int = 0
-    is_calm: bool = False
+    calm_since: float = math.inf
+    """Time since which no fault had been an excuse when the response arrived."""
+    is_before_faults: bool = False
+    """Whether the response arrived before the first fault of its period."""
     response: Response = _UNKNOWN
+
+    @property
+    def is_calm(self) -> bool:
+        return self.calm_since <= self.called
 
     @property
     def is_ok(self) -> bool:
@@ -249,9 +256,10 @@ class Sessions(Part):
         call = _Call(kind, self._read_clock(), body.decode() if isinstance(body, bytes) else "")
         self._calls.append(call)
         method = "GET" if kind in ("read", "list", "info") else "PUT"
-        timeout = _OUTAGE_REQUEST_SECONDS if self.fleet.has_had_outage else REQUEST_SECONDS
+        timeout = _OUTAGE_REQUEST_SECONDS if self.fleet.is_disturbed else REQUEST_SECONDS
         call.response = await machine.send(method, f"/v1/{path}", body, timeout=timeout)
-        call.returned, call.tick, call.is_calm = self._read_clock(), self.fleet.tick(), not self.fleet.has_had_outage
+        call.returned, call.tick, call.is_before_faults = self._read_clock(), self.fleet.tick(), not self.fleet.has_had_outage
+        call.calm_since = 0 if call.is_before_faults else math.inf if self.fleet.is_disturbed else self.fleet.excused_until
         return call
 
     async def _use(self, session: _Session, kind: str, path: str, body: object = None) -> _Call:
@@ -370,8 +378,7 @@ class Sessions(Part):
             return False
         while fleet.faults:
             fleet.end_fault(fleet.faults[0])
-        fleet.find_part(Faults).separate(session.machine, [], fleet.back_end.links.silence)
-        fleet.faults[-1].is_total = True
+        fleet.find_part(Faults).separate(session.machine, [], fleet.back_end.links.silence, is_total=True)
         fleet.retry(partial(self.check_available, rng.choice(fleet.list_sound())), FAILOVER_SECONDS)
         return True
 
@@ -383,7 +390,7 @@ class Sessions(Part):
         if session is None or not session.delay:
             return False
         session.calls.append(fleet.run(self._send(machine, "destroy", f"session/destroy/{session.id}")))
-        fleet.has_had_outage = True
+        fleet.excuse()
         if fleet.request(machine, "POST", "/v1/operator/raft/transfer-leader").status == 200:
             self._transfers.append(fleet.now())
         fleet.sleep(session.delay + _LATE_SECONDS)
@@ -431,7 +438,7 @@ class Sessions(Part):
         self._sample_replicas()
         for call in self._calls:
             if call.tick > self._restored:
-                call.response, call.is_calm = _UNKNOWN, False
+                call.response, call.calm_since, call.is_before_faults = _UNKNOWN, math.inf, False
             is_unsynced = call.kind == "create" and f"Missing check '{_NAME}".encode() in call.response.body
             # A node that had failed at the time of a backup stays critical after the restore, until its agent has synced.
             is_unsynced |= b"'serfHealth' is in critical state" in call.response.body and call.called < self.fleet.patient_until
@@ -470,7 +477,7 @@ class Sessions(Part):
         assert alive_at < session.latest_end, f"a session exists at {alive_at}, after its end: {details}"
         assert session.earliest_end < session.latest_end, f"a session has ended too early: {details}"
         deadline = self._find_deadline(session)
-        is_late = any(call.is_calm and is_listed and call.called > deadline for call, is_listed in later)
+        is_late = any(call.calm_since <= created.called and is_listed and call.called > deadline for call, is_listed in later)
         assert not is_late, f"a session still exists after {deadline}: {details}"
         if reason in self.situations and session.latest_end < reasons["request"]:
             self.count(reason)
@@ -493,7 +500,7 @@ class Sessions(Part):
 
     def _find_last_calm(self) -> float:
         """Return a time before the first fault of this period."""
-        return max((call.returned for call in self._calls if call.is_calm), default=0)
+        return max((call.returned for call in self._calls if call.is_before_faults), default=0)
 
     def _find_deadline(self, session: _Session) -> float:
         """Return the time by which a session has ended if there is no fault."""

@@ -1,6 +1,5 @@
 """Generated histories of whole fleets. `scripts/simulate` runs more seeds, and reduces failures."""
 
-import math
 from unittest import mock
 
 import pytest
@@ -17,14 +16,13 @@ from .history import (
     FIRST_RECOVERY_SEED,
     FIRST_REVOCATION_SEED,
     FIRST_UNAPPLIED_SEED,
-    MIN_FAULTS,
-    MIN_OPERATIONS,
     Step,
     count_faults,
-    predict_steps,
+    find_length,
+    rank_seeds,
     simulate,
 )
-from .planted import BUGS, DISK_BUGS, FEDERATION_BUGS, NEEDED_STEPS, plant
+from .planted import BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, plant
 
 
 def list_seeds(first: int, short: int, long: int) -> list[object]:
@@ -35,7 +33,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
 @pytest.mark.parametrize(
     "seed",
     [
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(24) if seed not in CI_SEEDS),
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(60) if seed not in CI_SEEDS),
         *list_seeds(FIRST_FEDERATION_SEED, 1, 13),
         *list_seeds(FIRST_MESH_SEED, 0, 6),
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
@@ -48,8 +46,8 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
     result = simulate(seed)
     assert not result.failure, result.describe()
-    assert count_faults(result.counts) >= MIN_FAULTS
-    assert result.counts.total() - count_faults(result.counts) >= MIN_OPERATIONS
+    assert count_faults(result.counts) >= find_length(seed).faults
+    assert result.counts.total() - count_faults(result.counts) >= find_length(seed).operations
 
 
 @pytest.mark.timeout(600)
@@ -95,14 +93,23 @@ def test_planted_read_of_a_half_applied_state_is_found() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(2400)
+@pytest.mark.parametrize("bug", LATE_BUGS)
+def test_seeds_of_ci_find_the_planted_delay(bug: str) -> None:
+    with plant(bug):
+        failed = next((result for result in map(simulate, CI_SEEDS) if result.failure), None)
+    assert failed, "no seed finds it"
+    assert "is late for" in failed.failure, failed.describe()
+
+
+@pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("bug", BUGS | FEDERATION_BUGS)
+@pytest.mark.parametrize("bug", [bug for bug in BUGS | FEDERATION_BUGS if bug not in LATE_BUGS])
 def test_generated_histories_find_the_planted_bug(bug: str) -> None:
     first = FIRST_FEDERATION_SEED if bug in FEDERATION_BUGS else FIRST_DISK_SEED if bug in DISK_BUGS else 0
-    needed = NEEDED_STEPS.get(bug, "").split()
-    seeds = sorted(range(first, first + 100), key=lambda seed: -math.prod(map(predict_steps(seed).count, needed)))
+    seeds = rank_seeds(range(first, first + 1000), NEEDS.get(bug, ""))[:100]
     with plant(bug):
         failed = next((result for result in map(simulate, seeds) if result.failure), None)
-    assert failed, "100 seeds do not find it"
+    assert failed, f"{len(seeds)} seeds do not find it"
     without_bug = simulate(failed.seed, failed.steps)
     assert not without_bug.failure, without_bug.describe()

@@ -60,15 +60,16 @@ class Tokens(Background):
         fleet, token = self.fleet, self.rng.choice(self._tokens[-4:])
         machine, was_valid, is_old = fleet.pick(self.rng), token.is_valid, fleet.now() > token.changed_at + _REVOCATION_SECONDS
         main_write = ("DELETE", f"/v1/kv/{fleet.prefixes[0]}probe")
-        probe = main_write if was_valid is False and fleet.has_had_outage else self.rng.choice(self._list_probes())
+        probe = main_write if was_valid is False and fleet.is_disturbed else self.rng.choice(self._list_probes())
         is_certain = probe == main_write and not was_valid
         if was_valid is None or not (is_old or is_certain):
             return
         response = await machine.send(*probe, token=token.secret)
         if (response.status in (200, 404)) != was_valid:
             text = f"{probe} on {machine} with {token}: {response.status} {response.body[:100]!r}"
-            self.complain(text, lambda: token.is_valid != was_valid or (fleet.has_had_outage and not is_certain))
-        if not fleet.has_had_outage:
+            if is_certain or not fleet.is_disturbed:
+                self.complain(text, lambda: token.is_valid != was_valid)
+        if not fleet.is_disturbed:
             self.count("probe with a valid token" if was_valid else "probe with a revoked token")
         self.count("write with a revoked token during a fault", is_certain and bool(fleet.faults) and response.status == 403)
 
@@ -83,7 +84,7 @@ class Tokens(Background):
             links, role = {"Roles": [{"Name": secret}]}, response.json()["ID"] if response.status == 200 else ""
         if response.status == 200:
             response = fleet.request(machine, "PUT", "/v1/acl/token", {"SecretID": secret, **links})
-        assert response.status == 200 or fleet.has_had_outage, f"new token on {machine}: {response}"
+        assert response.status == 200 or fleet.is_disturbed, f"new token on {machine}: {response}"
         if response.status != 200:
             return False
         self._tokens.append(_Token(secret, response.json()["AccessorID"], policy.json()["ID"], role, changed_at=fleet.now()))
@@ -105,11 +106,11 @@ class Tokens(Background):
         token.is_valid = None
         response = fleet.request(machine, method, path, body)
         fleet.note(f"{method} {path} on {machine}: {response.status}")
-        assert response.status == 200 or fleet.has_had_outage, f"{method} {path} on {machine}: {response}"
+        assert response.status == 200 or fleet.is_disturbed, f"{method} {path} on {machine}: {response}"
         token.is_valid, token.changed_at = False if response.status == 200 else None, fleet.now()
         if response.status != 200:
             return True
-        if not fleet.has_had_outage:
+        if not fleet.is_disturbed:
             fleet.sleep(_REVOCATION_SECONDS)
             self._check(token, fleet.machines)
         elif fleet.has_one_bad_server_at_most() and rng.random() < 0.3:
@@ -123,7 +124,7 @@ class Tokens(Background):
                 response = await machine.send(method, path, token=token.secret)
                 text = f"{method} {path} on {machine} with {token}: {response.status} {response.body[:100]!r}"
                 assert (response.status in (200, 404)) == token.is_valid, text
-                assert response.status in (200, 403, 404) or self.fleet.has_had_outage, text
+                assert response.status in (200, 403, 404) or self.fleet.is_disturbed, text
                 self.count("probe with a valid token" if token.is_valid else "probe with a revoked token")
 
         async def probe_all() -> None:

@@ -27,7 +27,7 @@ class VirtualIps(Part):
         machine = self.fleet.pick(rng)
         response = self.fleet.request(machine, method, path, body)
         self.fleet.note(f"{method} {path} {body} on {machine}: {response}")
-        assert response.status == 200 or self.fleet.has_had_outage, f"{method} {path} on {machine}: {response}"
+        assert response.status == 200 or self.fleet.is_disturbed, f"{method} {path} on {machine}: {response}"
         return response
 
     def _observe(self, name: str, address: str) -> None:
@@ -62,7 +62,7 @@ class VirtualIps(Part):
             service["Proxy"] = {"DestinationServiceName": name, "Expose": {"Paths": paths}}
             response = self.fleet.request(self.fleet.pick(rng), "PUT", "/v1/catalog/register", body)
             self.fleet.note(f"one path on two ports for {name}: {response}")
-            assert response.status == 200 or self.fleet.has_had_outage or b'feature "rules"' in response.body, response
+            assert response.status == 200 or self.fleet.is_disturbed or b'feature "rules"' in response.body, response
 
     @operation(4)
     def write_service_entry(self, rng: random.Random) -> None:
