@@ -36,9 +36,9 @@ _TICK_SECONDS: Final = 0.1
 DEADLINE_SECONDS: Final = _INTERVAL_SECONDS + _TICK_SECONDS + ANSWER_SECONDS
 _JOIN_WAIT_SECONDS: Final = 30.0
 """Further time for which a leader that has restarted waits for a member that it does not know (`server/leader/reconcile.py`)."""
-_WATCH_SECONDS: Final = 16.0
-_MIN_SHARE: Final = 0.3
-"""Share of the time so far in which deadlines have applied when `wait_for_deadlines` ends."""
+_WATCH_SECONDS: Final = 20.0
+_MIN_SHARE: Final = 0.35
+"""It is above the quarter that a whole run needs, because other histories have less."""
 _DISTURBED_FACTOR: Final = 3
 """How much longer the pauses are while no answer is judged. The lookups then only fill the caches."""
 _KINDS: Final = ("lookup in DNS", "lookup with ?passing", "blocking query")
@@ -115,6 +115,11 @@ class Deadlines(Background):
         while fleet.faults and not (keeps_dead and fleet.has_only_dead_minority()):
             fleet.end_fault(fleet.faults[0])
         self._watch_for(_WATCH_SECONDS)
+
+    @operation(0.3)
+    def stay_calm(self, rng: random.Random) -> None:
+        """Let time pass after `wait_for_deadlines`, until the deadlines have applied in `_MIN_SHARE` of the whole history."""
+        fleet = self.fleet
         missing = _MIN_SHARE * (fleet.now() - START_SECONDS) - fleet.checked[JUDGED_SECONDS]
         fleet.sleep(max(0, missing / (1 - _MIN_SHARE)))
 

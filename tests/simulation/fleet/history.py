@@ -1,5 +1,7 @@
 """Generation, execution and reduction of histories. A history is a seed, which determines the fleet, and a list of steps."""
 
+import contextlib
+import gc
 import math
 import os
 import random
@@ -79,10 +81,20 @@ Some checks apply only while a bad disk is the only fault, which is rare in the 
 """
 FIRST_HALF_APPLIED_SEED: Final = 8_000_000
 """The fleets of this seed and all later ones have all `PARTS`, and pause after every step of a log entry."""
-CI_SEEDS: Final = (71, 192, 291, 390, 573, 3847)
-"""Seeds that each run of the suite has. `test_answers.py` adds others for any `situations` of the parts that these miss."""
+CI_SEEDS: Final = (8814, 15428, 17282, 4798)
+"""Seeds that each run of the suite has. `test_answers.py` adds short histories for the `situations` that these miss."""
 _CALM_OPERATIONS: Final = 6
 """Number of operations after the start and each `settle`, before the next fault."""
+_WAITS: Final = ("wait_for_deadlines", "stay_calm")
+"""Steps that have fixed places in a generated history."""
+_SLOW_STEPS: Final = {
+    **dict.fromkeys(("settle", "remove_failed_agent", "change_case_of_name", "restore_backup", "lose_machine", "leave"), 1),
+    **dict.fromkeys(("fall_behind", "cut_off_holder", "change_leader_in_lock_delay", "ask_isolated_client"), 1),
+    **dict.fromkeys(("fail_power_everywhere", "depose_writing_leader", "check_availability", "drain_server"), 2),
+}
+"""How often a short seed may draw the steps that wait for long. The cost of a seed follows its simulated time."""
+_YOUNG_OBJECTS: Final = 50_000
+"""Number of new objects that starts a garbage collection. A real agent also raises it from 700."""
 _STYLES: Final = (Style.REUSING, Style.REUSING, Style.SINGLE, Style.REUSING, Style.OLD, Style.REUSING, Style.SINGLE)
 _PAUSES_SECONDS: Final = (0, 0, 0, 0.001, 0.003, 0.01, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 2.5)
 _MEMORY_FOLDER: Final = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
@@ -187,8 +199,8 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
     """Yield steps until `counts` has enough operations and faults.
 
     Each seed favours some parts and steps, and nearly omits others. That reaches more states than one mix for all seeds
-    (Groce et al., "Swarm Testing", 2012). Faults follow each other faster than their excuses end, so a history also has periods
-    without them at its start and its end, and a few operations follow each `settle`.
+    (Groce et al., "Swarm Testing", 2012). Faults follow each other faster than their excuses end, so a history also has a period
+    without them at its start, often another at its end, and a few operations follow each `settle`.
     """
     rng, length = random.Random(f"steps {seed}"), find_length(seed)
     of_parts = {part.__name__: rng.choice([0.3, 1, 3]) for part in list_parts(seed)}
@@ -197,25 +209,30 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
     weights["settle"] = sum(weights.values()) * rng.choice([0.003, 0.01, 0.03] if is_short(seed) else [0.01, 0.03, 0.1])
 
     def draw(names: list[str]) -> Step:
+        names = [name for name in names if not is_short(seed) or counts[name] < _SLOW_STEPS.get(name, math.inf)]
         return Step(rng.choices(names, [weights[name] for name in names])[0], rng.randrange(1000))
 
     faults = [name for name in kinds if kinds[name].is_fault]
-    operations = [name for name in kinds if name not in (*faults, "settle")]
+    operations = [name for name in kinds if name not in (*faults, "settle", *_WAITS)]
     yield draw(["wait_for_deadlines"])
-    steps = [*(draw(operations) for _ in range(_CALM_OPERATIONS)), draw(rng.choice([faults, ["lose_machine"]]))]
-    # It needs a sound fleet, which some operations disturb.
-    yield from sorted(steps, key=lambda step: step.name != "lose_machine")
+    if rng.random() < 0.3:
+        # It needs a sound fleet, which some operations disturb.
+        yield draw(["lose_machine"])
+    yield from (draw(operations) for _ in range(_CALM_OPERATIONS))
     while (missing := length.operations + count_faults(counts) - counts.total()) > 0 or count_faults(counts) < length.faults:
         if is_short(seed):
             # Both kinds last until the end, whatever their weights are.
             is_operation = rng.random() * (max(0, missing) + max(1, length.faults - count_faults(counts))) < missing
             step = draw([*operations, "settle"] if is_operation else faults)
         else:
-            step = draw(list(kinds) if missing > 0 else faults)
+            step = draw([*operations, *faults, "settle"] if missing > 0 else faults)
         yield step
         if step.name == "settle":
             yield from (draw(operations) for _ in range(_CALM_OPERATIONS))
-    yield draw(["wait_for_deadlines"])
+    if seed % 5 in (2, 4):
+        yield draw(["wait_for_deadlines"])
+        if is_short(seed):
+            yield draw(["stay_calm"])
 
 
 @cache
@@ -241,11 +258,25 @@ def _create_fleet_rng(seed: int) -> random.Random:
     return random.Random(f"fleet {seed}")
 
 
+@contextlib.contextmanager
+def _collecting_rarely() -> Iterator[None]:
+    thresholds = gc.get_threshold()
+    gc.set_threshold(_YOUNG_OBJECTS)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+
+
 def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None = None) -> Result:
     """Run the given steps or generated ones, and then `settle`. With a `folder`, the logs and data directories remain there."""
     result = Result(seed)
     try:
-        with tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary, run_virtual_agents(seed) as back_end:
+        with (
+            _collecting_rarely(),
+            tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary,
+            run_virtual_agents(seed) as back_end,
+        ):
             create_fleet = Federation if FIRST_FEDERATION_SEED <= seed < FIRST_MESH_SEED else Fleet
             fleet = create_fleet(folder or Path(temporary), back_end, _create_fleet_rng(seed))
             # Only with four servers can the three replicas of a range move.
@@ -278,7 +309,7 @@ def _run(fleet: Fleet, steps: Iterable[Step], result: Result) -> None:
         result.steps.append(step)
         fleet.note(f"--- {step}")
         kind, rng = KINDS[step.name], random.Random(str(step))
-        pause_seconds = rng.choice(_PAUSES_SECONDS) if rng.random() < 0.98 else 20
+        pause_seconds = rng.choice(_PAUSES_SECONDS) if rng.random() < (0.995 if is_short(result.seed) else 0.98) else 20
         with fleet.searching_logs():
             has_applied = kind.action(parts[kind.part], rng) is not False
             result.counts[step.name] += has_applied
