@@ -72,6 +72,8 @@ class Deadlines(Background):
         super().__init__(fleet)
         self._instances: dict[Machine, _Instance] = {}
         self._watchers: dict[Machine, Watcher] = {}
+        self._rebuilt: set[str] = set()
+        """Datacenters whose servers have all lost their data since the last `rest`."""
 
     def configure(self, machine: Machine) -> None:
         instance = self._instances[machine] = _Instance(len(self._instances) + 1)
@@ -93,6 +95,18 @@ class Deadlines(Background):
         for machine in [each for each in self.fleet.machines if each not in self._watchers]:
             mode = self.rng.choice(["", "", "stale&", "cached&"])
             self._watchers[machine] = Watcher(self.fleet, machine, f"{_PATH}&", mode, lambda entries: None, ROOT_TOKEN)
+
+    def on_data_lost(self, machine: Machine) -> None:
+        if not any(server.data_dir.exists() for server in self.fleet.list_servers(machine.datacenter)):
+            self._rebuilt.add(machine.datacenter)
+
+    def rest(self) -> None:
+        """Also restart the watchers that have an index of a lost cluster. The new one answers it only with its next change."""
+        super().rest()
+        for machine in [each for each in self._watchers if each.datacenter in self._rebuilt]:
+            self._watchers.pop(machine).task.cancel()
+        self._rebuilt.clear()
+        self._add_watchers()
 
     def after_step(self) -> None:
         self._add_watchers()

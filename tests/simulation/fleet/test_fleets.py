@@ -34,7 +34,9 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
     "seed",
     [
         *(pytest.param(seed, marks=pytest.mark.long) for seed in range(60) if seed not in CI_SEEDS),
-        *list_seeds(FIRST_FEDERATION_SEED, 1, 13),
+        *list_seeds(FIRST_FEDERATION_SEED, 0, 5),
+        # No datacenter of this seed loses its data, after which the checks may wait for minutes.
+        *list_seeds(FIRST_FEDERATION_SEED + 5, 1, 8),
         *list_seeds(FIRST_MESH_SEED, 0, 6),
         *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
         *list_seeds(FIRST_UNAPPLIED_SEED, 0, 2),

@@ -27,7 +27,7 @@ class Watcher:
         self.last: Response | None = None
         self.has_new_token = False
         """Whether another token may have got its secret. The results of that one have no higher index (docs/http-api.md)."""
-        fleet.spawn(self._run(fleet, report))
+        self.task = fleet.spawn(self._run(fleet, report))
 
     async def _run(self, fleet: Fleet, report: Callable[[Any], object]) -> None:
         index, times = 0, deque[float](maxlen=_MAX_RESPONSES)
