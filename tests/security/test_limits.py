@@ -15,7 +15,7 @@ from h2.connection import H2Connection
 
 from discovery.model.limits import ClientQuota
 from discovery.transport.grpc import server as grpc_server
-from discovery.transport.grpc.calls import Call
+from discovery.transport.grpc.calls import Call, Router
 from discovery.transport.grpc.options import GrpcOptions
 from discovery.transport.listeners.options import Listener
 from discovery.wire.grpc import MESSAGE_PREFIX
@@ -167,7 +167,9 @@ async def test_unfinished_grpc_requests_share_one_budget(monkeypatch: pytest.Mon
 
     ended: asyncio.Queue[str] = asyncio.Queue()
     monkeypatch.setattr(grpc_server, "_OPTIONS", GrpcOptions(budget_bytes=20_000))
-    server, address = grpc_server.GrpcServer(ClientQuota(), {"/a": receive}), fresh_address()
+    router = Router()
+    router.add_bidi_stream("/a", receive)
+    server, address = grpc_server.GrpcServer(ClientQuota(), router), fresh_address()
     await server.start([Listener(host=address, port=GRPC_PORT)])
     with contextlib.ExitStack() as stack:
         stack.callback(server.stop)

@@ -47,7 +47,7 @@ from discovery.tasks import BackgroundTasks, get_scheduler, keep_running, runtim
 from discovery.tasks.response_memory import get_response_memory
 from discovery.telemetry import Logs, Metrics, fields
 from discovery.telemetry.statsd import export_metrics
-from discovery.transport.grpc.calls import StreamHandler
+from discovery.transport.grpc.calls import Router
 from discovery.transport.grpc.server import GrpcServer
 from discovery.transport.listeners.options import Listener
 
@@ -203,7 +203,7 @@ class Agent:
         self._cleanup = AsyncExitStack()
         self.is_leaving = False
         self._features = EnabledFeatures(schema.features)
-        self._grpc_handlers: dict[str, StreamHandler] = {}
+        self.grpc = Router()
         self._reload_callbacks: list[Callable[[], object]] = []
         self._is_listening = asyncio.Event()
         self._auto_reload: asyncio.Task[None] | None = None
@@ -487,7 +487,7 @@ class Agent:
         self._cleanup.push_async_callback(self._features.stop)
         await self._features.start(self)
         quota = ClientQuota(open_files.get_limit() // 8, self.options.limits.grpc_max_conns_per_client)
-        grpc = GrpcServer(quota, handlers=self._grpc_handlers)
+        grpc = GrpcServer(quota, self.grpc)
         grpc_listeners = settings.grpc_listeners(self.options, self.certificates.grpc)
         with opening(f"gRPC on {_format_listeners(grpc_listeners)}"):
             await grpc.start(grpc_listeners)
@@ -527,9 +527,6 @@ class Agent:
 
     def on_reload(self, callback: Callable[[], object]) -> None:
         self._reload_callbacks.append(callback)
-
-    def add_grpc_handler(self, path: str, handler: StreamHandler) -> None:
-        self._grpc_handlers[path] = handler
 
     def start_leaving(self) -> None:
         self.tasks.spawn(stop_agent_on_failure(self.leave))

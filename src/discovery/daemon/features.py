@@ -29,7 +29,7 @@ from discovery.model.feature import Feature
 from discovery.server.context import ServerContext
 from discovery.tasks import BackgroundTasks, load_module
 from discovery.telemetry import Logs, Metrics
-from discovery.transport.grpc.calls import StreamHandler
+from discovery.transport.grpc.calls import Router
 
 from .certificates import Certificates
 from .errors import StartFailed
@@ -62,6 +62,8 @@ class AgentContext(Protocol):
     events: UserEvents
     http: HttpServer
     dns: DnsServer
+    grpc: Router
+    """Methods of the gRPC ports. A feature adds its own in `run`."""
     certificates: Certificates
     tokens: TokenSlots
     access: AccessOptions
@@ -86,9 +88,6 @@ class AgentContext(Protocol):
 
     def on_reload(self, callback: Callable[[], object]) -> None:
         """Call `callback` whenever a reload has replaced `options`."""
-
-    def add_grpc_handler(self, path: str, handler: StreamHandler) -> None:
-        """Serve a method on the gRPC ports."""
 
     def set_token(self, slot: str, secret: str) -> None:
         """Replace a token of this agent. Raises `DiscoveryError`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol, cast, runtime_checkable
 
@@ -13,7 +13,7 @@ from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
 from discovery.wire.http2.frames import PREFACE
 
-from .calls import Router, StreamHandler
+from .calls import Router
 from .connection import HANDSHAKE_SECONDS, GrpcConnection
 from .health import add_health_service
 from .options import GrpcOptions
@@ -24,16 +24,10 @@ _OPTIONS: Final = GrpcOptions()
 
 
 class GrpcServer:
-    """Server for the agent's gRPC ports. It serves the gRPC health service and `handlers`.
+    """Server for the agent's gRPC ports. It adds the gRPC health service to `router`. `quota` limits the connections."""
 
-    The keys of `handlers` are the paths of gRPC methods. `quota` limits the number of connections.
-    """
-
-    def __init__(self, quota: ClientQuota, handlers: Mapping[str, StreamHandler]) -> None:
-        router = Router()
+    def __init__(self, quota: ClientQuota, router: Router) -> None:
         add_health_service(router)
-        for path, handler in handlers.items():
-            router.add_bidi_stream(path, handler)
         self._connections = Connections(router, _OPTIONS, quota)
         self._listeners = ListenerSet("gRPC TLS")
 

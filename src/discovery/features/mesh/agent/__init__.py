@@ -55,8 +55,8 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         )
         await sessions.serve(server, stream)
 
-    agent.add_grpc_handler(XDS_PATH, partial(serve_xds, "server"))
-    agent.add_grpc_handler(PROXYLESS_PATH, partial(serve_xds, "proxyless"))
+    agent.grpc.add_bidi_stream(XDS_PATH, partial(serve_xds, "server"))
+    agent.grpc.add_bidi_stream(PROXYLESS_PATH, partial(serve_xds, "proxyless"))
     if options.auto_encrypt.allow_tls:
         agent.start_task(partial(trust_issued_certificates, agent.delegate, agent.certificates))
     if options.auto_encrypt.tls and not options.tls.internal_rpc.cert_file:
