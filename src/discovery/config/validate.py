@@ -59,6 +59,7 @@ _POSITIVE: Final = (
     "limits.https_handshake_timeout",
     "limits.rpc_handshake_timeout",
     "limits.rpc_max_burst",
+    "limits.xds_max_streams",
     "ranges.processes",
     "ranges.merge_after",
     "ranges.repair_after",

@@ -67,6 +67,14 @@ def node_topic(name_or_id: str) -> Topic:
     return ("node", name_or_id)
 
 
+def instance_topic(key: Key) -> Topic:
+    """Return the topic of the registration of one instance, without its checks and its node.
+
+    It only fires watches. It has no index, so it needs no memory and is not a part of snapshots.
+    """
+    return ("instance", *key)
+
+
 def node_id_prefix_topic(prefix: str) -> Topic:
     """Return the topic of the node ids that start with `prefix`, which has `MIN_ID_PREFIX` characters."""
     return ("node-ids", prefix)
@@ -283,6 +291,7 @@ class Catalog:
         if service == existing:
             return
         self.services.put(key, replace(service, modify_index=index) if modified != index else service)
+        self._changes.topics.append(instance_topic(key))
         self._touch_changed_service(key[0], *((existing,) if existing is not None else ()), service)
 
     def remove_service(self, node: str, service_id: str) -> Steps[None]:
@@ -296,6 +305,7 @@ class Catalog:
             yield
         service = self.services.rows[key]
         self.services.remove(key)
+        self._changes.topics.append(instance_topic(key))
         self._touch_changed_service(key[0], service)
 
     def touch_service(self, key: Key) -> None:

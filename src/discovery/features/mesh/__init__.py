@@ -29,6 +29,7 @@ LEAF_OVERDUE: Final = Metric(
 INTERMEDIATE_OVERDUE: Final = Metric(
     "mesh.intermediate.overdue_seconds", "gauge", "Time since the renewal of the intermediate became due"
 )
+XDS_STREAMS: Final = Metric("xds.server.streams", "gauge", "Open xDS streams of Envoy proxies", initial=0)
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -95,5 +96,5 @@ FEATURE: Final = Feature(
         schema.ENTRY_REPLICATION,
         schema.VIRTUAL_IPS,
     ),
-    metrics=(ROOT_EXPIRY, SIGNER_EXPIRY, LEAF_EXPIRY, LEAF_OVERDUE, INTERMEDIATE_OVERDUE),
+    metrics=(ROOT_EXPIRY, SIGNER_EXPIRY, LEAF_EXPIRY, LEAF_OVERDUE, INTERMEDIATE_OVERDUE, XDS_STREAMS),
 )

@@ -35,14 +35,14 @@ def _flatten(path: str, value: object) -> Iterator[str]:
         yield f"{path}={value}"
 
 
-def _take_responses(data: bytearray) -> Iterator[DeltaDiscoveryResponse]:
+def take_responses(data: bytearray) -> Iterator[DeltaDiscoveryResponse]:
     while len(data) >= MESSAGE_PREFIX.size and len(data) >= (end := MESSAGE_PREFIX.size + MESSAGE_PREFIX.unpack_from(data)[1]):
         yield DeltaDiscoveryResponse.FromString(bytes(data[MESSAGE_PREFIX.size : end]))
         del data[:end]
 
 
 @lru_cache(100)
-def _decode(name: str, resource: bytes) -> list[str]:
+def decode_lines(name: str, resource: bytes) -> list[str]:
     """Return the lines of a resource. This is slow, and most resources are the same for many rows."""
     return list(_flatten(name, MessageToDict(Any.FromString(resource), preserving_proto_field_name=True)))
 
@@ -56,12 +56,12 @@ def read_resources(agent: Agent) -> list[str]:
         while requests:
             connection.send(stream, b"".join(pack(request.SerializeToString()) for request in requests))
             connection.wait(0.001 if resources else 0.1)
-            responses = list(_take_responses(connection.data[stream]))
+            responses = list(take_responses(connection.data[stream]))
             requests = [DeltaDiscoveryRequest(type_url=each.type_url, response_nonce=each.nonce) for each in responses]
             for response in responses:
                 resources |= {f"{_LABELS[response.type_url]}:{each.name}": each.resource for each in response.resources}
     assert resources, f"the proxy has received nothing: {connection.results}"
-    return [line for name, each in resources.items() for line in _decode(name, each.SerializeToString())]
+    return [line for name, each in resources.items() for line in decode_lines(name, each.SerializeToString())]
 
 
 def read_bootstrap(agent: Agent, flag: str = f"-proxy-id={PROXY_ID}") -> list[str]:

@@ -1,13 +1,13 @@
 """Parts of the mesh that run on every agent: the entry point of xDS, and `auto_encrypt`."""
 
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Hashable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from discovery.daemon.features import AgentContext
-from discovery.features.mesh import FEATURE
+from discovery.features.mesh import FEATURE, XDS_STREAMS
 from discovery.features.mesh.leaf_certificates import create_leaf_certificates
 from discovery.model.server_members import ALIVE, find_servers
 from discovery.tasks import load_module
@@ -18,6 +18,7 @@ from .auto_encrypt import CertificateRequester, trust_issued_certificates
 
 if TYPE_CHECKING:
     from discovery.features.mesh.xds.queries import SharedQueries
+    from discovery.features.mesh.xds.sources import CatalogStreams
 
 XDS_PATH: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
 PROXYLESS_PATH: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
@@ -28,17 +29,26 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     options = agent.options
     leaves = agent.http.api.share(create_leaf_certificates)
     queries: SharedQueries = {}
-    query_counts, stream_counts = Counter[str](), Counter[str]()
+    query_counts, stream_counts = Counter[str](), Counter[Hashable]()
+    catalog: CatalogStreams | None = None
+    agent.metrics.gauge(XDS_STREAMS).read = stream_counts.total
 
     async def serve_xds(module: str, stream: Call) -> None:
+        nonlocal catalog
         try:
             sessions = await load_module(f"{FEATURE.package}.xds.{module}")
         except ModuleNotFoundError as error:
             raise GrpcError(Status.UNIMPLEMENTED, FEATURE.describe_missing_library(error)) from None
         reads = await load_module(f"{FEATURE.package}.xds.reads")
+        sources = await load_module(f"{FEATURE.package}.xds.sources")
+        if agent.server and not catalog:
+            catalog = sources.CatalogStreams(
+                agent.server, lambda: agent.options.limits.xds_max_streams, lambda: agent.is_leaving, agent.start_task
+            )
         server = sessions.XdsServer(
             caller=reads.Caller(agent.delegate, leaves, options.datacenter, options.node_name),
             local=agent.local,
+            catalog=catalog,
             identities=agent.mode.identities,
             access=agent.access,
             advertise_address=options.advertise_addr,

@@ -98,6 +98,8 @@ class CheckPaths(NamedTuple):
 
     paths: Sequence[ExposePath] = ()
     agent_address: str = ""
+    problem: str = ""
+    """Why checks cannot be exposed, as the end of a warning that begins with the name of the setting."""
 
 
 class SidecarInputs(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,5 +8,7 @@ A change reaches a proxy in these steps:
 3. The package `envoy` builds the resources from these inputs, and `messages.py` encodes them.
 4. `subscriptions.py` selects the resources that the proxy lacks, and `server.py` sends them on the proxy's stream.
 
+`sources.py` provides the registration of a proxy: from this agent, or on a server from the catalog.
+
 Envoy uses the delta variant of API v3. `proxyless.py` serves gRPC clients, which use xDS without a proxy.
 """

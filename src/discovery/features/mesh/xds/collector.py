@@ -120,11 +120,8 @@ class Collector:
         self.is_complete = True
         self.problems: list[str] = []
 
-    async def collect(self, dns_domains: Sequence[str], checks: CheckPaths | None) -> Build | None:
-        """Return the function that builds the resources, or None while a required input is unknown.
-
-        `checks` is None if the agent cannot know whether the proxy exposes them, because it does not read the defaults.
-        """
+    async def collect(self, dns_domains: Sequence[str], checks: CheckPaths) -> Build | None:
+        """Return the function that builds the resources, or None while a required input is unknown."""
         if self._service.kind == INGRESS:
             build = await self._collect_ingress(dns_domains)
         elif self._service.kind == API_GATEWAY:
@@ -219,7 +216,7 @@ class Collector:
 
     # --- Sidecars -----------------------------------------------------------------------------------------------------
 
-    async def _collect_sidecar(self, checks: CheckPaths | None) -> Build | None:
+    async def _collect_sidecar(self, checks: CheckPaths) -> Build | None:
         query = self._watch(reads.read_intentions, self._caller, self._name)
         intentions = Intentions([]) if query.is_refused else query.value
         common = self._collect_common(())
@@ -240,11 +237,9 @@ class Collector:
         transparent = await self._collect_transparent(common, intentions) if is_transparent else None
         if common.proxy.expose.checks and not common.proxy.destination_service_id:
             self.problems.append("Expose.Checks has no effect, set DestinationServiceID")
-        elif common.proxy.expose.checks and checks is None:
-            self.problems.append("Expose.Checks of the defaults has no effect, set enable_central_service_config on the agent")
-        inputs = SidecarInputs(
-            common=common, inbound=inbound, upstreams=upstreams, transparent=transparent, checks=checks or CheckPaths()
-        )
+        elif common.proxy.expose.checks and checks.problem:
+            self.problems.append(f"Expose.Checks {checks.problem}")
+        inputs = SidecarInputs(common=common, inbound=inbound, upstreams=upstreams, transparent=transparent, checks=checks)
         return partial(build_sidecar, inputs)
 
     async def _collect_transparent(self, common: Inputs, intentions: Intentions) -> list[TransparentUpstream] | None:

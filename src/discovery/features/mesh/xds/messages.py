@@ -85,6 +85,8 @@ class Request(NamedTuple):
     token: str = ""
     has_resources: bool = False
     user_agent: str = ""
+    metadata: bytes = b""
+    """Encoded `node.metadata` of a delta request, for `read_metadata`."""
 
 
 class Response(NamedTuple):
@@ -151,16 +153,15 @@ def decode_request(data: bytes) -> Request:
         raise GrpcError(Status.INVALID_ARGUMENT, "the message is not a DeltaDiscoveryRequest") from None
     error = request.error.message if request.HasField("error") else None
     added, removed = tuple(request.subscribe), tuple(request.unsubscribe)
-    return Request(request.type_url, request.node.id, added, removed, versions, request.nonce, error)
+    return Request(
+        request.type_url, request.node.id, added, removed, versions, request.nonce, error, metadata=request.node.metadata
+    )
 
 
 def decode_full_request(data: bytes) -> Request:
     """Decode a request of the variant "state of the world". `subscribe` has all wanted names. Raises `GrpcError`."""
     try:
         request = _MESSAGES["DiscoveryRequest"].FromString(data)
-        if (size := len(request.node.metadata)) > _MAX_METADATA_BYTES:
-            raise GrpcError(Status.INVALID_ARGUMENT, f"node.metadata has {size} bytes, expected at most {_MAX_METADATA_BYTES}")
-        metadata = Struct.FromString(request.node.metadata).fields
     except DecodeError:
         raise GrpcError(Status.INVALID_ARGUMENT, "the message is not a DiscoveryRequest") from None
     check_name_count(len(request.names))
@@ -169,10 +170,21 @@ def decode_full_request(data: bytes) -> Request:
         subscribe=tuple(request.names),
         nonce=request.nonce,
         error=request.error.message if request.HasField("error") else None,
-        token=metadata["token"].string_value if "token" in metadata else "",
+        token=read_metadata(request.node.metadata, "token"),
         has_resources=bool(request.version_info),
         user_agent=request.node.user_agent_name,
     )
+
+
+def read_metadata(data: bytes, key: str) -> str:
+    """Return a text from an encoded `node.metadata`, or an empty one if it is missing. Raises `GrpcError`."""
+    if len(data) > _MAX_METADATA_BYTES:
+        raise GrpcError(Status.INVALID_ARGUMENT, f"node.metadata has {len(data)} bytes, expected at most {_MAX_METADATA_BYTES}")
+    try:
+        fields = Struct.FromString(data).fields
+    except DecodeError:
+        raise GrpcError(Status.INVALID_ARGUMENT, "node.metadata is not a Struct") from None
+    return str(fields[key].string_value) if key in fields else ""
 
 
 def encode_full_response(kind: str, nonce: str, resources: Iterable[Resource]) -> bytes:

@@ -59,7 +59,8 @@ from .messages import (
     measure_snapshot,
 )
 from .queries import Query, QuerySet
-from .server import RETENTION_SECONDS, SESSION_BYTES, THREAD, TOKEN_CHECK_SECONDS, XdsServer, decrement, receive_requests
+from .server import SESSION_BYTES, THREAD, TOKEN_CHECK_SECONDS, XdsServer, decrement, receive_requests
+from .sources import RETENTION_SECONDS
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 

@@ -97,7 +97,7 @@ class Caller(NamedTuple):
     """Token and delegate with which the reads call the cluster.
 
     `permissions` identifies the token's rules. It is a part of each query's key, so all queries start again when the rules
-    change.
+    change. `generation` separates streams that must not share queries (`Source.generation`).
     """
 
     delegate: Delegate
@@ -106,6 +106,7 @@ class Caller(NamedTuple):
     node: str
     token: str = ""
     permissions: str = ""
+    generation: int = 0
 
     def build_options(self, index: int, datacenter: str = "") -> dict[str, Any]:
         """Return the options of a query. The first one goes to the leader: a server that is catching up has old intentions."""

@@ -1,5 +1,7 @@
 """xDS streams of Envoy proxies. Each stream checks its token, and sends an update whenever one of its inputs changes.
 
+The first request of a stream names its proxy. `sources.py` finds the registration, at this agent or in the catalog.
+
 The gRPC port has a memory budget, and closes the largest connection when that is exceeded. A stream counts towards the budget
 only with the memory that a client can cause at will: a stream that is not authorized yet, names that the agent does not know, and
 additional streams for the same proxy. A proxy's own resources do not count. Otherwise a caller without a token could fill the
@@ -9,7 +11,7 @@ budget, and so make the port close the connection of a large proxy.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -18,10 +20,11 @@ from discovery.acl.identity import Identity, TokenUnknown, is_lasting_refusal
 from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
-from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, CheckPaths, Resources
+from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, Resources
 from discovery.features.mesh.support import find_kind_refusal
 from discovery.local.services import LocalState
 from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import fold
 from discovery.model.records import NodeService
 from discovery.tasks import BackgroundTasks, Pauses
 from discovery.telemetry import fields
@@ -40,9 +43,11 @@ from .messages import (
     encode_response,
     measure_names,
     measure_snapshot,
+    read_metadata,
 )
 from .queries import QuerySet, SharedQueries
 from .reads import Caller, DnsRules
+from .sources import CatalogSource, CatalogStreams, LocalSource, Source, counting
 from .subscriptions import Subscriptions
 
 _log = logging.getLogger("discovery.xds")
@@ -50,10 +55,7 @@ _limited_log = RateLimitedLog(_log, burst=10)
 
 THREAD: Final = ThreadPoolExecutor(1, "xds")
 """Thread that builds and encodes resources. With many upstreams or instances, that would block the event loop for too long."""
-_REGISTRATION_SECONDS: Final = 300.0
-"""Time for which a stream waits until its proxy is registered."""
-RETENTION_SECONDS: Final = 300.0
-"""Time for which the queries of a closed stream continue, so that its proxy can restart while no server is reachable."""
+_FIRST_REQUEST_SECONDS: Final = 300.0
 TOKEN_CHECK_SECONDS: Final = 60.0
 """Interval at which a stream checks its token again.
 
@@ -72,6 +74,8 @@ class XdsServer(NamedTuple):
 
     caller: Caller
     local: LocalState
+    catalog: CatalogStreams | None
+    """None on a client agent."""
     identities: Identities
     access: AccessOptions
     advertise_address: str
@@ -80,8 +84,8 @@ class XdsServer(NamedTuple):
     queries: SharedQueries
     query_counts: Counter[str]
     """Number of queries that gRPC clients have started, by the accessor of their token."""
-    stream_counts: Counter[str]
-    """Number of authorized streams, by the ID of their proxy."""
+    stream_counts: Counter[Hashable]
+    """Number of authorized streams, by the node and ID of their proxy."""
 
 
 async def serve(server: XdsServer, stream: Call) -> None:
@@ -127,25 +131,28 @@ class _Session:
         self._own_bytes = SESSION_BYTES
         """Memory that counts in the budget besides the names."""
 
-    @property
-    def _token(self) -> str:
-        return self._stream.metadata.token or self._server.access.tokens.default
-
     async def run(self) -> None:
         self._count_memory()
-        await self._identify()
-        self._service = await self._wait_for_proxy()
-        await self._authorize(self._service)
-        _log.debug("proxy connected", extra=fields(proxy=self._service.id))
-        tasks, counts, proxy_id = BackgroundTasks(), self._server.stream_counts, self._service.id
-        self._is_duplicate = proxy_id in counts
-        counts[proxy_id] += 1
+        self._source = await self._select_source()
+        async with self._source.open(self._identify) as self._service:
+            await self._authorize(self._service)
+            _log.debug("proxy connected", extra=fields(proxy=self._service.id))
+            self._is_duplicate = self._source.key in self._server.stream_counts
+            with counting(self._server.stream_counts, self._source.key):
+                await self._run_loops()
+
+    async def _run_loops(self) -> None:
+        tasks, retention_seconds = BackgroundTasks(), self._source.retention_seconds
         try:
             loops = (self._watch_registration(), receive_requests(self._stream, self._handle), self._update_on_changes())
             await next(asyncio.as_completed([tasks.spawn(loop, expected=(DiscoveryError, GrpcError)) for loop in loops]))
+        except GrpcError as error:
+            if error.status is Status.UNAUTHENTICATED:
+                # The queries have the deleted token, so they could only fail.
+                retention_seconds = 0
+            raise
         finally:
-            decrement(counts, proxy_id)
-            self._queries.close(RETENTION_SECONDS)
+            self._queries.close(retention_seconds)
             await tasks.cancel_all()
 
     def _count_memory(self) -> None:
@@ -153,35 +160,32 @@ class _Session:
 
     # --- Registration and token ---------------------------------------------------------------------------------------
 
-    async def _wait_for_proxy(self) -> NodeService:
-        """Return the registration of the proxy that the first request names."""
-        local = self._server.local
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_REGISTRATION_SECONDS):
-                proxy_id = self._apply_first(decode_request(await self._stream.receive() or b""))
-                while (service := local.registration(proxy_id)) is None:
-                    _limited_log.info("proxy is not registered, its xDS stream waits", proxy=proxy_id[:200])
-                    await local.wait_for_service_change(proxy_id)
-                return service
-        raise GrpcError(Status.NOT_FOUND, "the proxy is not registered with this agent, register it or correct node.id")
-
-    def _apply_first(self, request: Request) -> str:
-        """Record the first request, and return the ID of its proxy."""
+    async def _select_source(self) -> Source:
+        """Record the first request, and return the source of the proxy that it names."""
+        server = self._server
+        try:
+            async with asyncio.timeout(_FIRST_REQUEST_SECONDS):
+                request = decode_request(await self._stream.receive() or b"")
+        except TimeoutError:
+            raise GrpcError(Status.DEADLINE_EXCEEDED, "the stream has no request, expected one with node.id") from None
         if not request.proxy_id:
             raise GrpcError(Status.INVALID_ARGUMENT, "node.id is empty, expected the service ID of the proxy")
+        node = read_metadata(request.metadata, "node_name") if server.catalog else ""
         self._subscriptions.apply(request)
-        self._own_bytes += measure_names([request.proxy_id])
+        self._own_bytes += measure_names([request.proxy_id, node])
         self._count_memory()
-        return request.proxy_id
+        if server.catalog and node and fold(node) != fold(server.caller.node):
+            return CatalogSource(server.catalog, self._stream, node, request.proxy_id)
+        return LocalSource(server.local, server.access, server.advertise_address, self._stream, request.proxy_id)
 
     async def _watch_registration(self) -> None:
         while True:
-            await self._server.local.wait_for_service_change(self._service.id)
+            await self._source.wait_for_change()
             self._queries.changed.set()
 
     async def _identify(self, writable_service: str = "") -> Identity:
         try:
-            identity = await self._server.identities.resolve(self._token)
+            identity = await self._server.identities.resolve(self._source.token)
             if writable_service:
                 identity.require_stored(SERVICE, Access.WRITE, writable_service)
         except TokenUnknown as error:
@@ -232,12 +236,13 @@ class _Session:
             has_changed, previous = changed.is_set(), caller
             changed.clear()
             # A proxy that is deregistered but still runs must continue to receive intentions.
-            self._service = self._server.local.registration(self._service.id) or self._service
+            self._service = await self._source.find() or self._service
             identity = await self._authorize(self._service)
-            caller = self._server.caller._replace(token=self._token, permissions=identity.authorizer.key)
+            token, generation = self._source.token, self._source.generation
+            caller = self._server.caller._replace(token=token, permissions=identity.authorizer.key, generation=generation)
             if caller != previous:
                 self._loading_ends = loop.time() + (_GATEWAY_LOADING_SECONDS if self._has_one_listener else _LOADING_SECONDS)
-            unsubscribe = self._server.identities.on_change(self._token, changed.set)
+            unsubscribe = self._server.identities.on_change(token, changed.set)
             try:
                 if has_changed or self._loading_ends:
                     started = loop.time()
@@ -259,7 +264,7 @@ class _Session:
     async def _update(self, caller: Caller, identity: Identity, *, may_wait: bool) -> None:
         self._queries.mark_unused()
         collector = Collector(self._queries, caller, identity.authorizer, self._service, access=self._server.access)
-        build = await collector.collect(self._server.dns().domains, self._find_checks())
+        build = await collector.collect(self._server.dns().domains, self._source.find_checks(self._service))
         problems = {*collector.problems, *(f"query failed, will retry: {error}" for error in self._queries.list_errors())}
         if build is not None and not (may_wait and self._is_loading(collector)):
             self._queries.release_unused()
@@ -271,12 +276,6 @@ class _Session:
         for problem in sorted(problems - self._problems):
             _log.warning("proxy is not fully configured", extra=fields(proxy=self._service.id, reason=problem))
         self._problems = problems
-
-    def _find_checks(self) -> CheckPaths | None:
-        local = self._server.local
-        if not (local.has_central_config or self._service.proxy.expose.checks):
-            return None
-        return CheckPaths(local.list_exposed_checks(self._service.id), self._server.advertise_address)
 
     def _is_loading(self, collector: Collector) -> bool:
         is_reading = self._queries.is_loading() or collector.budget.has_waiting
