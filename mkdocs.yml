@@ -91,6 +91,7 @@ nav:
           - datacenters.md
           - kubernetes.md
           - kubernetes-services.md
+          - consul-k8s.md
           - sizing.md
           - read-replicas.md
           - joining.md

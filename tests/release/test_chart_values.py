@@ -80,6 +80,7 @@ def test_defaults_use_this_version_and_open_nothing(defaults: dict[str, Any]) ->
     pod = defaults["StatefulSet/discovery-server"]["spec"]["template"]["spec"]
     assert pod["containers"][0]["image"] == f"discovery:{__version__}"
     assert "verify_incoming" not in json.dumps(pod)
+    assert "grpc" not in json.dumps(pod)
     assert "Service/discovery-ui" not in defaults
     assert not [name for name in defaults if name.startswith(("ClusterRole", "PodMonitor", "PrometheusRule"))]
 
@@ -96,6 +97,7 @@ def test_defaults_use_this_version_and_open_nothing(defaults: dict[str, Any]) ->
         (r"servers.podLabels.app\.kubernetes\.io/component=a", "sets the label app.kubernetes.io/component itself"),
         ("ui.origins={ui.example.com}", "/ui/origins/0"),
         ("networkPolicy.enabled=true,metrics.podMonitor.enabled=true", "networkPolicy.httpsFrom"),
+        ("networkPolicy.enabled=true,consulK8s.enabled=true", "networkPolicy.httpsFrom"),
         ("networkPolicy.httpsFrom[0].cidr=10.0.0.0/8", "cidr"),
     ],
 )
@@ -226,6 +228,16 @@ def test_policies_allow_only_the_needed_connections(objects: dict[str, Any]) -> 
     assert list_ports("discovery", pods["server"] | {"app.kubernetes.io/instance": "other"}) == [set(), api]
     assert list_ports("monitoring", {}) == [{"8501/TCP"}, api]
     assert list_ports("", {}) == [gossip | {"8300/TCP", "8302/TCP", "8302/UDP"}, gossip]
+
+
+@needs("helm")
+def test_consul_k8s_reaches_https_and_grpc_without_a_certificate() -> None:
+    objects = render({"consulK8s": {"enabled": True}, "networkPolicy": {"enabled": True, "httpsFrom": [PROMETHEUS]}})
+    assert list_open_ports(objects, "server", "monitoring", {}) == {"8501/TCP", "8503/TCP"}
+    assert list_open_ports(objects, "server", "shop", {}) == set()
+    args = objects["StatefulSet/discovery-server"]["spec"]["template"]["spec"]["containers"][0]["args"]
+    settings = (f"-hcl=tls {{ {port} {{ verify_incoming = false }} }}" for port in ("https", "grpc"))
+    assert {"-grpc-tls-port=8503", *settings} <= set(args)
 
 
 @needs("helm")

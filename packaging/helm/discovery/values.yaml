@@ -131,6 +131,11 @@ ui:
   # false: the HTTPS port accepts callers without a certificate, such as an ingress controller. They still need a token.
   requireClientCertificate: true
 
+# Whether Consul's chart can use the servers as its external servers. See docs/consul-k8s.md.
+consulK8s:
+  # Opens port 8503 for gRPC with TLS. That port and HTTPS then accept callers without a certificate. They still need a token.
+  enabled: false
+
 # Objects for the Prometheus Operator.
 metrics:
   # Labels by which your Prometheus selects them, such as {release: kube-prometheus-stack}.
@@ -148,7 +153,7 @@ networkPolicy:
   # To HTTP and DNS of the client agents. Include CoreDNS. Default: all pods.
   applicationsFrom:
     - namespaceSelector: {}
-  # To HTTPS of the servers: Prometheus, an ingress controller, operators.
+  # To HTTPS of the servers: Prometheus, an ingress controller, operators. With consulK8s, also to gRPC.
   httpsFrom: []
   # To gossip and RPC: agents on other machines, and servers of other datacenters.
   agentsFrom: []

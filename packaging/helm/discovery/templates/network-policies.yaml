@@ -3,6 +3,9 @@
 {{- if and (or .Values.metrics.podMonitor.enabled .Values.ui.service.enabled) (not $policy.httpsFrom) }}
 {{- fail "The network policy would block Prometheus and the web interface. List their pods or addresses in networkPolicy.httpsFrom." }}
 {{- end }}
+{{- if and .Values.consulK8s.enabled (not $policy.httpsFrom) }}
+{{- fail "The network policy would block consul-k8s and all pods with a sidecar. List them in networkPolicy.httpsFrom." }}
+{{- end }}
 {{- range $role := compact (list "server" (ternary "client" "" .Values.clients.enabled) (ternary "sync" "" .Values.sync.enabled)) }}
 {{- $agent := dict "top" $ "role" $role }}
 {{- $selector := include "discovery.selector" $agent | fromYaml }}
@@ -32,7 +35,11 @@ spec:
     {{- end }}
     {{- if and (eq $role "server") $policy.httpsFrom }}
     - from: {{ toJson $policy.httpsFrom }}
-      ports: [{port: 8501}]
+      ports:
+        - {port: 8501}
+        {{- if $.Values.consulK8s.enabled }}
+        - {port: 8503}
+        {{- end }}
     {{- end }}
     {{- if and (eq $role "client") $policy.applicationsFrom }}
     - from: {{ toJson $policy.applicationsFrom }}

@@ -30,7 +30,10 @@
 {{- with .Values.ui.origins }}
 {{- $args = append $args (printf "-hcl=http_config { allowed_origins = %s }" (toJson .)) }}
 {{- end }}
-{{- if not .Values.ui.requireClientCertificate }}
+{{- if .Values.consulK8s.enabled }}
+{{- $args = concat $args (list "-grpc-tls-port=8503" `-hcl=addresses { grpc_tls = "0.0.0.0" }` "-hcl=tls { grpc { verify_incoming = false } }") }}
+{{- end }}
+{{- if or .Values.consulK8s.enabled (not .Values.ui.requireClientCertificate) }}
 {{- $args = append $args "-hcl=tls { https { verify_incoming = false } }" }}
 {{- end }}
 {{- $_ := set $agent "args" $args -}}
@@ -49,6 +52,9 @@ spec:
     - {name: gossip-tcp, port: 8301}
     - {name: gossip-udp, port: 8301, protocol: UDP}
     - {name: https, port: 8501}
+    {{- if .Values.consulK8s.enabled }}
+    - {name: grpc, port: 8503}
+    {{- end }}
 {{- /* A single server cannot be evicted without an outage, so a budget would block each drain of its node. */}}
 {{- if gt (int $values.replicas) 1 }}
 ---
