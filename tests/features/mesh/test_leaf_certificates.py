@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from discovery.acl.identity import TokenUnknown
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.leaf_certificates import LeafCertificates
 from discovery.features.mesh.schema import (
@@ -41,6 +42,7 @@ class Rig:
         self.delegate = delegate
         self.error: Exception | None = None
         self.signed = 0
+        self.deleted_tokens: set[str] = set()
         self.now = time.time()
         self.cache = ReadCache(self)  # type: ignore[arg-type]
         self.certificates = LeafCertificates(self, self.cache, "dc1", Soon(), lambda: self.now)  # type: ignore[arg-type]
@@ -50,10 +52,12 @@ class Rig:
             self.signed += 1
             if self.error is not None:
                 raise self.error
+            if request.token in self.deleted_tokens:
+                raise TokenUnknown
         return await self.delegate.call(method, request)
 
-    async def get(self, service: str = "web", min_index: int = 0) -> IssuedCertificate:
-        reply = await self.certificates.get(service, "", min_index=min_index, wait_seconds=TIMEOUT)
+    async def get(self, service: str = "web", min_index: int = 0, token: str = "") -> IssuedCertificate:
+        reply = await self.certificates.get(service, token, min_index=min_index, wait_seconds=TIMEOUT)
         assert isinstance(reply.reply, IssuedCertificate)
         return reply.reply
 
@@ -103,6 +107,31 @@ async def test_failed_renewal_is_repeated_and_keeps_the_old_certificate(rig: Rig
     assert await rig.get() == before
     rig.error = None
     assert (await rig.get(min_index=before.modify_index)).modify_index > before.modify_index
+
+
+async def test_renewal_uses_the_token_of_a_waiting_client_if_the_last_one_was_deleted(rig: Rig) -> None:
+    before = await rig.get(token="stays")
+    waiting = [asyncio.create_task(rig.get(min_index=before.modify_index, token=token)) for token in ("gone", "stays", "gone")]
+    await asyncio.sleep(0)
+    rig.deleted_tokens.add("gone")
+    await rig.rotate()
+    assert (await waiting[1]).modify_index > before.modify_index
+    await asyncio.gather(*waiting)
+
+
+async def test_certificate_of_a_deleted_token_is_dropped_at_its_renewal(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    await rig.get(token="gone")
+    rig.deleted_tokens.add("gone")
+    await rig.rotate()
+    await wait_until(lambda: rig.certificates.seconds_left() == 0 or rig.signed > 2, "the renewal")
+    assert rig.signed == 2
+    assert "certificate not renewed" not in caplog.text
+
+
+async def test_first_request_does_not_fail_because_of_the_token_of_a_concurrent_one(rig: Rig) -> None:
+    rig.deleted_tokens.add("gone")
+    results = await asyncio.gather(rig.get(token="gone"), rig.get(token="stays"), return_exceptions=True)
+    assert list(map(type, results)) == [TokenUnknown, IssuedCertificate]
 
 
 async def test_error_of_the_first_request_is_returned(rig: Rig) -> None:

@@ -2,6 +2,9 @@
 
 The agent creates each private key itself and holds it only in memory. It sends a signing request to the servers. While clients
 keep requesting a certificate, the agent renews it before it expires, and after a change of the root.
+
+All instances of a service share its certificate, but each may have its own token, which is deleted when the instance ends. So the
+refusal of one client's token must not affect the others.
 """
 
 import asyncio
@@ -12,9 +15,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from discovery.acl.identity import is_lasting_refusal
 from discovery.http.request.context import ApiServices
 from discovery.http.request.read_cache import CachedReply, ReadCache
 from discovery.model.delegate import Delegate
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError
 from discovery.model.requests import DCSpecificRequest
 from discovery.tasks import cancel_task, keep_running, load_module, report_failure, runtime, start_task
@@ -41,7 +46,7 @@ class _Subject(NamedTuple):
 
 
 class _Entry:
-    """Cached certificate of a service. `token` is from the latest request, and authorizes the next renewal.
+    """Cached certificate of a service. `token` is from the latest request, and authorizes the next renewal if no client waits.
 
     `received_at` and `renew_at` are seconds since 1970. The other times are from the monotonic clock.
     """
@@ -53,6 +58,8 @@ class _Entry:
         self.renew_at = renew_at
         self.issued_at = self.used_at = runtime.monotonic()
         self.token = ""
+        self.waiting: dict[object, str] = {}
+        """Tokens of the requests that wait for the next certificate."""
         self.changed = asyncio.Event()
         self.renewal: asyncio.Task[None] | None = None
 
@@ -86,7 +93,7 @@ class LeafCertificates:
             entry = await self._create(subject, token)
         entry.used_at, entry.token = runtime.monotonic(), token
         if 0 < min_index >= entry.certificate.modify_index:
-            await _wait_for_change(entry, wait_seconds)
+            await _wait_for_change(entry, token, wait_seconds)
             is_new = True
         return CachedReply(entry.certificate, None if is_new else int(runtime.monotonic() - entry.issued_at))
 
@@ -112,10 +119,15 @@ class LeafCertificates:
         entry.changed.set()
 
     async def _create(self, subject: _Subject, token: str) -> _Entry:
-        task = self._pending.get(subject)
-        if task is None:
-            task = self._pending[subject] = start_task(self._create_entry(subject, token), expected=(DiscoveryError,))
-            task.add_done_callback(lambda _: self._pending.pop(subject, None))
+        while (task := self._pending.get(subject)) is not None:
+            # Unlike `await task`, this also yields if the task has ended, so that its callback can remove it.
+            await asyncio.wait([task])
+            error = task.exception()
+            # The task has used the token of another request.
+            if not (isinstance(error, DiscoveryError) and is_lasting_refusal(error)):
+                return task.result()
+        task = self._pending[subject] = start_task(self._create_entry(subject, token), expected=(DiscoveryError,))
+        task.add_done_callback(lambda _: self._pending.pop(subject, None))
         return await asyncio.shield(task)
 
     async def _create_entry(self, subject: _Subject, token: str) -> _Entry:
@@ -152,8 +164,11 @@ class LeafCertificates:
         while runtime.monotonic() - entry.used_at < UNUSED_SECONDS:
             try:
                 await self._wait_until_due(entry)
-                certificate, entry.root_id = await self._issue(subject, entry.token)
+                certificate, entry.root_id = await self._issue_for_any_client(subject, entry)
             except Exception as error:
+                if isinstance(error, DiscoveryError) and error.kind is ErrorKind.TOKEN_UNKNOWN and not entry.waiting:
+                    # The last client has ended. A new one gets a new certificate.
+                    break
                 # If any error ended this task, the certificate would expire without a message.
                 delay = self._rng.uniform(0, ROTATION_SECONDS)
                 _log.warning(
@@ -172,6 +187,17 @@ class LeafCertificates:
                 # With a wrong clock, or just before the authority expires, each new certificate is due at once.
                 await asyncio.sleep(ROTATION_SECONDS)
         self._remove(subject, entry)
+
+    async def _issue_for_any_client(self, subject: _Subject, entry: _Entry) -> tuple[IssuedCertificate, str]:
+        """Return the result of `_issue` for the first token of the entry's clients that the servers accept."""
+        *others, last = dict.fromkeys([*entry.waiting.values(), entry.token])
+        for token in others:
+            try:
+                return await self._issue(subject, token)
+            except DiscoveryError as error:
+                if not is_lasting_refusal(error):
+                    raise
+        return await self._issue(subject, last)
 
     async def _wait_until_due(self, entry: _Entry) -> None:
         """Wait until the time of the renewal, or until a random moment after a change of the root."""
@@ -197,9 +223,12 @@ def create_leaf_certificates(api: ApiServices) -> LeafCertificates:
     return leaves
 
 
-async def _wait_for_change(entry: _Entry, wait_seconds: float) -> None:
+async def _wait_for_change(entry: _Entry, token: str, wait_seconds: float) -> None:
+    entry.waiting[request := object()] = token
     try:
         async with asyncio.timeout(wait_seconds):
             await entry.changed.wait()
     except TimeoutError:
         pass
+    finally:
+        del entry.waiting[request]
