@@ -156,6 +156,7 @@ class _Configuration(msgspec.Struct, frozen=True):
     lowest_udp_limit: int
     """Size in bytes up to which responses over UDP may be sent to all clients."""
     highest_udp_limit: int
+    uses_caches: bool = True
 
     def normalize_query(self, packet: bytes) -> NormalizedQuery | None:
         """Return the cache key of a query, or None if its response must not be cached.
@@ -163,7 +164,7 @@ class _Configuration(msgspec.Struct, frozen=True):
         The key ignores the letter case of the name, unless name compression is disabled. Each record then repeats the name as the
         client wrote it, so each spelling needs its own cached response.
         """
-        return normalize_query(packet, ignore_case=not self.options.disable_compression)
+        return normalize_query(packet, ignore_case=not self.options.disable_compression) if self.uses_caches else None
 
 
 class DnsServer:
@@ -270,6 +271,17 @@ class DnsServer:
             rng=self._rng,
         )
 
+    async def _prepare_lookup(self, token: str | None) -> _Configuration:
+        """Return the objects for a lookup with the DNS token (None), or with a caller's token, which bypasses all caches."""
+        if token is None:
+            if self._identities.enabled:
+                await self._update_permissions()
+            return self._config
+        config = self._config
+        options = msgspec.structs.replace(config.options, token=token)
+        resolver = self._create_resolver(self._delegate, options, config.zones, config.recursors)
+        return msgspec.structs.replace(config, resolver=resolver, uses_caches=False)
+
     def _create_cache(self, options: DnsOptions) -> ResponseCache:
         return ResponseCache(
             self._delegate.holds_lease, max_entries=options.max_cached_responses, max_bytes=options.max_cached_bytes
@@ -290,14 +302,8 @@ class DnsServer:
 
         With a `token`, return the result that DNS would have with that token. Such a lookup neither uses nor fills the caches.
         """
-        if self._identities.enabled:
-            await self._update_permissions()
-        config = self._config
-        resolver = config.resolver
-        if token is not None:
-            options = msgspec.structs.replace(config.options, token=token)
-            resolver = self._create_resolver(self._delegate, options, config.zones, config.recursors)
-        return await resolver.resolve(query, classify(query.name, config.zones), Budget("127.0.0.1", config.options))
+        config = await self._prepare_lookup(token)
+        return await config.resolver.resolve(query, classify(query.name, config.zones), Budget("127.0.0.1", config.options))
 
     # --- Interface for the listeners ---------------------------------------------------------------------------------
 
@@ -322,7 +328,8 @@ class DnsServer:
         self._metrics.dns_domain_query.inc(0.0)
         return response
 
-    def handle_query(self, packet: bytes, client: str, send: Send, *, tcp: bool) -> None:
+    def handle_query(self, packet: bytes, client: str, send: Send, *, tcp: bool, token: str | None = None) -> None:
+        """Call `send` once, now or later, with the response or with empty bytes. `token` is as in `look_up`."""
         if len(packet) < HEADER.size or packet[2] & (QR >> 8):
             self._record_malformed("DNS packet is not a query", client=client)
             send(b"")
@@ -338,7 +345,7 @@ class DnsServer:
                 self._record_malformed("malformed DNS query", client=client, error=error)
                 send(encode_error(packet, FORMERR))
                 return
-            self._tasks.spawn(charge(client, "DNS", self._respond(packet, query, client, send, tcp=tcp)))
+            self._tasks.spawn(charge(client, "DNS", self._respond(packet, query, client, send, tcp=tcp, token=token)))
 
     def record_dropped(self, reason: str) -> None:
         self.dropped += 1
@@ -381,14 +388,12 @@ class DnsServer:
 
     # --- Responses ---------------------------------------------------------------------------------------------------
 
-    async def _respond(self, packet: bytes, query: Query, client: str, send: Send, *, tcp: bool) -> None:
+    async def _respond(self, packet: bytes, query: Query, client: str, send: Send, *, tcp: bool, token: str | None) -> None:
         started = self._clock.perf_counter()
         if not get_scheduler().has_time() and not await self._wait_for_turn(client):
             send(encode_error(packet, SERVFAIL))
             return
-        if self._identities.enabled:
-            await self._update_permissions()
-        config = self._config
+        config = await self._prepare_lookup(token)
         lookup = classify(query.name, config.zones)
         try:
             response = await self._create_response(config, packet, query, lookup, Budget(client, config.options), tcp=tcp)

@@ -29,6 +29,8 @@ class ErrorKind(StrEnum):
 
     # --- Access ---
     PERMISSION_DENIED = auto()
+    CREDENTIALS_REFUSED = auto()
+    """An auth method could not verify the credentials of a login."""
     TOKEN_UNKNOWN = auto()
     TOKEN_UNCHECKED = auto()
     """Temporary refusal by an agent that cannot find out whether the token is valid."""
@@ -65,7 +67,7 @@ class ErrorKind(StrEnum):
 
 
 UNKNOWN_TOKEN_KINDS = frozenset({ErrorKind.TOKEN_UNKNOWN, ErrorKind.ACL_OBJECT_MISSING, ErrorKind.NEEDS_BOOTSTRAP})
-REFUSAL_KINDS = UNKNOWN_TOKEN_KINDS | {ErrorKind.PERMISSION_DENIED, ErrorKind.TOKEN_UNCHECKED}
+REFUSAL_KINDS = UNKNOWN_TOKEN_KINDS | {ErrorKind.PERMISSION_DENIED, ErrorKind.CREDENTIALS_REFUSED, ErrorKind.TOKEN_UNCHECKED}
 """Kinds that refuse a request because of a token. Their status is 403."""
 UNAVAILABLE_KINDS = frozenset({ErrorKind.CAPABILITY_UNAVAILABLE, ErrorKind.UNKNOWN_METHOD})
 """Kinds which show that a server is too old for a request."""

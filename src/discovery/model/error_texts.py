@@ -54,6 +54,7 @@ _FAILURES: Final = {
     ErrorKind.INDEX_STALE: r'failed to (?:set|delete) \w+ ".*", index is stale$',
     # These allow any context, because an agent that overlooks a refusal may continue to use a cached response.
     ErrorKind.TOKEN_UNCHECKED: "Permission denied: the token cannot be checked",
+    ErrorKind.CREDENTIALS_REFUSED: 'Permission denied: login with auth method "',
     ErrorKind.PERMISSION_DENIED: f"{_CONTEXT}Permission denied",
     ErrorKind.NEEDS_BOOTSTRAP: r"ACL system must be bootstrapped [\w ]+: ACL not found$",
     ErrorKind.ACL_OBJECT_MISSING: f"(?:Requested )?{_ACL_OBJECT} does not exist: ACL not found$|ACL not found: auth method ",

@@ -1,5 +1,6 @@
 """Protobuf without generated code, because the library is not a dependency of the core. Source: Protocol Buffers, "Encoding"."""
 
+import math
 import struct
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
@@ -77,14 +78,19 @@ def _encode_value(value: object) -> bytes:
 
 
 class Message:
-    """Decoded message. Missing fields have their zero value. Raises `InvalidMessage`."""
+    """Decoded message. Missing fields have their zero value. Raises `InvalidMessage`.
 
-    def __init__(self, data: bytes) -> None:
+    `max_fields` limits the time for decoding. Each value of a repeated field counts.
+    """
+
+    def __init__(self, data: bytes, max_fields: float = math.inf) -> None:
         self._integers: dict[int, int] = {}
         self._delimited: dict[int, list[bytes]] = {}
         position = 0
         try:
             while position < len(data):
+                if (max_fields := max_fields - 1) < 0:
+                    raise InvalidMessage("it has too many fields")
                 position = self._read_field(data, position)
         except IndexError:
             raise InvalidMessage("an integer has no end") from None

@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 from discovery.acl.identity import PermissionDenied
 from discovery.model.acl import AuthMethod
 from discovery.model.bounded_map import BoundedMap
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.go_text import clean_text
 from discovery.tasks import load_module, runtime
@@ -90,7 +91,8 @@ class LoginVerifier:
 
 
 def build_refusal(method: AuthMethod, reason: Exception) -> PermissionDenied:
-    return PermissionDenied(f'Permission denied: login with auth method "{method.name}": {reason}')
+    text = f'Permission denied: login with auth method "{method.name}": {reason}'
+    return PermissionDenied(text, kind=ErrorKind.CREDENTIALS_REFUSED)
 
 
 def _read_header(bearer: str) -> dict[str, Any]:

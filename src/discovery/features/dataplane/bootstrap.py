@@ -1,0 +1,83 @@
+"""`GetEnvoyBootstrapParams`: what `consul-dataplane` needs to write the bootstrap file of its Envoy."""
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from discovery.acl.identity import Identity, PermissionDenied
+from discovery.acl.permissions import SERVICE, Access
+from discovery.features.mesh.envoy.access_logs import build_access_log
+from discovery.model.errors import NoLeader
+from discovery.model.identifiers import fold
+from discovery.model.records import AccessLogs, Node, NodeService
+from discovery.model.service_rules import API_GATEWAY, CONNECT_PROXY, INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.server.context import ServerContext
+from discovery.state.central_settings import CentralSettings
+from discovery.transport.grpc.calls import Call
+from discovery.wire.grpc import GrpcError, Status
+from discovery.wire.protobuf import Message, encode_message, encode_struct
+
+from .calls import identify, require_default_tenancy
+
+_KINDS: Final = {"": 1, CONNECT_PROXY: 2, "mesh-gateway": 3, TERMINATING_GATEWAY: 4, INGRESS_GATEWAY: 5, API_GATEWAY: 6}
+
+
+async def get_bootstrap_params(server: ServerContext, request: Message, call: Call) -> bytes:
+    require_default_tenancy(partition=request.get_text(4), namespace=request.get_text(5))
+    node_id, node_name, proxy_id = request.get_text(1), request.get_text(2), request.get_text(6) or request.get_text(3)
+    if not (node_id or node_name):
+        raise GrpcError(Status.INVALID_ARGUMENT, "the request names no node, expected its ID or its name")
+    # The proxy may have been registered a moment ago, and `consul-dataplane` exits if it is not found.
+    is_current = await server.dispatcher.confirm_consistency()
+    identity = await identify(server, call.metadata.token)
+    await server.replica.finish_entry()
+    catalog = server.store.catalog
+    node = catalog.nodes.find_by_id(node_id) if node_id else catalog.nodes.rows.get(fold(node_name))
+    service = catalog.find_service(node.node, proxy_id) if node else None
+    if node and service and _may_read(identity, service) and (is_current or server.dispatcher.may_read("stale")):
+        return _encode_params(node, CentralSettings(server.store.config_entries).merge(service), server.dispatcher.datacenter)
+    if not is_current:
+        raise NoLeader("this server may lack recent registrations")
+    # One answer for both causes, so that a token cannot find out which IDs exist.
+    raise GrpcError(
+        Status.NOT_FOUND,
+        f"the node {node_id or node_name!r:.200} has no service with the ID {proxy_id!r:.200} that this token may read."
+        " Register it, or grant 'service:read' on its name",
+    )
+
+
+def _may_read(identity: Identity, service: NodeService) -> bool:
+    """Return whether the token may read the service. Unlike the authorizer, record a refusal for `acl denials`."""
+    try:
+        identity.require_stored(SERVICE, Access.READ, service.service)
+    except PermissionDenied:
+        return False
+    return True
+
+
+def _encode_params(node: Node, service: NodeService, datacenter: str) -> bytes:
+    name = service.proxy.destination_service_name if service.kind == CONNECT_PROXY else service.service
+    return encode_message(
+        {
+            1: _KINDS.get(service.kind, 0),
+            2: name,
+            3: "default",
+            4: "default",
+            5: datacenter,
+            6: encode_struct(service.proxy.config or {}),
+            7: node.id,
+            8: node.node,
+            9: _encode_access_logs(service.proxy.access_logs),
+            # Releases after 1.16 have replaced field 2 by this one.
+            10: name,
+        }
+    )
+
+
+def _encode_access_logs(settings: AccessLogs | None) -> list[bytes]:
+    """Return the logs of Envoy's admin interface as JSON. The proxy's xDS stream warns of invalid settings."""
+    if settings is not None and settings.enabled:
+        with suppress(ValueError):
+            return [msgspec.json.encode(build_access_log(settings))]
+    return []

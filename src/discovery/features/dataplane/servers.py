@@ -1,0 +1,74 @@
+"""`WatchServers`: the servers to which a client can move."""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from discovery.model.server_members import ALIVE
+from discovery.server.context import ServerContext
+from discovery.tasks import OrderedSet
+from discovery.tasks.ticks import sleep_until_tick
+from discovery.transport.grpc.calls import Call
+from discovery.wire.protobuf import Message, encode_message
+
+from .calls import require_token
+
+TOKEN_CHECK_SECONDS: Final = 60.0
+"""Interval at which a stream checks its token again. No watch reports that a token has expired."""
+
+
+class ServerWatch:
+    """Streams of the list of servers. While there are any, one task compares the list at each tick."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self._streams: OrderedSet[asyncio.Event] = OrderedSet()
+        self._responses: dict[bool, bytes] = {}
+        """Encoded list, by whether it has WAN addresses. It is empty while the task does not run."""
+
+    async def serve(self, request: Message, call: Call) -> None:
+        is_wan, identities = bool(request.get_integer(1)), self._server.identities
+        changed, sent = asyncio.Event(), None
+        try:
+            while True:
+                await call.drain()
+                changed.clear()
+                await require_token(self._server, call)
+                self._streams.add(changed)
+                if not self._responses:
+                    self._responses = self._encode_lists()
+                    self._server.tasks.spawn(self._compare_at_ticks())
+                if sent != self._responses[is_wan]:
+                    call.send(sent := self._responses[is_wan])
+                unsubscribe = identities.on_change(call.metadata.token, changed.set)
+                try:
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(TOKEN_CHECK_SECONDS if identities.enabled else None):
+                            await changed.wait()
+                finally:
+                    unsubscribe()
+        finally:
+            self._streams.discard(changed)
+
+    async def _compare_at_ticks(self) -> None:
+        try:
+            while self._streams:
+                await sleep_until_tick()
+                if (responses := self._encode_lists()) != self._responses:
+                    self._responses = responses
+                    for changed in self._streams:
+                        changed.set()
+        finally:
+            self._responses = {}
+
+    def _encode_lists(self) -> dict[bool, bytes]:
+        """Encode the confirmed servers that are alive and in the Raft configuration."""
+        server = self._server
+        rows: dict[bool, list[bytes]] = {False: [], True: []}
+        for each in sorted(server.list_servers(), key=lambda each: each.id):
+            if each.status == ALIVE and server.replica.configuration.get(each.id) is not None:
+                node = server.store.catalog.nodes.find_by_id(each.id)
+                wan_address = (node.tagged_addresses or {}).get("wan") if node else None
+                for is_wan, address in ((False, each.host), (True, wan_address or each.host)):
+                    rows[is_wan].append(encode_message({1: each.id, 2: address, 3: each.build}))
+        return {is_wan: encode_message({1: servers}) for is_wan, servers in rows.items()}
