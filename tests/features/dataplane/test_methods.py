@@ -12,8 +12,6 @@ from tests.features.login.sso import ACL, ROOT
 
 from .client import BOOTSTRAP, FEATURES, LOGIN, LOGOUT, WATCH_SERVERS, call, list_addresses, look_up
 
-pytestmark = pytest.mark.virtual_time
-
 SIGNER = Signer()
 
 
