@@ -23,6 +23,7 @@ ERROR_SAMPLES: Final = {
         "Permission denied",
         "Permission denied: anonymous token lacks permission 'key:read' on \"ACL not found\"",
     ],
+    "credentials_refused": ['Permission denied: login with auth method "k8s": the bearer token is not a JWT'],
     "token_unknown": ["ACL not found", "token has expired: ACL not found"],
     "token_unchecked": ["Permission denied: the token cannot be checked, because no server responds (No cluster leader)."],
     "acl_object_missing": ["binding rule does not exist: ACL not found", 'ACL not found: auth method "k8s" not found'],

@@ -56,6 +56,9 @@ class Connection:
             if start % (2 * frames.DEFAULT_FRAME_BYTES):
                 self.wait(0.001)
 
+    def ping(self) -> None:
+        self._write(encode_frame(frames.PING, 0, 0, bytes(8)))
+
     def wait(self, seconds: float = 0.1) -> None:
         """Let the agent work, and read what it has sent."""
         current_back_end().sleep(seconds)

@@ -28,6 +28,7 @@ from discovery.wire.health_events import SUBSCRIBE_PATH
 from discovery.wire.protobuf import encode_message
 from tests.cluster.agents import Agent, BackEnd, current_back_end, run_agent
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.features.dataplane import client as dataplane
 from tests.features.mesh.xds.proxies import ACL, Mesh
 
 from .counting import count_work
@@ -104,6 +105,12 @@ METHODS: Final = {
     ),
     "/grpc.health.v1.Health/Check": Method(GRPC_PORT, {"empty": lambda _: b""}, [(1,)]),
     "/grpc.health.v1.Health/Watch": Method(GRPC_PORT, {"empty": lambda _: b""}, [(1,)]),
+    dataplane.LOGIN: Method(GRPC_PORT, {"pods": lambda _: encode_message({1: "pods", 2: "a"})}, [*ANY_PLACE[:6], (3, 1), (3, 2)]),
+    dataplane.LOGOUT: Method(GRPC_PORT, {"own": lambda token: encode_message({1: token})}, ANY_PLACE[:2]),
+    dataplane.FEATURES: Method(GRPC_PORT, {"empty": lambda _: b""}, [(1,)]),
+    dataplane.BOOTSTRAP: Method(GRPC_PORT, {"web": lambda _: encode_message({2: "dev", 3: "web-sidecar-proxy"})}, ANY_PLACE[:6]),
+    dataplane.WATCH_SERVERS: Method(GRPC_PORT, {"empty": lambda _: b""}, [(2,)]),
+    dataplane.QUERY: Method(GRPC_PORT, {"web": lambda _: encode_message(dataplane.build_query("web.service.consul"))}, [(1,)]),
     SUBSCRIBE_PATH: Method(SERVER_PORT, {"web": subscribe}, [*ANY_PLACE, (10, 1), (11,)]),
     TRANSFER_LEADER_PATH: Method(SERVER_PORT, {"empty": lambda _: b""}, [(1,)]),
     "/hashicorp.consul.internal.peering.PeeringService/TrustBundleListByService": Method(
@@ -221,6 +228,12 @@ def test_budget_counts_long_headers_and_idle_streams(port: Port, path: str) -> N
     assert not find_excess(port, path, {}, [b""], 60)
     for header in LONG_HEADERS:
         assert not find_excess(port, path, {"min-query-index": "1", header: "1" * 16_000}, [request], 90), header
+
+
+@pytest.mark.parametrize(("items", "size"), [(0, 0), (250, 10_000), (1, 100_000)])
+def test_budget_counts_watches_of_servers(port: Port, items: int, size: int) -> None:
+    request = pack(grow((2,), items, size, 0) if items else b"")
+    assert not find_excess(port, dataplane.WATCH_SERVERS, {"x-consul-token": port.token}, [request], 40)
 
 
 def test_refused_compressed_requests_are_freed_at_once(port: Port) -> None:
