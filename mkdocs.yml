@@ -120,6 +120,7 @@ nav:
       - access-control-reference.md
       - datacenters-reference.md
       - troubleshooting-reference.md
+      - dataplane-reference.md
       - etcd-reference.md
       - HTTP:
           - http-reference.md

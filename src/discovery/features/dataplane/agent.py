@@ -1,4 +1,4 @@
-"""Methods of a server's gRPC ports. docs/grpc-api.md lists them with their access rules and statuses.
+"""Methods of a server's gRPC ports. docs/dataplane-reference.md lists them with their access rules and statuses.
 
 Source of the field numbers: the definitions in Consul's Go module `proto-public`.
 """
