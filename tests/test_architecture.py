@@ -85,7 +85,7 @@ SYSTEM_USES = {
     # These pools get their work through `loop.run_in_executor`, so the loop decides whether they are used.
     "features.etcd.api.access.passwords": {_POOL},
     "features.mesh.leader.vault": {_POOL},
-    "features.mesh.xds.server": {_POOL},
+    "features.mesh.xds.turns": {_POOL},
     # The same, and a thread that reads ahead. Its caller waits for each chunk.
     "tasks.imports": {_POOL},
     "tasks.steps": {_POOL},

@@ -59,8 +59,9 @@ from .messages import (
     measure_snapshot,
 )
 from .queries import Query, QuerySet
-from .server import SESSION_BYTES, THREAD, TOKEN_CHECK_SECONDS, XdsServer, decrement, receive_requests
+from .server import SESSION_BYTES, TOKEN_CHECK_SECONDS, XdsServer, decrement, receive_requests
 from .sources import RETENTION_SECONDS
+from .turns import build_in_thread
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
@@ -163,7 +164,7 @@ async def _resolve(
     problems = {f"query failed, will retry: {error}" for error in queries.list_errors()}
     problems |= {f"{key} is not used: peers are not supported" for key in chain.targets.keys() - targets.keys()}
     destination = Destination(chain, endpoints)
-    resolution = await asyncio.get_running_loop().run_in_executor(THREAD, _build, name, destination, timeout_margin, previous)
+    resolution = await build_in_thread(_build, name, destination, timeout_margin, previous)
     if resolution.empty and not reads_nodes:
         problems.add("no healthy instance is visible; the token needs service:read on the services, and node:read on their nodes")
     problems |= resolution.problems

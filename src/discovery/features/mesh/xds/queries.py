@@ -23,6 +23,8 @@ from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.tasks import OrderedSet, Pacing, cancel_task, follow, keep_running, report_failure, start_task
 from discovery.telemetry.logs import describe_error
 
+from .turns import charge_to_xds, wait_for_turn
+
 _log = logging.getLogger("discovery.xds")
 
 T = TypeVar("T")
@@ -47,7 +49,7 @@ class Query(Generic[T]):
         self.retention: asyncio.TimerHandle | None = None
         """Timer until which the query continues without a subscriber."""
         self.release: Callable[[], None] = lambda: None
-        self._task = start_task(keep_running(self._run, read))
+        self._task = start_task(charge_to_xds(keep_running(self._run, read)))
 
     @property
     def is_loading(self) -> bool:
@@ -87,6 +89,7 @@ class Query(Generic[T]):
         )
 
     async def _update(self, read: Callable[[int], Awaitable[tuple[int, T]]], index: int) -> int:
+        await wait_for_turn()
         clock = asyncio.get_running_loop().time
         started = clock()
         try:

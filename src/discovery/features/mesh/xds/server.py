@@ -12,7 +12,6 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Hashable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -49,12 +48,11 @@ from .queries import QuerySet, SharedQueries
 from .reads import Caller, DnsRules
 from .sources import CatalogSource, CatalogStreams, LocalSource, Source, counting
 from .subscriptions import Subscriptions
+from .turns import build_in_thread, charge_to_xds, wait_for_turn
 
 _log = logging.getLogger("discovery.xds")
 _limited_log = RateLimitedLog(_log, burst=10)
 
-THREAD: Final = ThreadPoolExecutor(1, "xds")
-"""Thread that builds and encodes resources. With many upstreams or instances, that would block the event loop for too long."""
 _FIRST_REQUEST_SECONDS: Final = 300.0
 TOKEN_CHECK_SECONDS: Final = 60.0
 """Interval at which a stream checks its token again.
@@ -145,15 +143,19 @@ class _Session:
         tasks, retention_seconds = BackgroundTasks(), self._source.retention_seconds
         try:
             loops = (self._watch_registration(), receive_requests(self._stream, self._handle), self._update_on_changes())
-            await next(asyncio.as_completed([tasks.spawn(loop, expected=(DiscoveryError, GrpcError)) for loop in loops]))
+            started = [tasks.spawn(charge_to_xds(loop), expected=(DiscoveryError, GrpcError)) for loop in loops]
+            await next(asyncio.as_completed(started))
         except GrpcError as error:
             if error.status is Status.UNAUTHENTICATED:
                 # The queries have the deleted token, so they could only fail.
                 retention_seconds = 0
             raise
         finally:
-            self._queries.close(retention_seconds)
-            await tasks.cancel_all()
+            try:
+                await tasks.cancel_all()
+                await wait_for_turn()
+            finally:
+                self._queries.close(retention_seconds)
 
     def _count_memory(self) -> None:
         self._stream.hold(self._own_bytes + self._subscriptions.measure_unknown(self._snapshot))
@@ -233,6 +235,7 @@ class _Session:
     async def _update_on_changes(self) -> None:
         loop, changed, caller = asyncio.get_running_loop(), self._queries.changed, None
         while True:
+            await wait_for_turn()
             has_changed, previous = changed.is_set(), caller
             changed.clear()
             # A proxy that is deregistered but still runs must continue to receive intentions.
@@ -268,7 +271,7 @@ class _Session:
         problems = {*collector.problems, *(f"query failed, will retry: {error}" for error in self._queries.list_errors())}
         if build is not None and not (may_wait and self._is_loading(collector)):
             self._queries.release_unused()
-            self._snapshot, found = await asyncio.get_running_loop().run_in_executor(THREAD, _encode, build, self._snapshot)
+            self._snapshot, found = await build_in_thread(_encode, build, self._snapshot)
             self._is_complete, self._loading_ends = collector.is_complete or not self._snapshot[LISTENERS], 0.0
             self._own_bytes = SESSION_BYTES + measure_snapshot(self._snapshot) if self._is_duplicate else 0
             self._send_responses()
