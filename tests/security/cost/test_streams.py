@@ -71,8 +71,8 @@ class Method(NamedTuple):
     main: tuple[Place, ...] = ()
 
 
-def delta(kind: str, proxy: str, _token: str) -> bytes:
-    return bytes(DeltaDiscoveryRequest(type_url=kind, node={"id": proxy}).SerializeToString())
+def delta(kind: str, proxy: str, _token: str, node: str = "") -> bytes:
+    return bytes(DeltaDiscoveryRequest(type_url=kind, node={"id": proxy, "metadata": {"node_name": node}}).SerializeToString())
 
 
 def full(kind: str, _token: str = "", names: tuple[str, ...] = ("web",), version: str = "1", nonce: str = "") -> bytes:
@@ -93,6 +93,7 @@ METHODS: Final = {
             "routes": partial(delta, ROUTES, "web-sidecar-proxy"),
             "clusters": partial(delta, CLUSTERS, "web-sidecar-proxy"),
             "unregistered": partial(delta, CLUSTERS, "missing"),
+            "catalog": partial(delta, CLUSTERS, "missing", node="virtual"),
         },
         list_places(DeltaDiscoveryRequest.DESCRIPTOR),
         ((3,), (7, 2)),

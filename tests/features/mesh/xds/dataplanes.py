@@ -47,6 +47,10 @@ class Dataplane:
     def close(self) -> None:
         self._connection.close()
 
+    @property
+    def is_disconnected(self) -> bool:
+        return self._connection.is_closed
+
     def _send(self, **fields: Any) -> None:
         self._connection.send(self._stream, pack(DeltaDiscoveryRequest(**fields).SerializeToString()))
 

@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from typing import Final, Protocol, TypeAlias
 
 from discovery.acl.identity import Identity
@@ -47,6 +47,9 @@ _ADMISSION_SECONDS: Final = 5.0
 _OUTDATED_SECONDS: Final = 30.0
 """Time after which a server that is not current ends its streams."""
 _CHECK_SECONDS: Final = 1.0
+"""Pause between two checks that a server with streams is current."""
+_REPLY_SECONDS: Final = 2.0
+"""Time in which the leader must confirm that."""
 _RETRY_SECONDS: Final = 0.25
 
 Identify: TypeAlias = Callable[[], Awaitable[Identity]]
@@ -184,16 +187,14 @@ class CatalogStreams:
 
     async def _check_current(self) -> bool:
         """Return whether the leader confirms that the state is current. Concurrent calls share one request."""
-        clock = asyncio.get_running_loop().time
-        started, is_current = clock(), False
+        started, is_current = asyncio.get_running_loop().time(), False
         with suppress(TimeoutError, DiscoveryError):
-            async with asyncio.timeout(_ADMISSION_SECONDS):
+            async with asyncio.timeout(_REPLY_SECONDS):
                 is_current = await self.server.dispatcher.confirm_consistency()
         is_current &= self.server.replica.condition is Condition.CURRENT
         if is_current:
             self._current_at = max(self._current_at, started)
-        # A late reply means that the leader was out of reach meanwhile.
-        if not is_current or clock() - started > _CHECK_SECONDS:
+        else:
             self.generation += 1
         return is_current
 
@@ -248,13 +249,12 @@ class CatalogSource:
             identity = await identify()
             if not identity.authorizer.allows_any(Access.WRITE, [SERVICE]):
                 raise GrpcError(Status.PERMISSION_DENIED, "Permission denied: the token lacks 'service:write' on any service")
-            with ExitStack() as places:
-                places.enter_context(streams.hold_place(self._stream))
-                places.enter_context(streams.hold_share("token", identity.accessor_id))
+            with streams.hold_share("token", identity.accessor_id):
+                # A waiting stream has no place, or a service could take all of them by logging in twice.
                 service = await self._wait_for_writable(identity)
-                places.enter_context(streams.hold_share("service", fold(get_service_name(service))))
-                self.generation = streams.generation
-                yield service
+                with streams.hold_place(self._stream), streams.hold_share("service", fold(get_service_name(service))):
+                    self.generation = streams.generation
+                    yield service
         except DiscoveryError as error:
             raise _send_away(f"cannot read its state: {error.text}") from None
         except GrpcError as error:
