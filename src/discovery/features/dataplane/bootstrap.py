@@ -7,13 +7,14 @@ import msgspec
 
 from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import SERVICE, Access
-from discovery.features.mesh.envoy.access_logs import build_access_log
+from discovery.features.mesh import FEATURE as MESH
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import fold
 from discovery.model.records import AccessLogs, Node, NodeService
 from discovery.model.service_rules import API_GATEWAY, CONNECT_PROXY, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.server.context import ServerContext
 from discovery.state.central_settings import CentralSettings
+from discovery.tasks import load_module
 from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status
 from discovery.wire.protobuf import Message, encode_message, encode_struct
@@ -36,7 +37,8 @@ async def get_bootstrap_params(server: ServerContext, request: Message, call: Ca
     node = catalog.nodes.find_by_id(node_id) if node_id else catalog.nodes.rows.get(fold(node_name))
     service = catalog.find_service(node.node, proxy_id) if node else None
     if node and service and _may_read(identity, service) and (is_current or server.dispatcher.may_read("stale")):
-        return _encode_params(node, CentralSettings(server.store.config_entries).merge(service), server.dispatcher.datacenter)
+        merged = CentralSettings(server.store.config_entries).merge(service)
+        return await _encode_params(node, merged, server.dispatcher.datacenter)
     if not is_current:
         raise NoLeader("this server may lack recent registrations")
     # One answer for both causes, so that a token cannot find out which IDs exist.
@@ -56,7 +58,7 @@ def _may_read(identity: Identity, service: NodeService) -> bool:
     return True
 
 
-def _encode_params(node: Node, service: NodeService, datacenter: str) -> bytes:
+async def _encode_params(node: Node, service: NodeService, datacenter: str) -> bytes:
     name = service.proxy.destination_service_name if service.kind == CONNECT_PROXY else service.service
     return encode_message(
         {
@@ -68,16 +70,18 @@ def _encode_params(node: Node, service: NodeService, datacenter: str) -> bytes:
             6: encode_struct(service.proxy.config or {}),
             7: node.id,
             8: node.node,
-            9: _encode_access_logs(service.proxy.access_logs),
+            9: await _encode_access_logs(service.proxy.access_logs),
             # Releases after 1.16 have replaced field 2 by this one.
             10: name,
         }
     )
 
 
-def _encode_access_logs(settings: AccessLogs | None) -> list[bytes]:
+async def _encode_access_logs(settings: AccessLogs | None) -> list[bytes]:
     """Return the logs of Envoy's admin interface as JSON. The proxy's xDS stream warns of invalid settings."""
     if settings is not None and settings.enabled:
+        # This module imports most of the mesh, which would delay the start of the server.
+        module = await load_module(f"{MESH.package}.envoy.access_logs")
         with suppress(ValueError):
-            return [msgspec.json.encode(build_access_log(settings))]
+            return [msgspec.json.encode(module.build_access_log(settings))]
     return []

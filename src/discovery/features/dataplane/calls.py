@@ -67,7 +67,7 @@ def add_method(
 
 
 async def identify(server: ServerContext, secret: str) -> Identity:
-    """Return the identity of a token, also if a login at the leader has only just created it. Raises `DiscoveryError`."""
+    """Return the identity of a token, even if a login at the leader has only just created it. Raises `DiscoveryError`."""
     try:
         return await server.identities.resolve(secret)
     except TokenUnknown:
