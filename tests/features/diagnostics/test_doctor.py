@@ -22,6 +22,7 @@ from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
 from tests.cli.programs import FakeAgent, run_in_process
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
 from tests.cluster.forged_packets import create_key_queries, send_packet
+from tests.cluster.pods import build_pod
 from tests.transport.certificates import Authority
 
 pytestmark = pytest.mark.processes("real clock", "signals")  # `doctor` runs its checks in threads.
@@ -361,3 +362,31 @@ def test_files_that_the_agent_has_not_loaded_are_named(tmp_path: Path, start: St
     warnings = examine(agent)["warning configuration"]
     assert "differ" not in warnings
     assert "A reload could not apply these changes: ports.dns. Restart the agent." in warnings
+
+
+def test_grpc_ports_are_checked_once_a_proxy_has_no_agent(tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    agent = start(Agent(tmp_path, "s1", "-dev")).ready()
+
+    def check(*tags: dict[str, str]) -> dict[str, str]:
+        """Return the findings about gRPC by their level, as if servers had these tags."""
+        member = {"Addr": agent.address, "Port": 8301}
+        servers = [{"Name": f"s{number}", "Tags": {"port": "8300", **each}, **member} for number, each in enumerate(tags, 1)]
+        monkeypatch.setattr(Target, "list_servers", lambda _target: servers)
+        report = doctor(f"-http-addr={agent.address}:{HTTP_PORT}")
+        return {name.split()[0]: text for name, text in report.items() if "gRPC" in text}
+
+    service, sidecar = build_pod("web")
+    agent.http("PUT", "/v1/catalog/register", service)
+    agent.http("PUT", "/v1/catalog/register", {**sidecar, "Node": "other", "NodeMeta": {}})
+    assert check({}) == {}
+    agent.http("PUT", "/v1/catalog/register", sidecar)
+    assert "accepts connections on the gRPC port" in examine(agent)["ok services"]
+    plain, closed = {"grpc_port": "8502"}, {"grpc_tls_port": "8503"}
+    for tags, level, text in (
+        (({}, {}), "error", "get no configuration: web-sidecar-proxy."),
+        ((plain, {}), "warning", "no gRPC port: s2."),
+        ((plain, {"grpc_tls_port": "8502"}), "warning", "s1 has grpc_port=8502, s2 has grpc_tls_port=8502"),
+        ((closed,), "warning", "cannot reach the gRPC port"),
+        ((plain | closed, plain | closed), "ok", "accepts connections"),
+    ):
+        assert [(found, text in sentence) for found, sentence in check(*tags).items()] == [(level, True)]

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from discovery.config.load import INHERITED_DEFAULTS, Sources, load
+from discovery.config.options import Ports
 from discovery.features.migration.from_consul.agents import find_problems
 from discovery.features.migration.from_consul.command import InheritedSettings, inherit_settings
 from discovery.features.migration.snapshot.conversion import Conversion
@@ -114,7 +115,6 @@ def test_only_entries_of_a_secondary_datacenter_become_copies(is_secondary: bool
         ({}, [encode_entry("proxy-defaults", Name="global", Mode="transparent")], "Consul's agents"),
         ({"Proxy": {"Mode": "direct"}}, [encode_entry("proxy-defaults", Name="global", Mode="transparent")], ""),
         ({"Proxy": {"Upstreams": [{"DestinationName": "db", "DestinationPeer": "east"}]}}, [], "peering"),
-        ({}, [encode_record(RecordType.REGISTRATION, {"Node": "a", "NodeMeta": {"synthetic-node": "true"}})], "dataplane"),
     ],
 )
 def test_proxy_that_would_stop_working_is_named(service: dict[str, Any], entries: list[bytes], problem: str) -> None:
@@ -124,6 +124,25 @@ def test_proxy_that_would_stop_working_is_named(service: dict[str, Any], entries
         found = find_problems([create_member("a", 1, tags)], {}, conversion)
         is_expected = problem and not (tags and problem == "Consul's agents")
         assert [problem in text and text.endswith(": p on a.") for text in found] == ([True] if is_expected else [])
+
+
+@pytest.mark.parametrize(
+    ("ports", "keeps_addresses", "problem"),
+    [
+        (Ports(grpc_tls=8502), True, ""),
+        (Ports(), True, "Set ports.grpc_tls to 8502"),
+        (Ports(grpc=8502), True, "Set ports.grpc_tls to 8502"),
+        (Ports(grpc_tls=8503), True, "Set ports.grpc_tls to 8502"),
+        (Ports(grpc_tls=8502), False, "lead to the new machines"),
+    ],
+)
+def test_dataplane_needs_the_same_address_and_port(ports: Ports, keeps_addresses: bool, problem: str) -> None:
+    proxy = {"ID": "p", "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}}
+    rows = [{"Node": "a", "NodeMeta": {"synthetic-node": "true"}}, *({"Node": node, "Service": proxy} for node in "ab")]
+    conversion = Conversion(build_archive([encode_record(RecordType.REGISTRATION, row) for row in rows]))
+    config = {"GRPCPort": -1, "GRPCTLSPort": 8502, "TLS": {"GRPC": {"CertFile": "server.pem"}}}
+    found = find_problems([], config, conversion, ports, keeps_addresses=keeps_addresses)
+    assert [problem in text and text.endswith(": p on a.") for text in found] == ([True] if problem else [])
 
 
 @pytest.mark.parametrize(

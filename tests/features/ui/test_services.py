@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import Route, expect
 
 from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.pods import VIRTUAL_NODE, build_pod
 
 from .browser import Tab
 from .example import instance, register
@@ -155,3 +156,13 @@ def test_old_preloaded_rows_are_not_shown_as_current(tab: Tab, agent: Agent) -> 
     with tab.page.expect_request(lambda request: "service-health" in request.url) as first:
         tab.page.get_by_role("link", name="Services", exact=True).click()
     assert "limit=" in first.value.url
+
+
+def test_instance_without_an_agent_offers_no_commands_for_one(tab: Tab, agent: Agent) -> None:
+    register(agent, *build_pod("in-pod"))
+    tab.open(agent, f"dc1/services/in-pod/instances/{VIRTUAL_NODE}/in-pod-0")
+    tab.expect_text("Its node has no agent: consul-k8s copies the readiness of its pod.")
+    expect(tab.page.locator(".actions button")).to_contain_text(["Deregister"])
+    expect(tab.page.locator(".actions button")).to_have_count(1)
+    tab.press("Delete")
+    tab.expect_text("leave the catalog and DNS now. They have no agent, and return if a program such as consul-k8s registers")

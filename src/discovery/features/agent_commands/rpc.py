@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.model.agentless import has_controller
 from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.identifiers import fold
@@ -22,6 +23,7 @@ from . import schema as a
 from .state import State as CommandState
 
 _MAX_PENDING: Final = 1024
+_CHANGE_POD: Final = "A controller writes its instances, and would undo a change in the catalog. Stop the pod or make it unready."
 
 
 class _PendingCommand:
@@ -92,10 +94,11 @@ class _Commands:
         """Raise `DiscoveryError` unless the node has a live agent that takes commands."""
         folded = fold(node)
         members = [member for member in self._members() if fold(member.name) == folded]
-        if not members and self._store.catalog.find_node(node) is None:
-            raise NotFound(f'Unknown node "{node}"')
         if not members:
-            raise InvalidRequest(f'Node "{node}" has no agent that could execute the command. Change it in the catalog instead.')
+            if (stored := self._store.catalog.find_node(node)) is None:
+                raise NotFound(f'Unknown node "{node}"')
+            step = _CHANGE_POD if has_controller(stored) else "Change it in the catalog instead."
+            raise InvalidRequest(f'Node "{node}" has no agent that could execute the command. {step}')
         member = min(members, key=lambda each: each.status != ALIVE)
         if member.status != ALIVE:
             status = STATUS_NAMES.get(member.status, "unknown")

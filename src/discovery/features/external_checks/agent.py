@@ -18,6 +18,7 @@ from discovery.local.checks.periodic import FirstRuns, Periodic, Schedule
 from discovery.local.checks.result import Probe, Result, Spawn
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.agentless import has_network_target
 from discovery.model.definitions import CheckSpec
 from discovery.model.duration import Duration
 from discovery.model.error_kinds import ErrorKind
@@ -101,7 +102,7 @@ async def find_targets(nodes: Sequence[Node], checks: Sequence[HealthCheck]) -> 
 
 
 def _to_spec(definition: CheckDefinition) -> CheckSpec | None:
-    if not (definition.http or definition.tcp or definition.udp or definition.grpc or definition.h2ping):
+    if not has_network_target(definition):
         return None
     return CheckSpec(
         interval=definition.interval or _DEFAULT_INTERVAL,

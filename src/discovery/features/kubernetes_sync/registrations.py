@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 from discovery.config.options import KubernetesSync
+from discovery.model.agentless import KUBERNETES_SOURCE
 from discovery.model.go_text import parse_bool
 from discovery.model.identifiers import fold
 from discovery.model.limits import MAX_PORT
@@ -25,7 +26,6 @@ from discovery.model.service_rules import MAX_META_PAIRS, find_default_port, val
 
 from .objects import ANNOTATION_PREFIX, Endpoint, EndpointSlice, Key, Node, Service
 
-SOURCE: Final = "kubernetes"
 NODE_ADDRESS_TYPES: Final = {
     "ExternalFirst": ("ExternalIP", "InternalIP"),
     "ExternalOnly": ("ExternalIP",),
@@ -165,7 +165,7 @@ def _build_meta(service: Service, problems: list[str]) -> dict[str, str]:
     ]
     pairs += [(f"port {port.port}", f"port-{port.name or ''}", str(port.port)) for port in service.spec.ports]
     pairs += [(f"label {name}", f"label-{re.sub('[./]', '_', name)}", value) for name, value in sorted(metadata.labels.items())]
-    meta = {EXTERNAL_SOURCE: SOURCE, _NAMESPACE: metadata.namespace, _SERVICE: metadata.name}
+    meta = {EXTERNAL_SOURCE: KUBERNETES_SOURCE, _NAMESPACE: metadata.namespace, _SERVICE: metadata.name}
     for origin, name, value in pairs:
         if name in meta or name.startswith(_OWN_PREFIX):
             problem = f"the key {name} is in use"

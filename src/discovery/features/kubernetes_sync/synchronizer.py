@@ -42,6 +42,7 @@ from msgspec.structs import replace
 from discovery.config.options import KubernetesSync
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.agentless import KUBERNETES_SOURCE
 from discovery.model.delegate import Delegate
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.error_texts import find_kind
@@ -54,7 +55,7 @@ from discovery.telemetry import Metrics, fields
 from . import FAILING_SECONDS, INSTANCES, PROBLEMS, WRITES
 from .mirror import Mirror, Outage, wait_for
 from .objects import Key
-from .registrations import SOURCE, Admission, Claim, Wanted, admit, build_wanted, find_owner
+from .registrations import Admission, Claim, Wanted, admit, build_wanted, find_owner
 
 _log = logging.getLogger(__package__)
 
@@ -239,7 +240,7 @@ class Synchronizer:
         name, identity = self._settings.node_name, self._mirror.services.get(_CLUSTER_SERVICE)
         if identity is None:
             raise RequestFailed(f"the Service {_CLUSTER_SERVICE}, which identifies the Kubernetes cluster, does not exist")
-        meta = {EXTERNAL_SOURCE: SOURCE, _CLUSTER_META: identity.metadata.uid}
+        meta = {EXTERNAL_SOURCE: KUBERNETES_SOURCE, _CLUSTER_META: identity.metadata.uid}
         node = self._node or Node(node=name, address="127.0.0.1", meta=meta)
         # The UID changes after `kubectl delete services --all`, and a registration by hand can erase the node's metadata.
         self._own_marks.add(identity.metadata.uid)

@@ -41,6 +41,7 @@ from discovery.dns.wire import AAAA, CNAME, NOERROR, PTR, RD, A, Query, format_n
 from discovery.http.endpoints.access import readable
 from discovery.http.request.context import RequestContext
 from discovery.model import methods
+from discovery.model.agentless import HealthWriter, find_health_writer
 from discovery.model.dns_name import Name, explain_dotted_name, explain_service_name, parse_name
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, lacks_path
@@ -67,6 +68,17 @@ _MAX_LISTED: Final = 20
 _MAX_OUTPUT_CHARACTERS: Final = 120
 _MAX_COMPARED_CHARACTERS: Final = 64
 _RUN_DOCTOR: Final = 'run "discovery doctor" on its machine'
+_REPAIR_CHECK: Final = {
+    HealthWriter.AGENT: "repair what it tests, or correct its definition",
+    HealthWriter.EXTERNAL_CHECKS: (
+        "repair what it tests, or correct its definition. Its node has no agent, so it needs an agent with enable_external_checks"
+    ),
+    HealthWriter.KUBERNETES: (
+        'consul-k8s copies the readiness of the pod into it, so run "kubectl describe pod". '
+        "If the pod is ready or gone, read the log of consul-k8s"
+    ),
+    HealthWriter.CATALOG_CLIENT: "no agent runs it, so let the program that has registered it write a new status to the catalog",
+}
 
 
 class Cause(StrEnum):
@@ -198,6 +210,8 @@ class _Examination:
         self._has_leader = True
         self._is_stale = False
         self._is_partial = False
+        self._serves_pods = False
+        """Whether DNS returns an instance whose health consul-k8s writes."""
         self._reads_all = authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ)
 
     @property
@@ -388,6 +402,7 @@ class _Examination:
                 for each in batch
                 if _identify(each) not in served
             ]
+            self._serves_pods = self._serves_pods or any(_identify(each) in served and _is_pod(each) for each in batch)
         return _Findings(obstacles, hosts, len(visible))
 
     # --- Other names ---
@@ -504,17 +519,22 @@ class _Examination:
         subject = f"{service_id} on {node}" if check.service_id else f"the node {node} of {service_id}"
         line = shorten_output(check).strip().partition("\n")[0].rstrip()
         detail = f" ({line[:_MAX_OUTPUT_CHARACTERS]}{'...' * (len(line) > _MAX_OUTPUT_CHARACTERS)})" if line else ""
+        writer = find_health_writer(instance.node, instance.checks, check)
         if find_state(check) == MAINTENANCE:
             words = ["discovery", "maint", "-disable", f"-node={node}"]
             words += [f"-service={service_id}"] if check.service_id else []
             words += [] if self._is_local else [f"-datacenter={self._datacenter}"]
             cause = Cause.SERVICE_MAINTENANCE if check.service_id else Cause.NODE_MAINTENANCE
-            return Obstacle(cause, f"{subject} is in maintenance{detail}", f'end it with "{shlex.join(words)}"')
+            step = f'end it with "{shlex.join(words)}"'
+            if writer is not HealthWriter.AGENT:
+                step = f'its node has no agent, so remove the check "{check.check_id}" with /v1/catalog/deregister'
+            return Obstacle(cause, f"{subject} is in maintenance{detail}", step)
         named = f'the check "{check.check_id}" of {subject}'
         if check.status != CRITICAL:
             reason = f"{named} has a warning{detail} and {option} is set"
             return Obstacle(Cause.ONLY_PASSING, reason, "remove the cause of the warning, or turn that option off")
-        step = "let the program send its heartbeats" if check.type == "ttl" else "repair what it tests, or correct its definition"
+        needs_heartbeats = writer is HealthWriter.AGENT and check.type == "ttl"
+        step = "let the program send its heartbeats" if needs_heartbeats else _REPAIR_CHECK[writer]
         return Obstacle(Cause.SERVICE_CHECK if check.service_id else Cause.NODE_CHECK, f"{named} is critical{detail}", step)
 
     def _examine_lookup(
@@ -566,10 +586,16 @@ class _Examination:
             yield f'Whether "{format_name(hosts[0])}" resolves. DNS returns this address as an alias.'
         if hosts and (reason := explain_dotted_name(format_name(self._name))):
             yield f"Whether your programs accept this name: {reason}."
+        if hosts and self._serves_pods:
+            yield "Whether consul-k8s runs. No agent checks its pods, so they keep their last status while it is stopped."
         if hosts:
             yield "The DNS of other agents, and the resolver of your machine."
         else:
             yield "Registrations that other agents have not sent to the servers."
+
+
+def _is_pod(instance: CheckServiceNode) -> bool:
+    return any(find_health_writer(instance.node, instance.checks, each) is HealthWriter.KUBERNETES for each in instance.checks)
 
 
 def _is_unknown_token(error: DiscoveryError) -> bool:

@@ -27,6 +27,7 @@ It would not be enough to protect only the nodes of live members, because a fals
 
 from collections.abc import Callable, Iterable
 
+from discovery.model.agentless import has_agent
 from discovery.model.identifiers import Address, ServerId, fold, normalize_host
 from discovery.model.records import SERF_CHECK_ID, Node, is_registered_by_agent
 from discovery.model.server_members import ALIVE, Member, id_of, parse_server
@@ -54,7 +55,7 @@ class NodeClaims:
 
     def has_agent(self, node: Node) -> bool:
         """Return whether a node belongs to an agent, and is not an external one."""
-        return is_registered_by_agent(node.meta) or self._store.catalog.find_check(node.node, SERF_CHECK_ID) is not None
+        return has_agent(node, filter(None, [self._store.catalog.find_check(node.node, SERF_CHECK_ID)]))
 
     def _may_claim(self, member: Member, node: Node) -> bool:
         if not self.has_agent(node) or (not id_of(member) and (node.id or node.node != member.name)):

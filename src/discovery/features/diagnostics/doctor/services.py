@@ -7,6 +7,7 @@ from discovery.cli.client import RequestError
 from discovery.model.identifiers import fold
 from discovery.model.records import PASSING
 
+from .dataplanes import check_dataplanes
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
@@ -19,6 +20,7 @@ def check_services(target: Target) -> Findings:
         return
     yield from _check_registrations(target)
     yield from _check_proxies(target)
+    yield from check_dataplanes(target)
 
 
 def _check_proxies(target: Target) -> Findings:

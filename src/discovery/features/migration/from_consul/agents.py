@@ -6,9 +6,11 @@ from itertools import chain
 from typing import Any, Final
 
 from discovery.cli.errors import CommandError
+from discovery.config.options import Ports
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.records import RecordType, describe_type
 from discovery.model.agent import MemberInfo
+from discovery.model.agentless import is_synthetic
 from discovery.model.identifiers import fold
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, parse_consul_release
 from discovery.model.service_rules import WAN_FEDERATION_KEY
@@ -19,6 +21,7 @@ from .plan import Plan
 _OLDEST, _NEWEST = (1, 8), (1, 16)
 """Releases of Consul whose requests our servers are known to serve."""
 _SHOWN_NAMES: Final = 10
+_DEFAULT_PORTS: Final = Ports()
 _REPLACE: Final = 'Replace them by "discovery agent" first, which works with Consul\'s servers'
 _NEEDS_OUR_AGENT: Final = (
     "Mesh gateways, API gateways and transparent proxies would get no configuration from Consul's agents. "
@@ -29,18 +32,31 @@ _NEEDS_OUR_AGENT: Final = (
 def require_working_agents(plan: Plan, conversion: Conversion) -> None:
     """Refuse the migration if an agent or a proxy would stop working. Raises `CommandError` and `RequestError`."""
     members = [*plan.server.list_members(), *plan.server.list_members(wan=True)]
-    if problems := find_problems(members, plan.server.config, conversion):
+    if problems := find_problems(
+        members, plan.server.config, conversion, plan.options.ports, keeps_addresses=bool(plan.replaced)
+    ):
         advice = "Correct this, or pass -accept-broken-agents."
         raise CommandError("\n  - ".join(("these would not continue to work with the new servers:", *problems)) + f"\n{advice}")
 
 
-def find_problems(members: Iterable[MemberInfo], server_config: Mapping[str, Any], conversion: Conversion) -> list[str]:
-    """Return one sentence for each reason, with the names that it applies to. `server_config` is Consul's `DebugConfig`."""
+def find_problems(
+    members: Iterable[MemberInfo],
+    server_config: Mapping[str, Any],
+    conversion: Conversion,
+    ports: Ports = _DEFAULT_PORTS,
+    *,
+    keeps_addresses: bool = True,
+) -> list[str]:
+    """Return one sentence for each reason, with the names that it applies to.
+
+    `server_config` is Consul's `DebugConfig`. `ports` and `keeps_addresses` describe the new servers.
+    """
     names: defaultdict[str, set[str]] = defaultdict(set)
     members = list(members)
     checks = (
         _check_members(members, server_config),
         _check_proxies(members, conversion),
+        _check_dataplanes(server_config, conversion, ports, keeps_addresses=keeps_addresses),
         _check_copies(members, server_config, conversion),
     )
     for reason, name in chain(*checks):
@@ -84,11 +100,27 @@ def _check_copies(members: list[MemberInfo], config: Mapping[str, Any], conversi
                 yield "Consul's secondary datacenters would lose the keys of these inline-certificate entries", entry["Name"]
 
 
+def _check_dataplanes(
+    config: Mapping[str, Any], conversion: Conversion, ports: Ports, *, keeps_addresses: bool
+) -> Iterator[tuple[str, str]]:
+    """Yield the proxies without an agent that would not find the new servers. They know only an address and one gRPC port."""
+    pairs = [("grpc", ports.grpc, config.get("GRPCPort", 0))]
+    # Without a certificate, Consul opens its port with TLS only for peering.
+    if config.get("TLS", {}).get("GRPC", {}).get("CertFile"):
+        pairs.append(("grpc_tls", ports.grpc_tls, config.get("GRPCTLSPort", 0)))
+    steps = [f"Set ports.{key} to {theirs}, as in Consul" for key, ours, theirs in pairs if 0 < theirs != ours]
+    if not keeps_addresses:
+        steps.append("Let their addresses of the servers lead to the new machines right after step 5")
+    nodes = {fold(node.node) for node in conversion.sections["nodes"] if is_synthetic(node)}
+    for row in conversion.sections["services"]:
+        if steps and row.service.kind and fold(row.node) in nodes:
+            reason = "Proxies without a client agent (consul-dataplane) would not reach the new servers"
+            yield ". ".join((reason, *steps)), f"{row.service.id} on {row.node}"
+
+
 def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterator[tuple[str, str]]:
     sections = conversion.sections
     entries = {(entry["Kind"], fold(entry["Name"])): entry for entry in sections["config_entries"]}
-    # Consul's tools for Kubernetes and ECS mark the nodes that they create for services without an agent.
-    agentless = {fold(node.node) for node in sections["nodes"] if (node.meta or {}).get("synthetic-node") == "true"}
     # For gateways and transparent proxies, Consul's agents call methods that our servers lack.
     with_consul = {fold(member.name) for member in members if member.status == ALIVE and CAPABILITIES_TAG not in member.tags}
     has_peers = describe_type(RecordType.PEERING) in conversion.losses
@@ -97,9 +129,7 @@ def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterato
         defaults = ("service-defaults", fold(proxy.destination_service_name)), ("proxy-defaults", "global")
         mode = next(filter(None, (proxy.mode, *(entries.get(key, {}).get("Mode") for key in defaults))), "")
         needs_our_agent = kind in ("mesh-gateway", "api-gateway") or (kind == "connect-proxy" and mode == "transparent")
-        if kind and fold(row.node) in agentless:
-            yield "Proxies without a client agent (consul-dataplane) would get no configuration", name
-        elif needs_our_agent and fold(row.node) in with_consul:
+        if needs_our_agent and fold(row.node) in with_consul:
             yield _NEEDS_OUR_AGENT, name
         if kind == "mesh-gateway" and (row.service.meta or {}).get(WAN_FEDERATION_KEY) == "1":
             yield "Mesh gateways would not connect the servers of other datacenters. Connect them directly", name

@@ -61,7 +61,7 @@ def inherit_settings(loaded: LoadedConfig, consul_config: Mapping[str, Any]) -> 
         elif ours <= 0:
             result.warnings.append(
                 f"Consul serves gRPC with TLS on port {value}, which stays closed without tls.grpc.cert_file. "
-                "Client agents do not use it."
+                "Client agents do not use it, but consul-dataplane and consul-k8s do."
             )
     return result
 

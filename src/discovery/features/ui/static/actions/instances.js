@@ -4,12 +4,12 @@ import { notify } from "../components/dialog.js";
 import { path, send } from "../core/api.js";
 import { count, listNames, number, unique } from "../core/format.js";
 import { html } from "../core/html.js";
-import { isHealthy, readInstancesOf } from "../core/instances.js";
+import { isHealthy, READINESS_TYPE, readInstancesOf } from "../core/instances.js";
 import { setParams } from "../core/router.js";
 import { cli, confirmAction, shell } from "./confirm.js";
 
 /** Types of checks that the agent does not execute. */
-const PASSIVE_TYPES = ["", "ttl", "alias", "maintenance"];
+const PASSIVE_TYPES = ["", "ttl", "alias", "maintenance", READINESS_TYPE];
 export const REASON_FIELD = { name: "reason", label: "Reason" };
 
 export const clearSelection = () => setParams({ selected: [] });
@@ -51,10 +51,14 @@ export async function deregister(instances, all) {
   });
   const sidecars = instances.flatMap((instance) => instance.sidecars);
   const companions = sidecars.length ? " and their sidecars" : "";
+  const withAgent = instances.filter((instance) => instance.hasAgent).length;
+  const agents = withAgent ? ", and their agents remove them too" : "";
+  const others = withAgent ? "Some have no agent" : "They have no agent";
+  const risk = withAgent < instances.length ? ` ${others}, and return if a program such as consul-k8s registers them again.` : "";
   confirmAction({
     ...(await describeRemoval(instances, all)),
     title: `Deregister ${nameInstances(instances)}?`,
-    text: `These instances${companions} leave the catalog and DNS now, and their agents remove them too.`,
+    text: `These instances${companions} leave the catalog and DNS now${agents}.${risk}`,
     verb: `Deregister ${count(instances.length, "instance")}`,
     isDestructive: true,
     steps: () => [...instances.map(toStep), ...sidecars.map(toStep).map(acceptUnknown)],
@@ -138,12 +142,15 @@ export function InstanceActions({ instances }) {
   const inMaintenance = instances.every(({ id, checks }) =>
     checks.some((check) => check.CheckID === `_service_maintenance:${id}`),
   );
-  const actions = [
+  const agentActions = [
     { label: "Run checks now", shortcut: "r", run: () => runChecks(ownChecks) },
     inMaintenance
       ? { label: "End maintenance", shortcut: "m", run: () => endMaintenance(instances) }
       : { label: "Maintenance", shortcut: "m", run: () => startMaintenance(instances) },
     { label: "Drain", shortcut: "d", run: () => drain(instances) },
+  ];
+  const actions = [
+    ...(instances.some((instance) => instance.hasAgent) ? agentActions : []),
     { label: "Deregister", shortcut: "Delete", run: () => deregister(instances) },
   ];
   return html`<${Actions} actions=${actions} needs=${serviceNames(instances).map((name) => rule("service", name))} />`;

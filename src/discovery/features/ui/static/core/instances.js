@@ -1,7 +1,7 @@
 /** @file Instances of services, in the form that pages and actions use. */
 import { path, read, useWatch } from "./api.js";
 import { hostAndPort } from "./format.js";
-import { STATES } from "./health.js";
+import { AGENT_CHECK, STATES } from "./health.js";
 import { useMemo } from "./html.js";
 import { fitsInPath } from "./router.js";
 
@@ -17,6 +17,13 @@ export function evaluateChecks(checks) {
   return { state: "passing", problem: undefined };
 }
 
+/** Return whether a node belongs to an agent. `checks` include those of the node. The rule is that of `model/agentless.py`. */
+export const hasAgent = (node, checks) =>
+  "consul-network-segment" in (node.Meta ?? {}) || checks.some((check) => check.CheckID === AGENT_CHECK);
+
+/** Type of the checks into which consul-k8s copies the readiness of a pod. */
+export const READINESS_TYPE = "kubernetes-readiness";
+
 export function toInstance({ Node: node, Service: service, Checks }) {
   const checks = Checks ?? [];
   const health = evaluateChecks(checks);
@@ -31,6 +38,7 @@ export function toInstance({ Node: node, Service: service, Checks }) {
     meta: Object.entries(service.Meta ?? {}).map((entry) => entry.join("=")),
     service,
     checks,
+    hasAgent: hasAgent(node, checks),
     ...health,
     /** State without the sidecars, by which DNS and the health endpoints select the instance. */
     ownState: health.state,

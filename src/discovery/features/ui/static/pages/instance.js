@@ -7,7 +7,7 @@ import { Sidecars } from "../components/sidecar.js";
 import { hostAndPort } from "../core/format.js";
 import { shortReason, statePredicate } from "../core/health.js";
 import { html } from "../core/html.js";
-import { isProxy, selectServed, useInstances } from "../core/instances.js";
+import { isProxy, READINESS_TYPE, selectServed, useInstances } from "../core/instances.js";
 import { link } from "../core/router.js";
 
 function listFacts({ node, address, service, tags }) {
@@ -20,6 +20,12 @@ function listFacts({ node, address, service, tags }) {
     ["Tags", tags.join(", ")],
     ...Object.entries(service.Meta ?? {}),
   ];
+}
+
+/** Return who writes the health of an instance, unless that is the agent of its node. */
+function describeWriter({ hasAgent, checks }) {
+  const isPod = checks.some((check) => check.Type === READINESS_TYPE);
+  return !hasAgent && ` Its node has no agent${isPod ? ": consul-k8s copies the readiness of its pod" : ""}.`;
 }
 
 /** Return the tab for the sidecars of an instance, or for its own settings as a proxy. */
@@ -58,6 +64,7 @@ export default function Instance({ segments: [name, ...rest], params }) {
         actions=${html`<${InstanceActions} instances=${[instance]} />`}>
         ${instance.problem?.OfSidecar && `The reason is “${shortReason(instance.problem)}”. `}
         Clients are ${selectServed(instances).includes(instance) ? "sent" : "not sent"} to ${instance.address}.
+        ${describeWriter(instance)}
       <//>
       <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(instance)} />`}>
         ${top}

@@ -12,7 +12,7 @@ import { path, useWatch } from "../core/api.js";
 import { atTime, count, number } from "../core/format.js";
 import { AGENT_CHECK, statePredicate } from "../core/health.js";
 import { html, useMemo } from "../core/html.js";
-import { equalsFilter, evaluateChecks, toInstances } from "../core/instances.js";
+import { equalsFilter, evaluateChecks, hasAgent, toInstances } from "../core/instances.js";
 import { fitsInPath, link } from "../core/router.js";
 
 const listFacts = (node) => [
@@ -28,11 +28,12 @@ function listInstances({ Node, Services }, checks) {
   return toInstances(Object.values(Services ?? {}).map((Service) => ({ Node, Service, Checks: checksOf(Service) })));
 }
 
-function NodeHeadline({ name, checks, instances }) {
+function NodeHeadline({ name, node, checks, instances }) {
   const { state, problem } = evaluateChecks(checks.filter((check) => !check.ServiceID));
   const agentCheck = checks.find((check) => check.CheckID === AGENT_CHECK);
   const hasFailed = agentCheck?.Status === "critical";
-  const condition = problem ? statePredicate(state, 1) : agentCheck ? "answers" : "is registered without an agent";
+  const remark = hasAgent(node, checks) ? "" : " without an agent";
+  const condition = problem ? statePredicate(state, 1) : agentCheck ? "answers" : `is registered${remark}`;
   const critical = instances.filter((instance) => instance.state === "critical").length;
   const nodes = [{ key: name, problem: hasFailed ? agentCheck : problem }];
   const more = [{ label: "Run checks now", shortcut: "r", run: () => runChecks(checks) }];
@@ -55,7 +56,7 @@ function NodeView({ name, tab, catalog, checks }) {
   ];
   const current = tabs.some(({ id }) => id === tab) ? tab : "health-checks";
   return html`
-    <${NodeHeadline} name=${name} checks=${checks} instances=${instances} />
+    <${NodeHeadline} name=${name} node=${catalog.Node} checks=${checks} instances=${instances} />
     <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(catalog.Node)} />`}>
       <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("nodes", name, id)} />
       ${current === "health-checks" && html`<${Checks} checks=${checks} />`}

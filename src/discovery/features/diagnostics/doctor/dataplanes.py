@@ -1,0 +1,68 @@
+"""Check that the servers can configure the proxies of nodes without an agent.
+
+consul-dataplane learns only the addresses of the servers, and uses the same gRPC port for all of them.
+"""
+
+from typing import Any, Final
+
+from discovery.cli.client import RequestError
+from discovery.features.diagnostics.connections import try_connections
+from discovery.model.agentless import SYNTHETIC_NODE_META
+from discovery.model.identifiers import join_host_port
+from discovery.model.server_members import GRPC_PORT_TAGS
+
+from .findings import SUBJECTS, Finding, Findings, Level, format_names
+from .target import Target
+
+_SET_PORT: Final = "Set ports.grpc_tls to the same port on all servers, and restart them one by one."
+
+
+def check_dataplanes(target: Target) -> Findings:
+    if not (servers := target.list_servers()) or not (proxies := _list_proxies(target)):
+        return
+    ports = {server["Name"]: _list_ports(server) for server in servers}
+    closed = [name for name, each in ports.items() if not each]
+    if len(closed) == len(servers):
+        text = f"No server has a gRPC port, so these proxies without an agent get no configuration: {format_names(proxies)}."
+        yield Finding(Level.ERROR, text, _SET_PORT)
+        return
+    if closed:
+        text = f"Proxies without an agent cannot use these servers, which have no gRPC port: {format_names(closed)}."
+        yield Finding(Level.WARNING, text, _SET_PORT)
+    if not (shared := set.intersection(*filter(None, ports.values()))):
+        found = format_names(f"{name} has {tag}={port}" for name, each in ports.items() for tag, port in each)
+        yield Finding(Level.WARNING, f"Proxies without an agent use one gRPC port for all servers, but {found}.", _SET_PORT)
+        return
+    unreachable = list(_try_ports([each for each in servers if ports[each["Name"]]], sorted(port for _, port in shared)))
+    yield from unreachable
+    if not closed and not unreachable:
+        yield Finding(Level.OK, "Each server accepts connections on the gRPC port, which proxies without an agent use.")
+
+
+def _list_proxies(target: Target) -> list[str]:
+    """Return the names of the sidecars and gateways that use consul-dataplane, as far as the token may read them."""
+    ((key, value),) = SYNTHETIC_NODE_META.items()
+    params = {"stale": True, "node-meta": f"{key}:{value}", "filter": 'ServiceKind != ""'}
+    try:
+        return list(target.client.get("/v1/catalog/services", params).json() or ())
+    except RequestError:
+        # Other checks report an unreachable cluster or an unusable token.
+        return []
+
+
+def _list_ports(server: dict[str, Any]) -> set[tuple[str, int]]:
+    return {(tag, int(server["Tags"][tag])) for tag in GRPC_PORT_TAGS if tag in server["Tags"]}
+
+
+def _try_ports(servers: list[dict[str, Any]], ports: list[int]) -> Findings:
+    """Yield a warning for each server of which no port answers. One is enough: the port without TLS is often for loopback."""
+    errors = iter(try_connections((server["Addr"], port) for server in servers for port in ports))
+    action = (
+        "Add the advertised address of that server to addresses.grpc_tls or addresses.grpc, which default to client_addr. "
+        "Open the port in its firewall for the pods."
+    )
+    for server in servers:
+        results = [next(errors) for _ in ports]
+        if all(results):
+            text = f"This machine cannot reach the gRPC port of {SUBJECTS}, which proxies without an agent need: {results[-1]}."
+            yield Finding(Level.WARNING, text, action, f"{server['Name']} at {join_host_port(server['Addr'], ports[-1])}")
