@@ -391,6 +391,27 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryMeshLeafOverdue",instance="bad"}'
       value: 1
+- name: DiscoveryProxyStreamsHigh
+  interval: 1m
+  input_series:
+  - series: consul_xds_server_streams{job="discovery",instance="bad"}
+    values: 900+0x30
+  - series: consul_xds_server_stream_limit{job="discovery",instance="bad"}
+    values: 1000+0x30
+  - series: consul_xds_server_streams{job="discovery",instance="good"}
+    values: 900+0x30
+  - series: consul_xds_server_stream_limit{job="discovery",instance="good"}
+    values: 2000+0x30
+  - series: consul_xds_server_streams{job="discovery",instance="client"}
+    values: 5+0x30
+  - series: consul_xds_server_stream_limit{job="discovery",instance="client"}
+    values: 0+0x30
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryProxyStreamsHigh",instance="bad"}'
+      value: 1
 - name: DiscoveryDescriptorsLow
   interval: 1m
   input_series:

@@ -364,6 +364,18 @@ def test_files_that_the_agent_has_not_loaded_are_named(tmp_path: Path, start: St
     assert "A reload could not apply these changes: ports.dns. Restart the agent." in warnings
 
 
+def test_server_with_many_streams_gets_a_warning(tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    server = start(Agent(tmp_path, "s1", "-dev")).ready()
+    read_gauges = Target.read_gauges
+
+    def add_streams(target: Target, name: str) -> list[dict[str, object]]:
+        return [{"Value": 100_000}] if name == "xds.server.streams" else read_gauges(target, name)
+
+    monkeypatch.setattr(Target, "read_gauges", add_streams)
+    assert "This server has 100000 streams of proxies" in examine(server)["warning services"]
+
+
+@pytest.mark.long
 def test_grpc_ports_are_checked_once_a_proxy_has_no_agent(tmp_path: Path, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     agent = start(Agent(tmp_path, "s1", "-dev")).ready()
 
@@ -371,8 +383,9 @@ def test_grpc_ports_are_checked_once_a_proxy_has_no_agent(tmp_path: Path, start:
         """Return the findings about gRPC by their level, as if servers had these tags."""
         member = {"Addr": agent.address, "Port": 8301}
         servers = [{"Name": f"s{number}", "Tags": {"port": "8300", **each}, **member} for number, each in enumerate(tags, 1)]
-        monkeypatch.setattr(Target, "list_servers", lambda _target: servers)
-        report = doctor(f"-http-addr={agent.address}:{HTTP_PORT}")
+        with monkeypatch.context() as patch:
+            patch.setattr(Target, "list_servers", lambda _target: servers)
+            report = doctor(f"-http-addr={agent.address}:{HTTP_PORT}")
         return {name.split()[0]: text for name, text in report.items() if "gRPC" in text}
 
     service, sidecar = build_pod("web")

@@ -196,6 +196,16 @@ groups:
     annotations:
       summary: An agent cannot renew the certificate of a service
       description: Check the servers, the token of the service and CSRMaxPerSecond. The log of the agent has the reason.
+  - alert: DiscoveryProxyStreamsHigh
+    expr: |-
+      max by (job, instance) ({job="discovery",__name__=~"consul_(.+_)?xds_server_streams"})
+      > 0.8 * max by (job, instance) ({job="discovery",__name__=~"consul_(.+_)?xds_server_stream_limit"} > 0)
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: A server configures more than 80% of the proxies that its limit allows
+      description: Check that the other servers have enough free streams for its proxies. If not, raise limits.xds_max_streams.
   - alert: DiscoveryDescriptorsLow
     expr: process_open_fds{job="discovery"} / process_max_fds{job="discovery"} > 0.8
     for: 5m

@@ -30,6 +30,7 @@ INTERMEDIATE_OVERDUE: Final = Metric(
     "mesh.intermediate.overdue_seconds", "gauge", "Time since the renewal of the intermediate became due"
 )
 XDS_STREAMS: Final = Metric("xds.server.streams", "gauge", "Open xDS streams of Envoy proxies", initial=0)
+XDS_STREAM_LIMIT: Final = Metric("xds.server.stream_limit", "gauge", "limits.xds_max_streams of a server with gRPC", initial=0)
 
 FEATURE: Final = Feature(
     package=__name__,
@@ -96,5 +97,5 @@ FEATURE: Final = Feature(
         schema.ENTRY_REPLICATION,
         schema.VIRTUAL_IPS,
     ),
-    metrics=(ROOT_EXPIRY, SIGNER_EXPIRY, LEAF_EXPIRY, LEAF_OVERDUE, INTERMEDIATE_OVERDUE, XDS_STREAMS),
+    metrics=(ROOT_EXPIRY, SIGNER_EXPIRY, LEAF_EXPIRY, LEAF_OVERDUE, INTERMEDIATE_OVERDUE, XDS_STREAMS, XDS_STREAM_LIMIT),
 )

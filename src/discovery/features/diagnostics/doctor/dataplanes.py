@@ -14,10 +14,26 @@ from discovery.model.server_members import GRPC_PORT_TAGS
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
+_STREAM_GAUGES: Final = ("xds.server.streams", "xds.server.stream_limit")
+_HIGH_SHARE: Final = 0.8
 _SET_PORT: Final = "Set ports.grpc_tls to the same port on all servers, and restart them one by one."
 
 
 def check_dataplanes(target: Target) -> Findings:
+    yield from _check_ports(target)
+    yield from _check_streams(target)
+
+
+def _check_streams(target: Target) -> Findings:
+    """Compare the streams of this server with its limit. Client agents and earlier releases report no limit."""
+    streams, limit = (sum(each["Value"] for each in target.read_gauges(name)) for name in _STREAM_GAUGES)
+    if limit and streams > _HIGH_SHARE * limit:
+        text = f"This server has {streams:.0f} streams of proxies, and sends those without an agent away above {limit:.0f}."
+        action = "Check that the other servers have enough free streams for its proxies. If not, raise limits.xds_max_streams."
+        yield Finding(Level.WARNING, text, action)
+
+
+def _check_ports(target: Target) -> Findings:
     if not (servers := target.list_servers()) or not (proxies := _list_proxies(target)):
         return
     ports = {server["Name"]: _list_ports(server) for server in servers}

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from discovery.daemon.features import AgentContext
-from discovery.features.mesh import FEATURE, XDS_STREAMS
+from discovery.features.mesh import FEATURE, XDS_STREAM_LIMIT, XDS_STREAMS
 from discovery.features.mesh.leaf_certificates import create_leaf_certificates
 from discovery.model.server_members import ALIVE, find_servers
 from discovery.tasks import load_module
@@ -32,6 +32,8 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     query_counts, stream_counts = Counter[str](), Counter[Hashable]()
     catalog: CatalogStreams | None = None
     agent.metrics.gauge(XDS_STREAMS).read = stream_counts.total
+    if agent.server:
+        agent.metrics.gauge(XDS_STREAM_LIMIT).read = lambda: agent.options.limits.xds_max_streams
 
     async def serve_xds(module: str, stream: Call) -> None:
         nonlocal catalog
