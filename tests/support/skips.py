@@ -7,6 +7,7 @@ import pytest
 LISTED: Final = {
     "tests/config/test_read.py": "root may read everything",
     "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
+    "tests/features/mesh/xds/test_real_dataplane.py": "set CONSUL_DATAPLANE_PROGRAM",
 }
 """Part of the accepted reason, by test file."""
 
