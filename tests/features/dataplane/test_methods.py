@@ -11,6 +11,7 @@ from dnslib import RCODE
 
 from discovery.features.dataplane.calls import MAX_FIELDS, MAX_REQUEST_BYTES
 from discovery.features.dataplane.servers import TOKEN_CHECK_SECONDS
+from discovery.model.server_members import ALIVE
 from discovery.wire.grpc import Status
 from discovery.wire.protobuf import Field, Message, encode_map, encode_struct
 from tests.cluster.agents import Agent, BackEnd, Cluster, current_back_end, run_agent, running, until
@@ -190,6 +191,20 @@ def test_follower_that_lags_or_loses_other_servers(tmp_path: Path, back_end: Vir
         assert call(follower, BOOTSTRAP, PROXY, secret).status is Status.OK
         assert call(follower, BOOTSTRAP, {2: "pods", 3: "new"}, secret).status is Status.UNAVAILABLE
         assert call(follower, FEATURES, token="new").status is Status.UNAVAILABLE
+
+
+def test_server_that_is_cut_off_still_lists_the_others(tmp_path: Path, back_end: VirtualBackEnd) -> None:
+    with running(Cluster(tmp_path, 3, flags=(PORT,))) as cluster:
+        alone, *others = cluster.servers
+        back_end.links.cut([alone], others)
+        until(lambda: [each["Status"] for each in alone.http("GET", "/v1/agent/members")].count(ALIVE) == 1, "two failures", 90)
+        addresses = sorted(each.address for each in cluster.servers)
+        assert list_addresses(call(alone, WATCH_SERVERS).messages[0]) == addresses
+        # After a restart, its gossip does not know the others at all.
+        alone.kill()
+        alone.start()
+        until(lambda: alone.http("GET", "/v1/agent/members"), "the restart")
+        assert list_addresses(until(lambda: call(alone, WATCH_SERVERS).messages, "the gRPC port")[0]) == addresses
 
 
 def test_secondary_datacenter_forwards_logins_and_lists_wan_addresses(tmp_path: Path) -> None:

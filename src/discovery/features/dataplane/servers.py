@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from discovery.membership.pool import split_address
 from discovery.model.server_members import ALIVE
 from discovery.server.context import ServerContext
 from discovery.tasks import OrderedSet
@@ -62,13 +63,20 @@ class ServerWatch:
             self._responses = {}
 
     def _encode_lists(self) -> dict[bool, bytes]:
-        """Encode the confirmed servers that are alive and in the Raft configuration."""
-        server = self._server
+        """Encode the confirmed servers that are alive and in the Raft configuration.
+
+        A server that sees no majority alive lists the whole configuration. It may be the one that is cut off, and a client tries
+        only the servers of its last list, so it could never leave.
+        """
+        server, configuration = self._server, self._server.replica.configuration
+        alive = {each.id: each for each in server.list_servers() if each.status == ALIVE}
+        sees_majority = 2 * len(alive.keys() & configuration.voters()) > len(configuration.voters())
         rows: dict[bool, list[bytes]] = {False: [], True: []}
-        for each in sorted(server.list_servers(), key=lambda each: each.id):
-            if each.status == ALIVE and server.replica.configuration.get(each.id) is not None:
+        for each in sorted(configuration.servers, key=lambda each: each.id):
+            if (member := alive.get(each.id)) or not sees_majority:
+                host, build = (member.host, member.build) if member else (split_address(each.address, 0)[0], "")
                 node = server.store.catalog.nodes.find_by_id(each.id)
                 wan_address = (node.tagged_addresses or {}).get("wan") if node else None
-                for is_wan, address in ((False, each.host), (True, wan_address or each.host)):
-                    rows[is_wan].append(encode_message({1: each.id, 2: address, 3: each.build}))
+                for is_wan, address in ((False, host), (True, wan_address or host)):
+                    rows[is_wan].append(encode_message({1: each.id, 2: address, 3: build}))
         return {is_wan: encode_message({1: servers}) for is_wan, servers in rows.items()}
