@@ -7,6 +7,7 @@ from discovery.acl.identity import Identity, TokenUnknown
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.methods import Method
+from discovery.model.requests import Empty
 from discovery.server.context import ServerContext
 from discovery.server.request_limits import PortLimits
 from discovery.tasks import client_address
@@ -40,7 +41,7 @@ def add_method(
 ) -> None:
     """Serve the method `hashicorp.consul.NAME`. The handler may raise `GrpcError`, `DiscoveryError` and `InvalidMessage`."""
     path = f"/hashicorp.consul.{name}"
-    counted_as = Method(path, bytes, bytes, write=is_write)
+    counted_as = Method(path, Empty, Empty, write=is_write)
 
     async def serve(request: bytes, call: Call) -> bytes | None:
         client_address.set(call.client)
