@@ -30,7 +30,7 @@ from typing import Any
 
 import uvloop
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running
+from tests.cluster.agents import Agent, Cluster, running
 from tests.features.mesh.xds.proxies import ACL, Mesh
 from tests.transport.certificates import Authority
 
@@ -47,6 +47,8 @@ PODS_PER_NODE, PODS_PER_SERVICE, OWN_UPSTREAMS = 30, 10, 3
 SHARED = "shared"
 TIMEOUT_SECONDS = 600
 SETTLE_SECONDS, IDLE_SECONDS = 2, 3
+MAX_HANDSHAKES = 100
+"""Number of connections that open at the same time. On a busy machine, this process could not finish more of them in time."""
 
 
 class Pod:
@@ -90,16 +92,17 @@ class Pod:
     def has(self, kind: str, text: str) -> bool:
         return any(text.encode() in data for data in self.resources[kind].values())
 
-    async def follow(self, servers: Sequence[Agent], context: ssl.SSLContext) -> None:
+    async def follow(self, servers: Sequence[Agent], context: ssl.SSLContext, handshakes: asyncio.Semaphore) -> None:
         """Keep a stream open. When it ends, continue with another running server."""
         choice = self.number
         while True:
-            candidates = [server for server in servers if server.process]
-            self.server = candidates[choice % len(candidates)]
             with contextlib.suppress(OSError, EOFError):
-                reader, writer = await asyncio.open_connection(
-                    self.server.address, PORT, ssl=context, local_addr=(self.address, 0)
-                )
+                async with handshakes:
+                    candidates = [server for server in servers if server.process]
+                    self.server = candidates[choice % len(candidates)]
+                    reader, writer = await asyncio.open_connection(
+                        self.server.address, PORT, ssl=context, local_addr=(self.address, 0)
+                    )
                 with contextlib.closing(writer):
                     await self._receive(reader, writer)
             self.resources = {kind: {} for kind in TYPES}
@@ -148,6 +151,7 @@ class Measurement:
         self._services = max(run.options.streams // PODS_PER_SERVICE, OWN_UPSTREAMS + 1)
         self._numbers = itertools.count()
         self._streams: dict[Pod, asyncio.Task[None]] = {}
+        self._handshakes = asyncio.Semaphore(MAX_HANDSHAKES)
         self._idle_share = 0.0
         """Fraction of a core that a server uses with hardly any streams, mostly for the timer that measures its pauses."""
 
@@ -164,7 +168,7 @@ class Measurement:
 
     def _populate(self) -> list[Pod]:
         pods = [self._create_pod() for _ in range(self._run.options.streams)]
-        with ThreadPoolExecutor(16) as threads:
+        with ThreadPoolExecutor(12) as threads:
             list(threads.map(self._register, [*pods, *(Pod(next(self._numbers), SHARED, []) for _ in range(PODS_PER_SERVICE))]))
         for number in range(self._services):
             self._allow(f"s{number}", *(f"s{(number - step - 1) % self._services}" for step in range(OWN_UPSTREAMS)))
@@ -172,7 +176,7 @@ class Measurement:
         return pods
 
     def _open(self, pod: Pod) -> None:
-        self._streams[pod] = asyncio.create_task(pod.follow(self._cluster.servers, self._context))
+        self._streams[pod] = asyncio.create_task(pod.follow(self._cluster.servers, self._context, self._handshakes))
 
     async def _wait_for_all(self, is_done: Callable[[Pod], bool]) -> None:
         waiting, deadline = list(self._streams), time.monotonic() + TIMEOUT_SECONDS
@@ -270,7 +274,7 @@ def measure(run: Run) -> None:
     settings = f"""-hcl=connect {{ enabled = true }} ports {{ grpc_tls = {PORT} }} tls {{
         defaults {{ ca_file = "{authority.file}" cert_file = "{certificate}" key_file = "{key}" }}
         internal_rpc {{ verify_incoming = true verify_outgoing = true verify_server_hostname = true }} }}"""
-    cluster = Cluster(run.folder, 3, flags=(ACL, SHORT_TIMEOUTS, settings, "-log-level=info"))
+    cluster = Cluster(run.folder, 3, flags=(ACL, settings, "-log-level=info"))
     for server in cluster.servers:
         server.program = [*run.program[:-1], "benchmarks.timed_agent"]
     context = ssl.create_default_context(cafile=authority.file)
