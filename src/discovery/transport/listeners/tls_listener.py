@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from discovery.model.limits import ClientQuota
-from discovery.tasks import OrderedSet, keep_running, start_task
+from discovery.tasks import OrderedSet, charge, get_scheduler, keep_running, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls_handshake import HandshakeRefused, accept_tls
 
@@ -90,6 +90,8 @@ class TlsListener:
             async with asyncio.timeout(self._timeout):
                 first = await _peek_first_byte(connection)
                 if first == _HANDSHAKE:
+                    # The clients of a failed server arrive together, and each handshake takes about a millisecond.
+                    await charge(host, "TLS handshake", get_scheduler().wait())
                     await self._start_tls(connection, client)
                     established = True
                 elif first is not None:
