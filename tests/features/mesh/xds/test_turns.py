@@ -1,4 +1,4 @@
-"""Work that many xDS streams do in one iteration of the event loop, in virtual time."""
+"""Work that xDS streams cause in one iteration of the event loop, and at the leader, in virtual time."""
 
 import asyncio
 from collections import Counter
@@ -13,6 +13,7 @@ from discovery.features.mesh.xds import server
 from discovery.features.mesh.xds.collector import Collector
 from discovery.features.mesh.xds.queries import QuerySet
 from discovery.features.mesh.xds.reads import Caller
+from discovery.server.execution.dispatch import Dispatcher
 from tests.cluster.agents import SEEDS, run_agent, until
 from tests.cluster.virtual_agents import run_virtual_agents
 
@@ -65,3 +66,23 @@ def test_streams_do_limited_work_in_each_iteration(tmp_path: Path, monkeypatch: 
         until(lambda: work.total["closings"] == STREAMS, "the end of all streams")
     assert min(work.total[kind] for kind in LIMITS) >= STREAMS
     assert {kind: most for kind, most in work.most.items() if most > LIMITS[kind]} == {}
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_proxy_from_the_catalog_needs_no_reads_of_the_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    reads, call = Counter[bool](), Dispatcher.call_watched
+
+    def count(dispatcher: Dispatcher, method: Any, request: Any) -> Any:
+        if getattr(request, "token", "") == token and hasattr(request, "allow_stale"):
+            reads[request.allow_stale] += 1
+        return call(dispatcher, method, request)
+
+    with run_virtual_agents(seed), run_agent(tmp_path, "dev", "-dev", ACL) as agent:
+        register_sidecar(mesh := Mesh(agent), "web-1", "web", Upstreams=[{"DestinationName": "db", "LocalBindPort": 1234}])
+        mesh.write("service-intentions", "web", Sources=[{"Name": "shop", "Action": "allow"}])
+        token = mesh.create_token("web")
+        monkeypatch.setattr(Dispatcher, "call_watched", count)
+        with closing(Dataplane(agent, "web-1", token)) as proxy:
+            proxy.expect("/svc/shop").expect("port_value=1234")
+    assert reads[True] > 0
+    assert reads[False] == 0

@@ -97,7 +97,8 @@ class Caller(NamedTuple):
     """Token and delegate with which the reads call the cluster.
 
     `permissions` identifies the token's rules. It is a part of each query's key, so all queries start again when the rules
-    change. `generation` separates streams that must not share queries (`Source.generation`).
+    change. `generation` separates streams that must not share queries (`Source.generation`). It is above 0 if this agent is
+    a server that was current when the stream opened.
     """
 
     delegate: Delegate
@@ -109,9 +110,15 @@ class Caller(NamedTuple):
     generation: int = 0
 
     def build_options(self, index: int, datacenter: str = "") -> dict[str, Any]:
-        """Return the options of a query. The first one goes to the leader: a server that is catching up has old intentions."""
+        """Return the options of a query.
+
+        The first one goes to the leader, because a server that is catching up has old intentions. A server that is known to be
+        current reads its own state instead: hundreds of new streams would send the leader more reads than it can answer in time.
+        """
+        datacenter = datacenter or self.datacenter
+        allow_stale = index > 0 or (self.generation > 0 and datacenter == self.datacenter)
         blocking = {"min_query_index": index, "max_query_time": _WAIT_SECONDS * 10**9}
-        return {"datacenter": datacenter or self.datacenter, "token": self.token, "allow_stale": index > 0, **blocking}
+        return {"datacenter": datacenter, "token": self.token, "allow_stale": allow_stale, **blocking}
 
 
 class Overrides(NamedTuple):
