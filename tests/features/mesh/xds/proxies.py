@@ -84,11 +84,11 @@ class Mesh(ExitStack):
             "Check": {"CheckID": service_id, "TTL": "1h"},
             "Proxy": proxy,
         }
-        service = {"ID": service_id, "Name": name, "Port": self.serve(service_id), "Meta": {"version": version}}
+        service = {"ID": service_id, "Name": name, "Port": self.start_http_server(service_id), "Meta": {"version": version}}
         self.api("PUT", "agent/service/register", {**service, "Connect": {"SidecarService": sidecar}})
         self.api("PUT", f"agent/check/pass/{service_id}")
 
-    def serve(self, text: str) -> int:
+    def start_http_server(self, text: str) -> int:
         """Start an HTTP server that responds with `text`, the path and the header `Echo`. Return its port."""
 
         class Handler(BaseHTTPRequestHandler):

@@ -35,7 +35,7 @@ def test_intention_allows_and_then_denies_a_request(tmp_path: Path) -> None:
     with run_agent(tmp_path, "server", "-dev", ACL) as agent, Mesh(agent) as mesh:
         mesh.write("service-defaults", "db", Protocol="http")
         mesh.write("service-intentions", "db", Sources=[{"Name": "web", "Action": "allow"}])
-        start_sidecar(mesh, "db", LocalServicePort=mesh.serve("db"))
+        start_sidecar(mesh, "db", LocalServicePort=mesh.start_http_server("db"))
         start_sidecar(mesh, "web", Upstreams=[mesh.upstream("db", port := new_port())])
         mesh.expect("db", port)
         mesh.write("service-intentions", "db", Sources=[{"Name": "web", "Action": "deny"}])
