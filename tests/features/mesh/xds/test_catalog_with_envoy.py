@@ -25,7 +25,7 @@ def start_sidecar(mesh: Mesh, name: str, **proxy: object) -> None:
     )  # fmt: skip
     bootstrap = build_bootstrap(inputs)
     bootstrap["node"]["metadata"]["node_name"] = NODE
-    command = [find("envoy"), "--config-yaml", json.dumps(bootstrap), "--concurrency", "1", "--disable-hot-restart"]
+    command = [str(find("envoy")), "--config-yaml", json.dumps(bootstrap), "--concurrency", "1", "--disable-hot-restart"]
     with mesh.agent.log_file.with_name(f"envoy-{name}.log").open("ab") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
     mesh.callback(mesh.enter_context(process).kill)
