@@ -84,7 +84,7 @@ class Limits(Section, frozen=True, kw_only=True):
     """Limits for clients. Sizes are in bytes."""
 
     grpc_max_conns_per_client: int = 100
-    xds_max_streams: int = 1000
+    xds_max_streams: int = 700
     http_max_conns_per_client: int = 200
     https_handshake_timeout: Seconds = 5.0
     rpc_handshake_timeout: Seconds = 5.0
