@@ -5,6 +5,7 @@ import random
 from collections.abc import Awaitable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -220,3 +221,25 @@ async def test_unrelated_write_does_not_end_blocking_query(tmp_path: Path) -> No
         await cluster.wait_for_replication()
         assert not task.done()
         task.cancel()
+
+
+async def test_query_that_a_long_entry_wakes_asks_the_scheduler_after_it(
+    store: StateStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    applied, turn = asyncio.Event(), asyncio.Event()
+
+    async def finish_entry() -> None:
+        await applied.wait()
+
+    # The event loop has time while all queries wait for the entry, and none when they could run.
+    scheduler = SimpleNamespace(has_time=lambda: not applied.is_set(), wait=turn.wait)
+    monkeypatch.setattr("discovery.server.execution.blocking_queries.get_scheduler", lambda: scheduler)
+    applied.set()
+    task = await start_waiting(queries(store, finish_entry=finish_entry).run(lambda: store.kv.get("a"), 1, 60))
+    applied.clear()
+    put(store, "a")
+    await start_waiting(task)
+    applied.set()
+    await start_waiting(task)
+    turn.set()
+    assert (await task).index == store.index

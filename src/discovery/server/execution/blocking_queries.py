@@ -125,6 +125,8 @@ class BlockingQueries:
                     min_index = first_index
                 if index <= min_index:
                     await self._wait_for_change(watch, loop, deadline)
+                # A long entry wakes queries before its end. If they passed the scheduler now, they would all run at that end.
+                await self._finish_entry()
                 scheduler = get_scheduler()
                 if not scheduler.has_time():
                     # One write may wake thousands of queries.
