@@ -32,11 +32,14 @@ class _Recorder:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._started = time.process_time()
-        self._collection_seconds = 0.0
+        self._collection_started = self._collection_seconds = 0.0
         gc.callbacks.append(self._on_collection)
 
     def _on_collection(self, phase: str, _details: object) -> None:
-        self._collection_seconds += time.thread_time() * (-1 if phase == "start" else 1)
+        if phase == "start":
+            self._collection_started = time.thread_time()
+        else:
+            self._collection_seconds += time.thread_time() - self._collection_started
 
     def record(self) -> None:
         if (seconds := time.process_time() - self._started) > 2 * _INTERVAL_SECONDS:

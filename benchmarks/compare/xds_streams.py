@@ -259,6 +259,7 @@ class Measurement:
         async with self._step("full garbage collection"):
             for server in {pod.server for pod in self._streams if pod.server}:
                 server.signal(signal.Signals.SIGRTMIN)
+                await asyncio.to_thread(server.leader)
         async with self._step("all streams closed"):
             for stream in self._streams.values():
                 stream.cancel()
