@@ -1,5 +1,6 @@
 """Container images, as archives that podman and containerd can load."""
 
+import re
 from pathlib import Path
 
 from tests.support.namespaces import package_registries
@@ -31,4 +32,21 @@ def build_pause_image(folder: Path) -> Path:
     _buildah(folder, "copy", container, str(find("catatonit")), "/pause")
     _buildah(folder, "config", '--entrypoint=["/pause", "-P"]', container)
     _buildah(folder, "commit", "--rm", container, f"docker-archive:{archive}:localhost/pause:latest")
+    return archive
+
+
+def build_program_image(folder: Path, name: str, files: dict[str, Path], entrypoint: str) -> Path:
+    """Build an image with BusyBox and these files of the machine, by their path in the image. It runs as user 100."""
+    container, archive = _buildah(folder, "from", "scratch"), folder / "programs.tar"
+    root = Path(_buildah(folder, "mount", container))
+    files = files | {"/bin/busybox": Path(str(find("busybox")))}
+    # ldd fails for a program that needs no libraries.
+    libraries = re.findall(r"(/\S+) \(0x", run("sh", "-c", 'ldd "$@" || true', "ldd", *files.values()))
+    for target, source in (files | {library: Path(library) for library in libraries}).items():
+        run("install", "-D", source, f"{root}{target}")
+    for command in run(root / "bin/busybox", "--list").split():
+        if not (root / "bin" / command).exists():
+            (root / "bin" / command).symlink_to("busybox")
+    _buildah(folder, "config", "--user=100", "--env=PATH=/bin", f'--entrypoint=["{entrypoint}"]', container)
+    _buildah(folder, "commit", "--rm", container, f"docker-archive:{archive}:{name}")
     return archive

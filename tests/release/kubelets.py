@@ -160,7 +160,7 @@ def is_ready(item: Any) -> bool:
 
 
 @contextmanager
-def run_kubernetes(folder: Path, images: list[Path]) -> Iterator[Kubernetes]:
+def run_kubernetes(folder: Path, images: list[Path], node_count: int = len(NODES)) -> Iterator[Kubernetes]:
     """Start a cluster whose nodes have the images in these archives. The logs of its programs stay in `folder`."""
     (folder / "images").mkdir()
     for archive in images:
@@ -176,9 +176,10 @@ def run_kubernetes(folder: Path, images: list[Path]) -> Iterator[Kubernetes]:
         with run_enclosure(folder) as enclosure:
             kubernetes = Kubernetes(enclosure)
             try:
-                enclosure.run("sh", "-c", f"timeout --foreground {WAIT_SECONDS} sh {SCRIPTS}/control_plane.sh >start.log 2>&1")
+                start = f"sh {SCRIPTS}/control_plane.sh {node_count}"
+                enclosure.run("sh", "-c", f"timeout --foreground {WAIT_SECONDS} {start} >start.log 2>&1")
                 kubernetes.kubectl("create", "--filename=-", text=json.dumps(storage))
-                wait_for(lambda: sum(map(is_ready, kubernetes.list_objects("nodes"))) == len(NODES), "the nodes to be ready")
+                wait_for(lambda: sum(map(is_ready, kubernetes.list_objects("nodes"))) == node_count, "the nodes to be ready")
             except AssertionError as error:
                 for log in sorted([*folder.glob("*.log"), *folder.glob("node?/*.log")]):
                     error.add_note(f"{log}:\n{log.read_text(errors='replace')[-2000:]}")

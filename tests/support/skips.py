@@ -8,6 +8,7 @@ LISTED: Final = {
     "tests/config/test_read.py": "root may read everything",
     "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
     "tests/features/mesh/xds/test_real_dataplane.py": "set CONSUL_DATAPLANE_PROGRAM",
+    "tests/release/test_consul_chart.py": "set CONSUL_K8S_CHART",
 }
 """Part of the accepted reason, by test file."""
 

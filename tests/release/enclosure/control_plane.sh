@@ -1,4 +1,4 @@
-# Start the control plane, CoreDNS and three nodes in the background. Runs in an enclosure, in its folder.
+# Start the control plane, CoreDNS and $1 nodes (at most three) in the background. Runs in an enclosure, in its folder.
 set -eu
 scripts=$(dirname "$0")
 
@@ -32,7 +32,7 @@ kube-apiserver --etcd-servers=http://127.0.0.1:2379 --cert-dir=pki --advertise-a
     --service-account-issuer=https://kubernetes.default.svc >kube-apiserver.log 2>&1 &
 api_server=$!
 
-for number in 1 2 3; do
+for number in $(seq "$1"); do
     mkdir "node$number"
     ip netns add "node$number"
     ip link add "node$number" master nodes up type veth peer name eth0 netns "node$number"
@@ -50,7 +50,7 @@ kube-controller-manager --kubeconfig=kubeconfig --leader-elect=false --secure-po
     --flex-volume-plugin-dir=volume-plugins >kube-controller-manager.log 2>&1 &
 kube-scheduler --kubeconfig=kubeconfig --leader-elect=false --secure-port=0 >kube-scheduler.log 2>&1 &
 coredns -conf Corefile >coredns.log 2>&1 &
-for number in 1 2 3; do
+for number in $(seq "$1"); do
     env --chdir="node$number" nsenter --net="/run/netns/node$number" unshare --mount --pid --uts --ipc --fork --mount-proc \
         sh "$scripts/node.sh" $number >"node$number/node.log" 2>&1 &
     # This process, unshare, has the mounts of the node.
