@@ -7,6 +7,7 @@ import pytest
 
 from discovery.model.identifiers import Address
 from discovery.model.server_members import ALIVE
+from tests.cluster.virtual_time import in_virtual_time
 from tests.server.rig import start_cluster, unused_host, wait_until
 
 
@@ -18,6 +19,19 @@ async def test_single_server_keeps_data_over_restart(tmp_path: Path) -> None:
         await only.restart()
         await cluster.leader()
         assert await only.get("a") == b"1"
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@in_virtual_time
+async def test_first_data_of_a_cluster_has_a_higher_index_than_an_empty_result(tmp_path: Path, size: int) -> None:
+    """The catalog sync of consul-k8s begins with `index=1`, and expects the service `consul` at once."""
+    async with start_cluster(tmp_path) as cluster:
+        nodes = [await cluster.add_node(expect=size).start() for _ in range(size)]
+        # These writes wait for the first leader.
+        await asyncio.gather(*(node.put(node.name) for node in nodes))
+        store = (await cluster.wait_for_reconciliation()).server.store
+        assert store.autopilot.get().index == 1
+        assert all(store.kv.get(node.name).index > 1 for node in nodes)
 
 
 async def test_write_to_follower_is_replicated_to_all_servers(tmp_path: Path) -> None:

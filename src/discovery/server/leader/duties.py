@@ -126,8 +126,10 @@ class LeaderDuties(LeaderTasks):
         metrics.session_ttl_active.read = lambda: float(self.sessions.active)
         self._duties += [
             cluster_id.run,
-            self._reconcile,
+            # Its settings must be the first write of a new cluster. That write gets the index 1, which empty results have too,
+            # so a blocking query would miss it.
             autopilot.run,
+            self._reconcile,
             self._watch_sessions,
             partial(report_long_texts, store, log),
         ]

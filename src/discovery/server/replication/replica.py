@@ -1111,8 +1111,9 @@ class Replica:
             self._on_leadership_changed(previous, current)
         if self.leader_ready and not self._leading_reported:
             self._leading_reported = True
-            self._wake_leadership_waiters()
+            # The tasks of the leader write before the requests that have waited for it.
             self.hooks.leadership_acquired()
+            self._wake_leadership_waiters()
 
     def _on_leadership_changed(self, previous: Leadership, current: Leadership) -> None:
         previous_role, previous_term, previous_leader = previous
