@@ -1,10 +1,14 @@
 """Runs the tests of a Go package with our agent as `consul`."""
 
+import contextlib
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
+from collections import Counter
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
@@ -33,17 +37,32 @@ def _output_of(*command: str) -> str:
     return done.stdout.strip()
 
 
+def compile_suite(package: str, scratch: Path) -> "GoSuite":
+    """Compile the tests of a package that `MODULE` requires."""
+    program = scratch / "package.test"
+    _output_of("go", "test", "-c", "-vet=off", "-o", str(program), package)
+    return GoSuite(program, Path(_output_of("go", "list", "-f", "{{.Dir}}", package)), scratch)
+
+
 class GoSuite:
     """The compiled tests of one package. Each runs in a process of its own, so that a panic ends only one test."""
 
-    def __init__(self, package: str, scratch: Path) -> None:
-        self._program = str(scratch / "package.test")
-        _output_of("go", "test", "-c", "-vet=off", "-o", self._program, package)
-        self._sources = _output_of("go", "list", "-f", "{{.Dir}}", package)
+    def __init__(self, program: Path, working_folder: Path, scratch: Path, *, seconds: int = 120) -> None:
+        self._program, self._folder, self._timeout = str(program), working_folder, f"{seconds}s"
         (scratch / "consul").symlink_to(Path(sys.executable).with_name("discovery"))
         self._variables = {**os.environ, "PATH": f"{scratch}{os.pathsep}{os.environ['PATH']}"}
 
-    def run_all(self) -> dict[str, Result]:
+    def check(self, package: str, expected_failures: Iterable[str]) -> None:
+        """Run all tests, print their counts, and assert that exactly the expected ones do not pass."""
+        results = self._run_all()
+        print(package, dict(Counter(result.verdict for result in results.values())))
+        failed = {name for name, result in results.items() if result.verdict != "PASS"}
+        expected = set(expected_failures)
+        assert results
+        assert not failed - expected, "\n".join(results[name].output for name in sorted(failed - expected))
+        assert not expected - failed, f"these tests pass now, remove them from EXPECTED_FAILURES: {sorted(expected - failed)}"
+
+    def _run_all(self) -> dict[str, Result]:
         """Run all tests, and return their results by name."""
         names = _output_of(self._program, "-test.list", "^Test").split()
         with ThreadPoolExecutor(TESTS_AT_A_TIME) as pool:
@@ -55,7 +74,19 @@ class GoSuite:
         return results
 
     def _run(self, name: str) -> Result:
-        command = [self._program, "-test.v", "-test.timeout", "120s", "-test.run", f"^{name}$"]
-        done = subprocess.run(command, cwd=self._sources, env=self._variables, capture_output=True, text=True, errors="replace")
-        verdict = re.search(rf"^--- (PASS|SKIP): {name} ", done.stdout, re.MULTILINE)
-        return Result(verdict[1] if verdict and done.returncode == 0 else "FAIL", done.stdout + done.stderr)
+        command = [self._program, "-test.v", "-test.timeout", self._timeout, "-test.run", f"^{name}$"]
+        with subprocess.Popen(
+            command,
+            cwd=self._folder,
+            env=self._variables,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+            start_new_session=True,
+        ) as process:
+            output = process.communicate()[0]
+        # Some tests of consul-k8s never stop their agents.
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        verdict = re.search(rf"^--- (PASS|SKIP): {name} ", output, re.MULTILINE)
+        return Result(verdict[1] if verdict and process.returncode == 0 else "FAIL", output)

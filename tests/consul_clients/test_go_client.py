@@ -1,7 +1,6 @@
 """The official Go client against our agent: one short case, and its own tests. `go_client/go.mod` selects the version."""
 
 import subprocess
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,7 @@ import pytest
 from tests.cluster.agents import HTTP_PORT, Agent
 from tests.support.namespaces import package_registries
 
-from .go_suite import MODULE, GoSuite, has_suitable_go
+from .go_suite import MODULE, compile_suite, has_suitable_go
 
 NO_CERTIFICATES = "reads certificates from a folder that the Go module does not contain"
 NO_PEERING = "cluster peering is not implemented"
@@ -52,10 +51,4 @@ def test_go_client_registers_discovers_and_locks(agent: Agent, tmp_path: Path) -
 @pytest.mark.parametrize("package", EXPECTED_FAILURES)
 def test_go_tests_pass_except_the_listed_ones(package: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with capsys.disabled():
-        results = GoSuite(package, tmp_path).run_all()
-        print(package, dict(Counter(result.verdict for result in results.values())))
-    failed = {name for name, result in results.items() if result.verdict != "PASS"}
-    expected = set(EXPECTED_FAILURES[package])
-    assert results
-    assert not failed - expected, "\n".join(results[name].output for name in sorted(failed - expected))
-    assert not expected - failed, "these tests pass now: remove them from EXPECTED_FAILURES"
+        compile_suite(package, tmp_path).check(package, EXPECTED_FAILURES[package])

@@ -6,6 +6,7 @@ import pytest
 
 LISTED: Final = {
     "tests/config/test_read.py": "root may read everything",
+    "tests/consul_clients/test_consul_k8s.py": "set CONSUL_K8S_",
     "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
     "tests/features/mesh/xds/test_real_dataplane.py": "set CONSUL_DATAPLANE_PROGRAM",
     "tests/release/test_consul_chart.py": "set CONSUL_K8S_CHART",
