@@ -37,7 +37,7 @@ DEADLINE_SECONDS: Final = _INTERVAL_SECONDS + _TICK_SECONDS + ANSWER_SECONDS
 _JOIN_WAIT_SECONDS: Final = 30.0
 """Further time for which a leader that has restarted waits for a member that it does not know (`server/leader/reconcile.py`)."""
 _WATCH_SECONDS: Final = 20.0
-_MIN_SHARE: Final = 0.35
+_MIN_SHARE: Final = 0.45
 """It is above the quarter that a whole run needs, because other histories have less."""
 _DISTURBED_FACTOR: Final = 3
 """How much longer the pauses are while no answer is judged. The lookups then only fill the caches."""

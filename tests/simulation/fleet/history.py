@@ -156,7 +156,10 @@ def is_short(seed: int) -> bool:
 
 
 def find_length(seed: int) -> Length:
-    return Length(24, 40) if is_short(seed) else Length(100, 5)
+    if not is_short(seed):
+        return Length(100, 5)
+    # `Services` has no clients in the background, and its checks need several steps on one instance.
+    return Length(100 if Services in list_parts(seed) else 24, 40)
 
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
@@ -241,14 +244,14 @@ def _predict(seed: int) -> Counter[str]:
     counts = Counter[str]()
     for step in _generate(seed, counts):
         counts[step.name] += 1
-    fleet = ["four_servers"] * (draw_size(_create_fleet_rng(seed)) == 4)
+    fleet = ["four_servers"] * (draw_size(_create_fleet_rng(seed)) == 4) + ["long"] * (not is_short(seed))
     return counts + Counter([*fleet, *(part.__name__ for part in list_parts(seed))])
 
 
 def rank_seeds(seeds: Iterable[int], needs: str) -> list[int]:
     """Return the seeds that have all `needs`, the most promising first. Short seeds come before long ones.
 
-    `needs` has names of parts and of steps, and perhaps `four_servers`, separated by spaces.
+    `needs` has names of parts and of steps, and perhaps `four_servers` or `long`, separated by spaces.
     """
     scores = {seed: math.prod(_predict(seed)[name] for name in needs.split()) for seed in seeds}
     return sorted(filter(scores.get, scores), key=lambda seed: (not is_short(seed), -scores[seed]))

@@ -75,9 +75,9 @@ def _trust_empty_log(raft: Raft, *arguments: Any, **keywords: Any) -> None:
     raft._rebuild_id = 0
 
 
-def _replace_maintenance(*arguments: Any, **keywords: Any) -> None:
+def _replace_maintenance(*arguments: Any, **keywords: Any) -> list[str]:
     with mock.patch.object(services, "SERVICE_MAINTENANCE_PREFIX", "no such prefix"):
-        _ADD_SERVICE(*arguments, **keywords)
+        return _ADD_SERVICE(*arguments, **keywords)
 
 
 def _list_last_versions(versions: KeyVersions, index: int, prefixes: tuple[str, ...]) -> Iterator[KeyChange]:
@@ -200,12 +200,12 @@ FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
 DISK_BUGS: Final = ("bad-disk-keeps-leading", "slow-disk-keeps-leading")
 """Names in `BUGS` that show only while a bad disk is the only fault."""
 NEEDS: Final = {
-    "lost-log-votes": "lose_log lose_data_keep_id fail_power_everywhere",
-    "lost-log-never-returns": "lose_log",
+    "lost-log-votes": "long lose_log lose_data_keep_id fail_power_everywhere",
+    "lost-log-never-returns": "long lose_log settle",
     "range-trusts-stuck-server": "Ranges hang_disk revoke_token",
     "filter-matches-missing-key": "register_service",
-    "registration-ends-maintenance": "toggle_maintenance register_again",
-    "new-tags-reverted": "register_service register_again",
+    "registration-ends-maintenance": "long toggle_maintenance register_again",
+    "new-tags-reverted": "long register_service register_again",
     "bad-disk-keeps-leading": "hang_disk check_availability",
     "slow-disk-keeps-leading": "slow_disk check_availability",
     "former-server-stays": "turn_server_into_client",
@@ -218,7 +218,7 @@ NEEDS: Final = {
     "etcd-reads-own-copy": "Etcd",
     "etcd-lease-keeps-moved-key": "Etcd",
     "log-not-synced": "fail_power_everywhere",
-    "snapshot-not-synced": "fail_power_everywhere",
+    "snapshot-not-synced": "long fail_power_everywhere",
     "snapshot-lacks-table": "fall_behind",
     "follower-replies-before-write": "fail_power_everywhere",
     "cache-shared-between-datacenters": "watch_with_token revoke_rights",
@@ -227,7 +227,10 @@ NEEDS: Final = {
     "replication-stops": "write_token revoke_rights separate_datacenters",
     "empty-primary-copied": "rebuild_datacenter",
 }
-"""Parts and steps without which a bug hardly shows, for `rank_seeds`. Any seed can find the other bugs."""
+"""Parts and steps without which a bug hardly shows, for `rank_seeds`. Any seed can find the other bugs.
+
+Some need a `long` seed. In a short one, the next fault often repairs the damage before a check sees it.
+"""
 
 
 @contextlib.contextmanager
