@@ -5,14 +5,14 @@ before its ACLs take effect. `suggest` turns the recorded permissions into a pol
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
 
 from discovery.model.bounded_map import BoundedMap
 
-from .authorizer import Authorizer
+from .authorizer import RESOURCES, Authorizer
 from .permissions import ACL, KEY, Access, Permission
 
 _MAX_REFUSALS: Final = 1000
@@ -100,6 +100,9 @@ class ReportingAuthorizer(Authorizer):
     def allows_all(self, resource: str, access: Access) -> bool:
         """Return False, so that the caller checks each name and all of them are recorded."""
         return False
+
+    def allows_any(self, access: Access, resources: Iterable[str] = RESOURCES) -> bool:
+        return any(resource != ACL or self._actual.allows_any(access, [ACL]) for resource in resources)
 
     def _report(self, permission: Permission, is_allowed: bool) -> bool:
         self._log.add_need(self._accessor_id, permission)

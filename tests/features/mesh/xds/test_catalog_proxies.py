@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from discovery.features.mesh.xds.queries import Query
-from discovery.features.mesh.xds.sources import CatalogSource
+from discovery.features.mesh.xds.sources import CatalogSource, CatalogStreams
 from discovery.wire.grpc import Status
 from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running, until
 from tests.cluster.unapplied_entries import failing_to_apply
@@ -165,6 +165,13 @@ def test_caller_without_a_right_is_refused_before_any_read(mesh: Mesh, connect: 
     assert not find.called
 
 
+def test_report_mode_admits_a_caller_without_a_right(tmp_path: Path, connect: Connect) -> None:
+    with run_agent(tmp_path, "dev", "-dev", ACL, '-hcl=acl { mode = "report" }') as agent:
+        register_sidecar(Mesh(agent), "web-1", "web")
+        for token in ("", "unknown"):
+            connect(agent, "web-1", token).expect("leaf.tls_certificate.private_key")
+
+
 @LONG
 def test_token_cannot_register_a_proxy_for_another_service(mesh: Mesh) -> None:
     identities = {"ServiceIdentities": [{"ServiceName": "db"}], "NodeIdentities": [{"NodeName": NODE, "Datacenter": "dc1"}]}
@@ -207,9 +214,9 @@ def test_streams_beyond_the_limit_or_a_share_are_sent_away(mesh: Mesh, connect: 
     set_limit(3)
     register_sidecar(mesh, "db-1", "db")
     mesh.api("PUT", "agent/service/register", {"Name": "local", "Port": 1, "Connect": {"SidecarService": {}}})
-    assert not any(connect(mesh.agent, "missing", mesh.create_token("web")).poll() for _ in range(3))
+    assert not any(connect(mesh.agent, "missing", mesh.create_token(name)).poll() for name in ("a", "b", "c"))
     first, _ = [connect(mesh.agent, "web-1", MANAGEMENT_TOKEN).expect() for _ in range(2)]
-    assert_sent_away("db-1", MANAGEMENT_TOKEN, "for this token")
+    assert_sent_away("db-1", MANAGEMENT_TOKEN, "for tokens with these permissions")
     assert_sent_away("web-1", mesh.create_token("web"), "for this service")
     connect(mesh.agent, "db-1", token := mesh.create_token("db")).expect()
     assert_sent_away("db-1", token, "limit of 3 streams")
@@ -219,6 +226,18 @@ def test_streams_beyond_the_limit_or_a_share_are_sent_away(mesh: Mesh, connect: 
     connect(mesh.agent, "db-1", token).expect()
     set_limit(4)
     connect(mesh.agent, "db-1", token).expect()
+
+
+def test_second_login_gets_no_further_places(tmp_path: Path, connect: Connect) -> None:
+    """The identity of a service may write two names, and so can register proxies for two services."""
+    with run_agent(tmp_path, "dev", "-dev", ACL, "-hcl=limits { xds_max_streams = 2 }") as agent:
+        mesh = Mesh(agent)
+        for name in ("web", "web-sidecar-proxy", "db"):
+            register_sidecar(mesh, name, name)
+        connect(agent, "web", create_token(mesh)[0]).expect()
+        for name in ("web-sidecar-proxy", "missing"):
+            assert connect(agent, name, create_token(mesh)[0]).wait_for_end(1)[0] is Status.RESOURCE_EXHAUSTED
+        connect(agent, "db", create_token(mesh, "db")[0]).expect()
 
 
 # --- Failures --------------------------------------------------------------------------------------------------------
@@ -260,6 +279,17 @@ def test_server_that_is_not_current_sends_proxies_away(cluster: Cluster, connect
     moved.poll(5)
     assert not (old.removed)
     assert not (moved.removed)
+
+
+def test_streams_that_wait_for_a_leader_share_their_checks(cluster: Cluster, connect: Connect) -> None:
+    """They need no token, and the server has to take part in an election meanwhile."""
+    leader, (victim, other) = cluster.leader(), cluster.followers()
+    current_links().cut(victim, [leader, other])
+    with mock.patch.object(CatalogStreams, "_check_current", autospec=True, side_effect=CatalogStreams._check_current) as check:
+        proxies = [connect(victim, "web-1", "") for _ in range(20)]
+        proxies[0].poll(6)
+        assert {proxy.wait_for_end(1)[0] for proxy in proxies} == {Status.RESOURCE_EXHAUSTED}
+    assert check.call_count < 4 * len(proxies)
 
 
 @LONG

@@ -147,15 +147,22 @@ class CatalogStreams:
         self._has_streams = asyncio.Event()
         self._shares = Counter[Hashable]()
         self._current_at = 0.0
+        """Start of the latest check that has succeeded."""
+        self._retry_lock = asyncio.Lock()
         start_task(self._end_streams_when_outdated)
 
     async def wait_until_current(self) -> None:
         """Wait until the state has all writes that ended before this call. Raises `GrpcError`."""
         self._require_place()
+        started = asyncio.get_running_loop().time()
         with suppress(TimeoutError):
             async with asyncio.timeout(_ADMISSION_SECONDS):
-                while not await self._check_current():
-                    await self.server.replica.wait_for_leadership_change(_RETRY_SECONDS)
+                if not await self._check_current():
+                    # One stream retries for all. Callers need no token to wait here, and must not delay an election.
+                    async with self._retry_lock:
+                        while self._current_at <= started:
+                            await self.server.replica.wait_for_leadership_change(_RETRY_SECONDS)
+                            await self._check_current()
                 return
         raise self._describe_outdated()
 
@@ -171,12 +178,12 @@ class CatalogStreams:
             self._streams.discard(stream)
 
     @contextmanager
-    def hold_share(self, kind: str, name: str) -> Iterator[None]:
-        """Count a stream for a token or a service, which may have three quarters of the places. Raises `GrpcError`."""
+    def hold_share(self, owner: str, key: str) -> Iterator[None]:
+        """Count a stream in a share of three quarters of the places. `owner` describes it in errors. Raises `GrpcError`."""
         limit = max(1, self._get_limit() * 3 // 4)
-        if self.server.identities.enabled and self._shares[kind, name] >= limit:
-            raise _send_away(f"has {limit} streams for this {kind}, which is three quarters of limits.xds_max_streams")
-        with counting(self._shares, (kind, name)):
+        if self.server.identities.enabled and self._shares[owner, key] >= limit:
+            raise _send_away(f"has {limit} streams for {owner}, which is three quarters of limits.xds_max_streams")
+        with counting(self._shares, (owner, key)):
             yield
 
     def _require_place(self) -> None:
@@ -249,10 +256,10 @@ class CatalogSource:
             identity = await identify()
             if not identity.authorizer.allows_any(Access.WRITE, [SERVICE]):
                 raise GrpcError(Status.PERMISSION_DENIED, "Permission denied: the token lacks 'service:write' on any service")
-            with streams.hold_share("token", identity.accessor_id):
-                # A waiting stream has no place, or a service could take all of them by logging in twice.
+            # Each login creates another token, but with the same permissions.
+            with streams.hold_share("tokens with these permissions", identity.authorizer.actual.key):
                 service = await self._wait_for_writable(identity)
-                with streams.hold_place(self._stream), streams.hold_share("service", fold(get_service_name(service))):
+                with streams.hold_place(self._stream), streams.hold_share("this service", fold(get_service_name(service))):
                     self.generation = streams.generation
                     yield service
         except DiscoveryError as error:
