@@ -340,7 +340,12 @@ async def test_connections_inherit_tcp_keep_alive(api: ApiHarness) -> None:
     await client.request("GET", "/v1/status/leader")
     assert api.server._connections is not None
     (connection,) = api.server._connections.connections
-    assert connection._transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    accepted = connection._transport.get_extra_info("socket")
+    assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    if sys.platform == "linux":
+        options = (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
+        idle, interval, count = (accepted.getsockopt(socket.IPPROTO_TCP, option) for option in options)
+        assert idle + interval * count == 150
 
 
 async def test_https_connection_serves_all_kinds_of_requests(api: ApiHarness, tmp_path: Path) -> None:

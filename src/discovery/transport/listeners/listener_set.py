@@ -17,6 +17,11 @@ from .options import Listener
 from .tls_listener import TlsListener
 
 _BACKLOG: Final = 1024
+_KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 8}
+"""Options that close a quiet connection 150 s after its host has disappeared.
+
+By default, Linux needs over two hours, during which the proxies of a lost machine would count in `limits.xds_max_streams`.
+"""
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
@@ -92,6 +97,9 @@ class ListenerSet:
                 for sock in () if listener.unix_path else opened.sockets:
                     # Accepted connections inherit this. Nothing else would end the quiet watch of a host that has disappeared.
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                    for name, value in _KEEPALIVE.items():
+                        if hasattr(socket, name):
+                            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         except OSError:
             self.close()
             raise
