@@ -5,10 +5,13 @@ import json
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from discovery.acl.identity import ANONYMOUS_ACCESSOR
 
 from .agents import Agent, fresh_address, until
 
@@ -142,6 +145,24 @@ def test_cached_reply_of_another_datacenter_stays_with_its_token(datacenters: li
         permitted, other = (call(primary, "PUT", "acl/token", fields)[1]["SecretID"] for fields in pair)
         until(partial(is_visible, permitted, "stale"), "dc2 to accept the token")
         assert [is_visible(secret, "cached") for secret in (other, permitted, other)] == [False, True, False]
+
+
+@pytest.mark.parametrize("option", ["stale", "cached"])
+def test_local_token_is_anonymous_in_other_datacenters(datacenters: list[Agent], option: str) -> None:
+    """consul-k8s gives its proxies local tokens, and lets the anonymous token read their upstreams."""
+    primary, secondary = datacenters[:2]
+    for name in ("public", "private"):
+        call(primary, "PUT", "catalog/register", {"Node": "far", "Address": "192.0.2.2", "Service": {"Service": name}})
+    secret = call(secondary, "PUT", "acl/token", {"Local": True, "ServiceIdentities": [{"ServiceName": "web"}]})[1]["SecretID"]
+    rules = 'service "public" { policy = "read" } node "far" { policy = "read" }'
+    policy = call(primary, "PUT", "acl/policy", {"Name": f"public-{option}", "Rules": rules})[1]["ID"]
+    call(primary, "PUT", f"acl/token/{ANONYMOUS_ACCESSOR}", {"Policies": [{"ID": policy}]})
+    try:
+        status, instances = call(secondary, "GET", f"health/service/public?dc=dc1&{option}", token=secret)
+        assert (status, len(instances)) == (200, 1), instances
+        assert call(secondary, "GET", f"health/service/private?dc=dc1&{option}", token=secret) in ((200, []), (403, ANY))
+    finally:
+        call(primary, "DELETE", f"acl/policy/{policy}")
 
 
 def test_only_the_primary_datacenter_accepts_an_auth_method_with_global_tokens(datacenters: list[Agent]) -> None:

@@ -286,9 +286,11 @@ class Rights(Watchers):
     def _may_be_outdated(self, watcher: Watcher, current: Response) -> bool:
         """Allow that an index of a lost cluster is answered only with the next change at which the watcher is connected."""
         last, index = self._after_rebuild.get(watcher, (None, 0))
-        is_rebuilt = (watcher.path.partition("dc=")[2][:3] or watcher.machine.datacenter) in self.fleet.find_part(
-            Datacenters
-        ).empty
+        datacenter = watcher.path.partition("dc=")[2][:3] or watcher.machine.datacenter
+        if watcher.has_new_token and datacenter != watcher.machine.datacenter:
+            # A query with a local token waits there as the anonymous one, and does not notice a new token with that secret.
+            return True
+        is_rebuilt = datacenter in self.fleet.find_part(Datacenters).empty
         if is_rebuilt or (last is watcher.last and self.fleet.has_had_outage):
             last, index = self._after_rebuild[watcher] = watcher.last, current.state_index
         # A cache also needs the token, which may be a local one of the other datacenter.

@@ -205,7 +205,7 @@ class Dispatcher:
             if method.servers_only:
                 # The receiver would check the address of this server instead of that of the caller.
                 raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self.datacenter!r}")
-            return WatchedReply(await self._forward_to_datacenter(datacenter, method, request))
+            return WatchedReply(await self.call_datacenter(datacenter, method, request))
         router, started = self.key_router, runtime.monotonic()
         if router is not None and method in router.methods and router.takes(method, request):
             return WatchedReply(await router.call(method, request))
@@ -219,6 +219,16 @@ class Dispatcher:
             if router is None:
                 raise
         return WatchedReply(await resume_query(partial(router.call, method), reduce_wait(request, runtime.monotonic() - started)))
+
+    async def call_datacenter(self, datacenter: str, method: Method[Any, Reply], request: Any) -> Reply:
+        """Forward a client's request to another datacenter. Raises `DiscoveryError`.
+
+        That datacenter cannot know a local token, so the request continues without one, as in Consul (`agent/consul/rpc.go`).
+        """
+        secret = getattr(request, "token", "") if self._guard is not None else ""
+        if secret and (token := self._store.acl.find_token(secret)) is not None and token.local:
+            request = replace(request, token="")
+        return await self._forward_to_datacenter(datacenter, method, request)
 
     async def _load_router(self, method: Method[Any, Any]) -> KeyRouter | None:
         """Return the router that sends a method's requests to other Raft groups, or None. Install its feature if necessary.

@@ -150,7 +150,7 @@ async def follow_datacenter(server: ServerContext, topic: Topic, request: Servic
     async def read(min_index: int) -> int:
         query = replace(request, min_query_index=min_index, max_query_time=_REMOTE_WAIT_NS)
         try:
-            reply = await server.datacenters.call(request.datacenter, methods.HEALTH_SERVICE_NODES, query)
+            reply = await server.dispatcher.call_datacenter(request.datacenter, methods.HEALTH_SERVICE_NODES, query)
         except DiscoveryError as error:
             if topic.index and is_refusal(error):
                 raise ViewInvalid(error.text) from None
