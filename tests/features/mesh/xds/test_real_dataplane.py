@@ -57,7 +57,7 @@ class Pods(HostedMesh):
     def start_pod(self, name: str, **proxy: object) -> None:
         host = HOSTS[name]
         self.serve(host, name, 8080)
-        for body in build_pod(name, self.hosts.addresses[host], **proxy):
+        for body in build_pod(name, self.hosts.addresses[host], is_ready=True, **proxy):
             self.api("PUT", "catalog/register", body)
         flags = {
             "addresses": "exec=echo " + " ".join(server.address for server in self.cluster.servers),

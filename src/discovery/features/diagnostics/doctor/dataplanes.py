@@ -58,7 +58,7 @@ def _check_ports(target: Target) -> Findings:
 def _list_proxies(target: Target) -> list[str]:
     """Return the names of the sidecars and gateways that use consul-dataplane, as far as the token may read them."""
     ((key, value),) = SYNTHETIC_NODE_META.items()
-    params = {"stale": True, "node-meta": f"{key}:{value}", "filter": 'ServiceKind != ""'}
+    params: dict[str, str | bool] = {"stale": True, "node-meta": f"{key}:{value}", "filter": 'ServiceKind != ""'}
     try:
         return list(target.client.get("/v1/catalog/services", params).json() or ())
     except RequestError:
