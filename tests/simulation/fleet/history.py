@@ -85,6 +85,8 @@ CI_SEEDS: Final = (8814, 15428, 17282, 4798)
 """Seeds that each run of the suite has. `test_answers.py` adds short histories for the `situations` that these miss."""
 _CALM_OPERATIONS: Final = 6
 """Number of operations after the start and each `settle`, before the next fault."""
+_SERVICE_ROUNDS, _SERVICE_ROUND_OPERATIONS = 6, 12
+"""Rounds without faults, each with a `settle` at its end, with which a short seed of `Services` begins."""
 _WAITS: Final = ("wait_for_deadlines", "stay_calm")
 """Steps that have fixed places in a generated history."""
 _SLOW_STEPS: Final = {
@@ -218,6 +220,12 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
     faults = [name for name in kinds if kinds[name].is_fault]
     operations = [name for name in kinds if name not in (*faults, "settle", *_WAITS)]
     yield draw(["wait_for_deadlines"])
+    if is_short(seed) and Services in list_parts(seed):
+        # This part compares lookups with its model in `settle`. Among dense faults, a wrong answer seldom lasts until then.
+        own = [name for name in operations if kinds[name].part == Services.__name__]
+        for number in range(_SERVICE_ROUNDS):
+            yield from (draw(own) for _ in range(_SERVICE_ROUND_OPERATIONS))
+            yield Step("settle", number)
     if rng.random() < 0.3:
         # It needs a sound fleet, which some operations disturb.
         yield draw(["lose_machine"])
