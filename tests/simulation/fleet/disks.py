@@ -1,4 +1,4 @@
-"""Disks of servers that are slow, hanging, nearly full or full."""
+"""Disks of servers that are slow, hanging, nearly full, full or lost."""
 
 import random
 from collections.abc import Callable
@@ -7,12 +7,16 @@ from typing import Final
 from tests.cluster.virtual_agents import disk_of
 from tests.cluster.virtual_disks import VirtualDisk
 
+from .faults import Faults
 from .fleet import Fault, Machine, Part
+from .operators import FAILOVER_SECONDS
 from .steps import fault
 
 _SLOW_SECONDS: Final = 0.4
 _SLOW: Final = "slow disk"
 _FULL: Final = "full disk"
+_ELECTIONS_SECONDS: Final = 10.0
+"""Time for several elections."""
 
 
 class Disks(Part):
@@ -32,6 +36,29 @@ class Disks(Part):
     @fault(1)
     def fill_disk(self, rng: random.Random) -> bool:
         return self._disturb(rng, _FULL, VirtualDisk.fill)
+
+    @fault(0)
+    def lose_disk_in_bare_majority(self, rng: random.Random) -> bool:
+        """Write while a minority is stopped. Then one server of the majority loses its disk, and the others stop for a while.
+
+        With the minority, that server is a majority that lacks the write. So it must not vote.
+        """
+        fleet, servers = self.fleet, rng.sample(self.fleet.servers, len(self.fleet.servers))
+        minority, (victim, *others) = servers[: (size := (len(servers) - 1) // 2)], servers[size:]
+        # Without `min_quorum`, autopilot could remove the minority.
+        if not (fleet.is_sound_for_long and fleet.has_min_quorum and fleet.try_damage(victim)):
+            return False
+        path, behind = f"/v1/kv/majority{fleet.tick()}", [fleet.stop(server) for server in minority]
+        fleet.retry(lambda: fleet.call(victim, "PUT", path, b"written"), FAILOVER_SECONDS)
+        for server in others:
+            fleet.stop(server)
+        for stopped in (*behind, fleet.find_part(Faults).delete_data(victim, keeps_id=True)):
+            fleet.end_fault(stopped)
+        fleet.sleep(_ELECTIONS_SECONDS)
+        while fleet.faults:
+            fleet.end_fault(fleet.faults[0])
+        fleet.retry(lambda: fleet.call(others[0], "GET", f"{path}?consistent"), FAILOVER_SECONDS)
+        return True
 
     def _disturb(self, rng: random.Random, kind: str, apply: Callable[[VirtualDisk], None]) -> bool:
         fleet, server = self.fleet, self.fleet.pick_victim(rng, only_servers=True)

@@ -99,9 +99,12 @@ class Faults(Part):
         machine = self._pick_next(rng)
         if machine not in self.fleet.list_running():
             return False
+        self.pause_machine(machine)
+        return True
+
+    def pause_machine(self, machine: Machine) -> None:
         machine.signal(signal.SIGSTOP)
         self.fleet.add_fault(Fault("paused", machine, partial(machine.signal, signal.SIGCONT), is_total=True))
-        return True
 
     @fault(1.5)
     def restart(self, rng: random.Random) -> None:

@@ -87,6 +87,8 @@ _CALM_OPERATIONS: Final = 6
 """Number of operations after the start and each `settle`, before the next fault."""
 _SERVICE_ROUNDS, _SERVICE_ROUND_OPERATIONS = 6, 12
 """Rounds without faults, each with a `settle` at its end, with which a short seed of `Services` begins."""
+_FIRST_FAULTS: Final = (({Ranges, Tokens}, "pause_server_of_range_leader"), ({Disks}, "lose_disk_in_bare_majority"))
+"""First fault of a short seed with these parts. Dense random faults hardly ever produce these situations."""
 _WAITS: Final = ("wait_for_deadlines", "stay_calm")
 """Steps that have fixed places in a generated history."""
 _SLOW_STEPS: Final = {
@@ -209,7 +211,7 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
     """
     rng, length = random.Random(f"steps {seed}"), find_length(seed)
     of_parts = {part.__name__: rng.choice([0.3, 1, 3]) for part in list_parts(seed)}
-    kinds = list_kinds(seed)
+    kinds = {name: kind for name, kind in list_kinds(seed).items() if kind.weight}
     weights = {name: kind.weight * of_parts.get(kind.part, 1) * rng.choice([0.1, 1, 1, 3]) for name, kind in kinds.items()}
     weights["settle"] = sum(weights.values()) * rng.choice([0.003, 0.01, 0.03] if is_short(seed) else [0.01, 0.03, 0.1])
 
@@ -226,7 +228,9 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
         for number in range(_SERVICE_ROUNDS):
             yield from (draw(own) for _ in range(_SERVICE_ROUND_OPERATIONS))
             yield Step("settle", number)
-    if rng.random() < 0.3:
+    if first := next((name for parts, name in _FIRST_FAULTS if is_short(seed) and parts <= set(list_parts(seed))), None):
+        yield from (Step(first, seed), Step("settle", 0))
+    elif rng.random() < 0.3:
         # It needs a sound fleet, which some operations disturb.
         yield draw(["lose_machine"])
     yield from (draw(operations) for _ in range(_CALM_OPERATIONS))

@@ -200,9 +200,9 @@ FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
 DISK_BUGS: Final = ("bad-disk-keeps-leading", "slow-disk-keeps-leading")
 """Names in `BUGS` that show only while a bad disk is the only fault."""
 NEEDS: Final = {
-    "lost-log-votes": "long lose_log lose_data_keep_id fail_power_everywhere",
-    "lost-log-never-returns": "long lose_log settle",
-    "range-trusts-stuck-server": "Ranges hang_disk revoke_token",
+    "lost-log-votes": "lose_disk_in_bare_majority",
+    "lost-log-never-returns": "lose_disk_in_bare_majority",
+    "range-trusts-stuck-server": "pause_server_of_range_leader",
     "filter-matches-missing-key": "register_service",
     "registration-ends-maintenance": "toggle_maintenance register_again",
     "new-tags-reverted": "register_service register_again",
@@ -229,7 +229,7 @@ NEEDS: Final = {
 }
 """Parts and steps without which a bug hardly shows, for `rank_seeds`. Any seed can find the other bugs.
 
-Some need a `long` seed. In a short one, the next fault often repairs the damage before a check sees it.
+A bug may need a `long` seed. In a short one, the next fault often repairs the damage before a check sees it.
 """
 
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from tests.cluster.virtual_agents import VirtualChild, list_children
 
+from .faults import Faults
 from .fleet import Fault, Fleet, Machine, Part
 from .operators import HEALING_SECONDS, Operators
 from .steps import fault, operation
@@ -52,6 +53,17 @@ class Ranges(Part):
 
     def _list(self) -> Any:
         return self.fleet.call(self.fleet.servers[0], "GET", f"{_PATH}/list")
+
+    @fault(0)
+    def pause_server_of_range_leader(self, rng: random.Random) -> bool:
+        """Pause a server of a sound fleet. Its range process continues, but learns of no new token, so it must stop leading."""
+        fleet = self.fleet
+        if not (fleet.has_range and fleet.is_sound_for_long):
+            return False
+        name = rng.choice(self._list()["Ranges"])["Leader"]
+        fleet.find_part(Faults).pause_machine(next(server for server in fleet.servers if server.name == name))
+        fleet.find_part(Operators).check_availability(rng)
+        return True
 
     @operation(4)
     def split_or_merge(self, rng: random.Random) -> bool:

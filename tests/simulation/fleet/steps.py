@@ -25,7 +25,10 @@ KINDS: Final[dict[str, Kind]] = {}
 
 
 def operation(weight: float, *, is_fault: bool = False) -> Callable[[Action], Action]:
-    """Declare something that users or operators do. `weight` is its relative frequency, which each seed varies."""
+    """Declare something that users or operators do. `weight` is its relative frequency, which each seed varies.
+
+    A step with the weight 0 has a fixed place in generated histories.
+    """
 
     def declare(action: Action) -> Action:
         assert action.__name__ not in KINDS, f"two steps have the name {action.__name__}"
