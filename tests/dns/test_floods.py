@@ -1,4 +1,4 @@
-"""Tests of a client that sends more lookups than the agent has time for."""
+"""Tests of clients that send more lookups than the agent has time for."""
 
 import asyncio
 
@@ -11,10 +11,12 @@ from discovery.tasks import get_scheduler
 from tests.dns.catalog import reference_catalog
 from tests.dns.helpers import running_server, wait_until
 
-FLOODER, OTHER = "10.0.0.1", "10.0.0.2"
+FLOODER, OTHER = "10.0.1", "10.0.2"
+"""Networks of the clients."""
 
 
-async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("addresses", [1, 2, 5, 20])
+async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: pytest.MonkeyPatch, addresses: int) -> None:
     monkeypatch.setattr(server_module, "MAX_IN_FLIGHT", 40)
     scheduler, has_turn = get_scheduler(), asyncio.Event()
     # The real scheduler would resume the flood while the test looks at it.
@@ -24,12 +26,13 @@ async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: p
     query = dns.message.make_query("web.service.consul", "A").to_wire()
     async with running_server(reference_catalog()) as client:
 
-        async def send(address: str) -> None:
-            client.server.handle_query(query, address, lambda response: codes[address].append(response[3] & 15), tcp=False)
+        async def send(network: str, number: int) -> None:
+            address = f"{network}.{number % addresses}"
+            client.server.handle_query(query, address, lambda response: codes[network].append(response[3] & 15), tcp=False)
             await asyncio.sleep(0)
 
-        for address in [FLOODER] * 100 + [OTHER]:
-            await send(address)
+        for number, network in enumerate([FLOODER] * 100 + [OTHER]):
+            await send(network, number)
         assert codes == {FLOODER: [dns.rcode.SERVFAIL] * 80, OTHER: []}
         has_turn.set()
         await wait_until(lambda: len(codes[FLOODER]) == 100 and bool(codes[OTHER]))

@@ -408,11 +408,12 @@ class DnsServer:
     async def _wait_for_turn(self, client: str) -> bool:
         """Wait until the scheduler gives this client processor time, and return True.
 
-        Return False at once if the client's waiting lookups already fill half of `MAX_IN_FLIGHT`, so that it cannot lock others
-        out.
+        The waiting clients share half of `MAX_IN_FLIGHT`, so that neither one nor several of them can lock others out. Return
+        False at once if that half is used up, and this client already has its equal share.
         """
-        if self._waiting[client] >= MAX_IN_FLIGHT // 2:
-            self.record_dropped(f"{MAX_IN_FLIGHT // 2} lookups of {client} wait for processor time")
+        shared, own = MAX_IN_FLIGHT // 2, self._waiting[client]
+        if len(self._tasks) > shared and own * len(self._waiting) >= shared:
+            self.record_dropped(f"{own} lookups of {client} wait for processor time")
             return False
         self._waiting[client] += 1
         try:
