@@ -223,7 +223,7 @@ NEEDS: Final = {
     "follower-replies-before-write": "fail_power_everywhere",
     "cache-shared-between-datacenters": "watch_with_token revoke_rights",
     "promoted-secondary-bootstraps": "promote_datacenter",
-    "restore-not-replicated": "revoke_rights restore_datacenter",
+    "restore-not-replicated": "revoke_rights restore_datacenter settle",
     "replication-stops": "write_token revoke_rights separate_datacenters",
     "empty-primary-copied": "rebuild_datacenter",
 }
