@@ -395,7 +395,7 @@ class Fleet:
         return not self.faults and bool(self.list_connected())
 
     def has_only_dead_minority(self) -> bool:
-        """Return whether the present faults leave a leader, and affect only machines from which nothing is heard."""
+        """Return whether the present faults leave a leader, and affect only machines that send no messages."""
         return not self.faults or (all(fault.is_total for fault in self.faults) and self.has_one_bad_server_at_most())
 
     def list_connected(self) -> list[Machine]:
