@@ -20,6 +20,7 @@ MODULE = Path(__file__).parent / "connection_manager"
 
 
 @pytest.mark.timeout(1200)
+# The library needs a Go compiler. CI has one, and fails if this test is skipped.
 @pytest.mark.skipif(
     not has_suitable_go(MODULE), reason="go is not in PATH, or older than tests/consul_clients/connection_manager/go.mod requires"
 )

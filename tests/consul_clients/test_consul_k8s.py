@@ -55,6 +55,7 @@ pytestmark = [pytest.mark.long, pytest.mark.processes("other programs"), pytest.
 
 @needs("kube-apiserver")
 @needs("openssl")
+# The project neither contains nor builds consul-k8s, so this runs only with a copy that was built by hand.
 @pytest.mark.skipif(not PROGRAM, reason="consul-k8s is not part of CI; set CONSUL_K8S_PROGRAM")
 def test_sync_catalog_registers_and_removes_a_service(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
@@ -97,6 +98,7 @@ def test_sync_catalog_registers_and_removes_a_service(tmp_path: Path) -> None:
         assert "internal error" not in server.log()
 
 
+# The project neither contains nor builds consul-k8s, so this runs only with a copy that was built by hand.
 @pytest.mark.skipif(not TESTS, reason="consul-k8s is not part of CI; set CONSUL_K8S_TESTS")
 @pytest.mark.parametrize("package", EXPECTED_FAILURES)
 def test_its_tests_pass_except_the_listed_ones(package: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

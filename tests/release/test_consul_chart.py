@@ -91,6 +91,7 @@ def install_chart(namespace: Namespace, chart: Path) -> None:
 def applications(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Namespace]:
     """Yield a namespace in which `web` and `api` are ready."""
     if not all(map(os.environ.get, VARIABLES)):
+        # The project neither contains nor builds that chart and its images, so they must be supplied by hand.
         pytest.skip(f"Consul's chart is not part of CI; set {', '.join(VARIABLES)}")
     enclosure.require(*kubelets.PROGRAMS, "buildah", "busybox", "curl")
     chart, *programs = (Path(os.environ[name]).resolve(strict=True) for name in VARIABLES)
