@@ -227,6 +227,14 @@ class Proxy(Record, frozen=True):
     envoy_extensions: list[EnvoyExtension] | None = None
 
 
+class PeerMeta(Record, frozen=True):
+    """How to reach an imported mesh service through the peer's gateway: the names to send in TLS, and identities to accept."""
+
+    sni: list[str] | None = msgspec.field(default=None, name="SNI")
+    spiffe_id: list[str] | None = None
+    protocol: str = ""
+
+
 class Connect(Record, frozen=True):
     """Connect settings of a service.
 
@@ -235,6 +243,8 @@ class Connect(Record, frozen=True):
 
     native: bool = False
     sidecar_service: Any = None
+    peer_meta: PeerMeta | None = None
+    """Only imported instances have it."""
 
 
 NO_PROXY = Proxy()

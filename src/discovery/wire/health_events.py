@@ -51,10 +51,15 @@ def decode_request(data: bytes) -> ServiceSpecificRequest:
 
 def encode_update(instance: records.CheckServiceNode, is_removed: bool) -> bytes:
     """Encode the event for one instance, without its index."""
-    node = records.Node(node=instance.node.node) if is_removed else instance.node
-    checks = None if is_removed else [_encode_check(check) for check in instance.checks]
-    encoded = encode_message({1: _encode_node(node), 2: _encode_service(instance.service), 3: checks})
-    return encode_message({10: encode_message({1: is_removed, 2: encoded})})
+    if is_removed:
+        instance = records.CheckServiceNode(records.Node(node=instance.node.node), instance.service, [])
+    return encode_message({10: encode_message({1: is_removed, 2: encode_instance(instance)})})
+
+
+def encode_instance(instance: records.CheckServiceNode) -> bytes:
+    """Encode a `CheckServiceNode`, which cluster peers exchange too."""
+    checks = [_encode_check(check) for check in instance.checks]
+    return encode_message({1: _encode_node(instance.node), 2: _encode_service(instance.service), 3: checks})
 
 
 def encode_events(index: int, updates: Sequence[bytes], is_snapshot: bool) -> list[bytes]:
@@ -94,10 +99,16 @@ def _encode_service(service: records.NodeService) -> bytes:
     return encode_message({
         1: service.kind, 2: service.id, 3: service.service, 4: service.tags, 5: service.address, 6: encode_map(service.meta),
         7: service.port, 8: None if weights is None else encode_message({1: weights.passing, 2: weights.warning}),
-        9: service.enable_tag_override, 11: _encode_proxy(service.proxy), 12: encode_message({1: service.connect.native}),
+        9: service.enable_tag_override, 11: _encode_proxy(service.proxy), 12: _encode_connect(service.connect),
         13: service.locally_registered_as_sidecar, 14: _encode_indexes(service), 15: encode_map(addresses), 16: b"",
         17: service.socket_path, 19: _encode_locality(service.locality),
     })  # fmt: skip
+
+
+def _encode_connect(connect: records.Connect) -> bytes:
+    meta = connect.peer_meta
+    encoded = None if meta is None else encode_message({1: meta.sni, 2: meta.spiffe_id, 3: meta.protocol})
+    return encode_message({1: connect.native, 4: encoded})
 
 
 def _encode_proxy(proxy: records.Proxy) -> bytes:
