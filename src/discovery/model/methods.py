@@ -170,5 +170,11 @@ ACL_LEGACY_GET: Final = Method("ACL.Get", a.LegacyReadRequest, a.LegacyResponse,
 ACL_LEGACY_LIST: Final = Method("ACL.List", a.LegacyReadRequest, a.LegacyResponse, crosses_datacenters=True)
 ACL_PERMISSIONS: Final = Method("Internal.Permissions", a.PermissionsRequest, a.Permissions)
 
+PEER_READS: Final = frozenset({
+    CATALOG_LIST_NODES, CATALOG_LIST_SERVICES, CATALOG_SERVICE_NODES, CATALOG_NODE_SERVICES, CATALOG_NODE_SERVICE_LIST,
+    HEALTH_CHECKS_IN_STATE, HEALTH_NODE_CHECKS, HEALTH_SERVICE_CHECKS, HEALTH_SERVICE_NODES,
+    INTERNAL_NODE_INFO, INTERNAL_NODE_DUMP, INTERNAL_SERVICE_DUMP,
+})  # fmt: skip
+"""Methods that read the catalog of a cluster peer if their request has a `peer_name`."""
 
 CORE_METHODS: Final[tuple[Method[Any, Any], ...]] = tuple(each for each in list(globals().values()) if isinstance(each, Method))

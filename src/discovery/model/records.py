@@ -109,7 +109,7 @@ class Locality(Record, frozen=True):
 class Node(Record, frozen=True):
     """Node in the catalog."""
 
-    scope_fields: ClassVar[tuple[str, ...]] = ("partition", "peername")
+    scope_fields: ClassVar[tuple[str, ...]] = ("partition",)
 
     id: str = always(str)
     node: str = always(str)
@@ -120,6 +120,8 @@ class Node(Record, frozen=True):
     create_index: int = always(int)
     modify_index: int = always(int)
     locality: Locality | None = None
+    peer_name: str = ""
+    """Cluster peer from which the record was imported. It is empty in the local catalog."""
 
 
 class Weights(Record, frozen=True):
@@ -313,7 +315,7 @@ class AiRole(Record, frozen=True):
 class NodeService(Record, frozen=True):
     """Service instance in the catalog, without its node. If it has `ports`, `port` is the default one."""
 
-    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peername")
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition")
 
     kind: str = ""
     id: str = always(str)
@@ -334,6 +336,7 @@ class NodeService(Record, frozen=True):
     socket_path: str = ""
     locality: Locality | None = None
     ai: AiRole | None = None
+    peer_name: str = ""
 
 
 class CheckDefinition(Record, frozen=True):
@@ -383,7 +386,7 @@ class HealthCheck(Record, frozen=True):
     `interval` and `timeout` are for display, such as `10s`. See `is_same_check`.
     """
 
-    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peername")
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition")
 
     node: str = always(str)
     check_id: str = always(str)
@@ -402,6 +405,7 @@ class HealthCheck(Record, frozen=True):
     exposed_port: int = 0
     interval: str = ""
     timeout: str = ""
+    peer_name: str = ""
 
 
 def is_same_check(check: HealthCheck, other: HealthCheck) -> bool:
@@ -418,8 +422,6 @@ def is_same_check(check: HealthCheck, other: HealthCheck) -> bool:
 
 class ServiceNode(Record, frozen=True):
     """Service instance and its node in one flat record, as returned by `catalog/service`."""
-
-    scope_fields: ClassVar[tuple[str, ...]] = ("peername",)
 
     id: str = always(str)
     node: str = always(str)
@@ -444,6 +446,7 @@ class ServiceNode(Record, frozen=True):
     service_ports: list[ServicePort] | None = None
     service_socket_path: str = ""
     service_locality: Locality | None = None
+    peer_name: str = ""
 
 
 def build_service_node(node: Node, service: NodeService) -> ServiceNode:
@@ -471,6 +474,7 @@ def build_service_node(node: Node, service: NodeService) -> ServiceNode:
         service_ports=service.ports,
         service_socket_path=service.socket_path,
         service_locality=service.locality,
+        peer_name=service.peer_name,
     )
 
 

@@ -78,6 +78,8 @@ class QueryMeta(Record, frozen=True, kw_only=True):
     - `results_filtered_by_acls` says whether entries were removed because the request's token may not see them.
     - `data_index` is usually 0. If the token's permissions have changed more recently than the data, `index` is the index of that
       change of permissions, and `data_index` is the index of the data. It is not part of Consul's RPC.
+    - `peer_last_contact` is set if the data was imported from a cluster peer that is now silent. It is the time (RFC 3339) of the
+      last contact, and not part of Consul's RPC.
     """
 
     backend: ClassVar[bytes] = b"blocking-query"
@@ -89,6 +91,7 @@ class QueryMeta(Record, frozen=True, kw_only=True):
     consistency_level: str = always(str)
     results_filtered_by_acls: bool = msgspec.field(name="ResultsFilteredByACLs", default=False)
     data_index: int = 0
+    peer_last_contact: str = ""
 
 
 class Empty(Record, frozen=True, kw_only=True):
@@ -146,6 +149,8 @@ class DeregisterRequest(Request, frozen=True, kw_only=True):
 class SourcedQuery(QueryOptions, frozen=True, kw_only=True):
     source: QuerySource = always(QuerySource)
     node_meta_filters: dict[str, str] | None = always(null)
+    peer_name: str = ""
+    """Cluster peer whose imported data to read instead of the local catalog. Only `methods.PEER_READS` apply it."""
 
 
 class DCSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
@@ -185,6 +190,7 @@ class ServiceSpecificRequest(SourcedQuery, frozen=True, kw_only=True):
 
 class NodeSpecificRequest(QueryOptions, frozen=True, kw_only=True):
     node: str = always(str)
+    peer_name: str = ""
     with_times: bool = False
     """Whether `Health.NodeChecks` sets `status_changed_at` in each check. Not part of Consul's RPC."""
     merge_central_config: bool = False
@@ -203,6 +209,7 @@ class ServiceDumpRequest(QueryOptions, frozen=True, kw_only=True):
 
     service_kind: str = always(str)
     use_service_kind: bool = always(bool)
+    peer_name: str = ""
     with_times: bool = False
 
 

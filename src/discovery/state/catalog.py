@@ -207,11 +207,11 @@ class Catalog:
             if node.id:
                 self._require_free_name(node, f'Error while renaming Node ID: "{node.id}"', may_adopt=True)
             existing = self.find_node(node.node)
-        index = self._changes.index
+        index, peer = self._changes.index, self._topics.peer_name
         if existing is None:
-            node = replace(node, create_index=index, modify_index=index)
+            node = replace(node, create_index=index, modify_index=index, peer_name=peer)
         else:
-            node = replace(node, create_index=existing.create_index, modify_index=existing.modify_index)
+            node = replace(node, create_index=existing.create_index, modify_index=existing.modify_index, peer_name=peer)
             if node == existing:
                 return
             node = replace(node, modify_index=index)
@@ -285,9 +285,9 @@ class Catalog:
         if checks is not None:
             checks.before_write(service)
         existing = self.services.rows.get(key)
-        index = self._changes.index
+        index, peer = self._changes.index, self._topics.peer_name
         created, modified = (existing.create_index, existing.modify_index) if existing is not None else (index, index)
-        service = replace(self._intern_service(service, existing), create_index=created, modify_index=modified)
+        service = replace(self._intern_service(service, existing), create_index=created, modify_index=modified, peer_name=peer)
         if service == existing:
             return
         self.services.put(key, replace(service, modify_index=index) if modified != index else service)
@@ -340,9 +340,9 @@ class Catalog:
             raise InvalidRequest("failed inserting check: object missing primary index")
         key = (node_key, fold(check.check_id))
         existing = self.checks.rows.get(key)
-        index = self._changes.index
+        index, peer = self._changes.index, self._topics.peer_name
         created, modified = (existing.create_index, existing.modify_index) if existing is not None else (index, index)
-        check = replace(self._complete_check(check, node), create_index=created, modify_index=modified)
+        check = replace(self._complete_check(check, node), create_index=created, modify_index=modified, peer_name=peer)
         if check.status == CRITICAL:
             self._sessions.end_with_check(key)
         if existing is not None and is_same_check(check, existing):

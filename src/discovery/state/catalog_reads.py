@@ -66,7 +66,7 @@ class CatalogReads:
     """Reads for the catalog, health and internal UI endpoints."""
 
     def __init__(self, catalog: Catalog, topics: Topics, config_entries: ConfigEntries) -> None:
-        self._catalog = catalog
+        self.catalog = catalog
         self._nodes = catalog.nodes
         self._services = catalog.services
         self._checks = catalog.checks
@@ -86,7 +86,7 @@ class CatalogReads:
 
     def _scan(self, list_items: Callable[[NodeRows], list[T]], *topics: Topic) -> QueryResult[Chunks[T]]:
         """Call `list_items` for each node in the catalog, and return each node's items as one chunk of a long list."""
-        return self._topics.read(map(list_items, self._catalog.node_rows.view().rows()), *topics)
+        return self._topics.read(map(list_items, self.catalog.node_rows.view().rows()), *topics)
 
     def _show_rows(self, rows: NodeRows) -> NodeRows:
         return NodeRows(rows.node, tuple(map(self._show, rows.services)), rows.checks, rows.status_times)
@@ -142,7 +142,7 @@ class CatalogReads:
         The result's index rises whenever any instance changes, even if the names and tags stay the same. Some clients depend on
         this: they watch only this list, and read the instances again when its index rises.
         """
-        return self._topics.read(self._catalog.summaries.read_tags(), SERVICES)
+        return self._topics.read(self.catalog.summaries.read_tags(), SERVICES)
 
     def services_on_nodes(self, meta_filters: MetaFilters) -> QueryResult[Chunks[dict[str, list[str]]]]:
         """Return the names and tags of the services on nodes whose metadata contains `meta_filters`.
@@ -157,7 +157,7 @@ class CatalogReads:
         return QueryResult(result.index, _collect_tags(result.value), result.topics)
 
     def service_summaries(self) -> QueryResult[Chunks[ServiceSummary]]:
-        return self._topics.read(iter((self._catalog.summaries.read_all(),)), NODES, SERVICES, CHECKS)
+        return self._topics.read(iter((self.catalog.summaries.read_all(),)), NODES, SERVICES, CHECKS)
 
     def _filter_by_node_meta(self, keys: Iterable[Key], meta_filters: MetaFilters) -> list[Key]:
         return [key for key in sorted(keys) if has_meta(self._nodes.rows[key[0]].meta, meta_filters)]
@@ -195,12 +195,12 @@ class CatalogReads:
         return self._topics.read(narrow_instances(found, tags, meta, connect=connect), *topics)
 
     def _cached_health(self, name: str, keys: Iterable[Key]) -> list[CheckServiceNode]:
-        health = self._catalog.health_cache.get(name)
+        health = self.catalog.health_cache.get(name)
         if health is None:
             health = self._build_health(self._limit_copies(keys))
             # Empty results are not cached, or queries for unknown names would fill the cache.
             if health:
-                self._catalog.health_cache[name] = health
+                self.catalog.health_cache[name] = health
         return health.copy()
 
     def _limit_copies(self, keys: Iterable[Key]) -> Iterable[Key]:
@@ -312,7 +312,7 @@ class CatalogReads:
 
     def large_service_nodes(self, name: str) -> QueryResult[Chunks[ServiceNode]]:
         """Return the instances of a service without their checks, in chunks. This is for services with thousands of instances."""
-        folded, view = fold(name), self._catalog.node_rows.view()
+        folded, view = fold(name), self.catalog.node_rows.view()
         chunks = (
             [build_service_node(rows.node, self._show(service))] if fold(service.service) == folded else []
             for rows in view.rows()
@@ -347,7 +347,7 @@ class CatalogReads:
 
     def add_status_times(self, checks: Iterable[HealthCheck]) -> list[HealthCheck]:
         """Return copies of the checks in which `status_changed_at` has the time of their last status change."""
-        times = self._catalog.status_times.rows
+        times = self.catalog.status_times.rows
         return [with_status_time(check, times.get((fold(check.node), fold(check.check_id)))) for check in checks]
 
     def node_checks(self, node: str) -> QueryResult[list[HealthCheck]]:

@@ -3,7 +3,7 @@
 import copy
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from typing import Any, Final, TypeVar, cast
 
@@ -25,6 +25,7 @@ from .coordinate import Coordinates
 from .features import CoreTables, FeatureState, Section, import_state, table_section
 from .kv import KVStore
 from .ordered_map import OrderedMap
+from .peer_catalogs import PeerTopics
 from .prepared_queries import PreparedQueries
 from .session import Sessions, SessionTable
 from .snapshot import InvalidSnapshot, Releasable, Snapshot, SnapshotReader, iterate_sorted
@@ -123,6 +124,20 @@ class Database:
     def find_owner(self, part: type | str) -> FeatureState:
         """Return the state of the feature that declares a type of command or a section. Raises `KeyError` if none does."""
         return self.feature(import_state(self.schema.owners[part]))
+
+    def read_peer(self, name: str) -> CatalogReads:
+        """Return the reads of a cluster peer's catalog. Those of an unknown peer are empty, and change with its first import."""
+        catalog, no_entries = self._empty_tables
+        for state in self.features.values():
+            catalog = state.find_catalog(name) or catalog
+        return CatalogReads(catalog, PeerTopics(self.topics, name), no_entries)
+
+    @cached_property
+    def _empty_tables(self) -> tuple[Catalog, ConfigEntries]:
+        changes = Changes()
+        topics = Topics(changes)
+        sessions = Sessions(changes, topics, SessionTable(changes), ())
+        return Catalog(changes, topics, sessions, Coordinates(changes, topics)), ConfigEntries(changes, topics)
 
     def sections(self) -> dict[str, Section]:
         """Return the tables whose rows a snapshot stores unchanged. The key is the name of the table's snapshot section.

@@ -80,6 +80,14 @@ class FeatureState:
         """
         self.load(section, rows)
 
+    def find_catalog(self, peer_name: str) -> Catalog | None:
+        """Return the catalog of a cluster peer, if this feature has one (`peer_catalogs.py`)."""
+        return None
+
+    def find_last_contact(self, peer_name: str) -> str:
+        """Return the time (RFC 3339) of the last contact with a cluster peer that is now silent, or else an empty text."""
+        return ""
+
     def take_over(self, replaced: Self, unix_seconds: float) -> Iterator[None]:
         """Adapt this state, which was loaded from a backup, before it takes the place of `replaced`. The work is done in steps.
 

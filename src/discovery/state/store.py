@@ -60,6 +60,7 @@ from discovery.model.requests import (
 from discovery.model.snapshot_rows import RestoreRow, ScopeRow
 
 from .catalog import CHECKS, NODES, SERVICES, Catalog
+from .catalog_reads import CatalogReads
 from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, Restore, to_change, watched_topics
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler, import_state
@@ -480,6 +481,14 @@ class StateStore:
 
     # --- Reads --------------------------------------------------------------------------------------------------------
 
+    def reads_of(self, peer_name: str) -> CatalogReads:
+        """Return the reads of a cluster peer's catalog, or of the local one for an empty name. Do not keep the object."""
+        return self._database.read_peer(peer_name) if peer_name else self.catalog_reads
+
+    def find_last_contact(self, peer_name: str) -> str:
+        """Return the time (RFC 3339) of the last contact with a cluster peer that is now silent, or else an empty text."""
+        return max((state.find_last_contact(peer_name) for state in self._database.features.values()), default="")
+
     def kv_is_large(self, prefix: str) -> bool:
         """Return whether `kv.list_under` and `kv.keys` would block the event loop for long. If so, read them in chunks."""
         return self.kv.ordered.is_large(prefix, LONG_LIST)
@@ -498,9 +507,10 @@ class StateStore:
     def txn_read_in_chunks(self, ops: Sequence[TxnOp]) -> TxnOutcome:
         return Txn(self.kv, self.catalog).read(ops)
 
-    def service_is_large(self, name: str, *, with_times: bool = False) -> bool:
+    def service_is_large(self, name: str, *, with_times: bool = False, peer_name: str = "") -> bool:
         """Return whether a service has so many instances that they should be read in chunks."""
-        return len(self.catalog.services.by_name[fold(name)]) >= (_LONG_LIST_WITH_TIMES if with_times else LONG_LIST)
+        catalog = self.reads_of(peer_name).catalog if peer_name else self.catalog
+        return len(catalog.services.by_name[fold(name)]) >= (_LONG_LIST_WITH_TIMES if with_times else LONG_LIST)
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
 

@@ -392,6 +392,9 @@ class Topics:
     as if it had never existed.
     """
 
+    peer_name = ""
+    """Cluster peer to whose catalog the topics belong, if any (`peer_catalogs.py`)."""
+
     def __init__(self, changes: Changes) -> None:
         self.indexes: dict[Topic, int] = {}
         self.tombstones: dict[Topic, int] = {}

@@ -37,7 +37,9 @@ def decode_request(data: bytes) -> ServiceSpecificRequest:
         name, namespace, partition, peer = map(request.get_text, (2, 6, 7, 8))
     if not name:
         raise InvalidMessage("Key is required")
-    for field, value in {"namespace": namespace, "partition": partition, "peername": peer}.items():
+    if peer:
+        raise InvalidMessage(f"peername {peer!r} is not supported in a subscription")
+    for field, value in {"namespace": namespace, "partition": partition}.items():
         if not records.is_default_scope(records.NodeService, field, value):
             raise InvalidMessage(f"{field} {value!r} does not exist, this cluster has no namespaces, partitions or peers")
     return ServiceSpecificRequest(

@@ -61,7 +61,7 @@ class MetaInBody(Record, frozen=True, kw_only=True):
 
 def list_meta_fields(meta: QueryMeta) -> dict[str, Any]:
     """Return `meta` as keyword arguments for `MetaInBody`. An index of 0 becomes 1, as in the header `X-Consul-Index`."""
-    fields = {name: getattr(meta, name) for name in QueryMeta.__struct_fields__ if name != "data_index"}
+    fields = {name: getattr(meta, name) for name in QueryMeta.__struct_fields__ if name in MetaInBody.__struct_fields__}
     return fields | {"index": meta.index or 1}
 
 

@@ -108,6 +108,7 @@ class CheckView(Record, frozen=True):
     create_index: int
     modify_index: int
     status_changed_at: str = ""
+    peer_name: str = ""
 
 
 class ServiceNodeView(ServiceNode, frozen=True):
@@ -124,7 +125,7 @@ class QueryServiceView(QueryService, frozen=True):
     peer: str = always(str)
 
 
-ADDED_FIELDS: Final[dict[type, tuple[str, ...]]] = {NodeService: ("PeerName",), QueryService: ("SamenessGroup", "Peer")}
+ADDED_FIELDS: Final[dict[type, tuple[str, ...]]] = {QueryService: ("SamenessGroup", "Peer")}
 """Names of string fields that the HTTP API adds to a stored record. The OpenAPI document needs them."""
 
 
@@ -167,7 +168,7 @@ def _present_service(service: NodeService) -> ServiceView:
         service.ai,
         _present_proxy(service.proxy),
         service.connect,
-        "",
+        service.peer_name,
         service.create_index,
         service.modify_index,
     )
@@ -202,6 +203,7 @@ def _present_check(check: HealthCheck) -> CheckView:
         check.create_index,
         check.modify_index,
         check.status_changed_at,
+        check.peer_name,
     )
 
 

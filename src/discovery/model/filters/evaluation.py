@@ -112,10 +112,6 @@ def _compile_step(kind: Any, path: tuple[str, ...], comparison: Comparison, patt
     for field in _list_fields(kind):
         if field.encode_name == name:
             return _match_field(field.name, _compile_selector(field.type, rest, comparison, patterns))
-    if name == "PeerName" and "peername" in getattr(kind, "scope_fields", ()):
-        # No record comes from a cluster peer, so the field is not stored.
-        matches = _compile_selector(str, rest, comparison, patterns)
-        return lambda _record: matches("")
     return None
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -83,7 +83,7 @@ def install(server: ServerContext) -> None:
     server.add_read(
         methods.CATALOG_LIST_NODES,
         "nodes",
-        LongRead(lambda s, q: s.catalog_reads.nodes(q.node_meta_filters, q.node_suffix)),
+        LongRead(lambda s, q: s.reads_of(q.peer_name).nodes(q.node_meta_filters, q.node_suffix)),
         rule=Rule(
             filter=keep("nodes", catalog_reads.sees_node, NODE),
             may_hide=when_selecting(lambda request: request.node_meta_filters or request.node_suffix, NODE),
@@ -93,7 +93,7 @@ def install(server: ServerContext) -> None:
     server.add_read(
         methods.CATALOG_LIST_SERVICES,
         "services",
-        LongRead(_services, _prepare_services, convert=lambda items: items[0]),
+        LongRead(_services, _prepare_services, convert=itemgetter(0)),
         rule=Rule(
             filter=catalog_reads.filter_service_names, may_hide=when_selecting(lambda request: request.node_meta_filters, SERVICE)
         ),
@@ -141,7 +141,7 @@ def install(server: ServerContext) -> None:
     server.add_read(
         methods.HEALTH_SERVICE_CHECKS,
         "health_checks",
-        lambda s, q: s.catalog_reads.service_checks(q.service_name, q.node_meta_filters),
+        lambda s, q: s.reads_of(q.peer_name).service_checks(q.service_name, q.node_meta_filters),
         rule=Rule(
             filter=keep("health_checks", catalog_reads.sees_check, NODE, SERVICE), may_hide=catalog_reads.may_hide_instances
         ),
@@ -160,7 +160,7 @@ def install(server: ServerContext) -> None:
     server.add_read(
         methods.INTERNAL_NODE_INFO,
         "dump",
-        lambda s, q: s.catalog_reads.node_info(q.node),
+        lambda s, q: s.reads_of(q.peer_name).node_info(q.node),
         rule=Rule(filter=catalog_reads.filter_node_dump, may_hide=catalog_reads.may_hide_on_node),
     )
     server.add_read(
@@ -173,7 +173,7 @@ def install(server: ServerContext) -> None:
     server.add_read(
         methods.INTERNAL_SERVICE_DUMP,
         "nodes",
-        lambda s, q: s.catalog_reads.gateways(q.service_kind),
+        lambda s, q: s.reads_of(q.peer_name).gateways(q.service_kind),
         long=_catalog_read(
             lambda reads, q: reads.service_dump(q.service_kind if q.use_service_kind else None, with_times=q.with_times),
             lambda s, q: q.with_times or not (q.use_service_kind and q.service_kind in GATEWAYS),
@@ -193,7 +193,9 @@ def install(server: ServerContext) -> None:
     server.add_read(
         methods.INTERNAL_USAGE,
         "usage",
-        _catalog_read(lambda reads, q: read_usage(reads), convert=lambda items: items[0]),
+        LongRead(
+            lambda s, q: read_usage(s.catalog_reads), lambda s, q: s.catalog.node_rows.build_outdated(), convert=itemgetter(0)
+        ),
         rule=OPERATOR_READ,
     )
     server.add_read(
@@ -460,7 +462,7 @@ async def _compare(server: ServerContext, registrations: Sequence[RegisterReques
 
 def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
     _require(q.service_name or q.service_address, "Must provide service name")
-    result = store.catalog_reads.service_nodes(
+    result = store.reads_of(q.peer_name).service_nodes(
         q.service_name,
         tags=q.list_required_tags(),
         address=q.service_address,
@@ -468,28 +470,28 @@ def _service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResul
         ingress=q.ingress,
         meta_filters=q.node_meta_filters,
     )
-    return CentralSettings(store.config_entries).merge_instances(result) if q.merge_central_config else result
+    return CentralSettings(store.config_entries).merge_instances(result) if q.merge_central_config and not q.peer_name else result
 
 
 def _check_service_nodes(store: StateStore, q: r.ServiceSpecificRequest) -> QueryResult[Any]:
     _require(q.service_name, "Must provide service name")
-    result = store.catalog_reads.check_service_nodes(
+    result = store.reads_of(q.peer_name).check_service_nodes(
         q.service_name, tags=q.list_required_tags(), connect=q.connect, ingress=q.ingress, meta=q.node_meta_filters
     )
-    if q.merge_central_config:
+    if q.merge_central_config and not q.peer_name:
         result = CentralSettings(store.config_entries).merge_health(result)
     if not q.with_times:
         return result
-    add_times = store.catalog_reads.add_status_times
+    add_times = store.reads_of(q.peer_name).add_status_times
     instances = [CheckServiceNode(row.node, row.service, add_times(row.checks)) for row in result.value]
     return QueryResult(result.index, instances, result.topics)
 
 
 def _node_checks(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
-    result = store.catalog_reads.node_checks(q.node)
+    result = store.reads_of(q.peer_name).node_checks(q.node)
     if not q.with_times:
         return result
-    return QueryResult(result.index, store.catalog_reads.add_status_times(result.value), result.topics)
+    return QueryResult(result.index, store.reads_of(q.peer_name).add_status_times(result.value), result.topics)
 
 
 def _require(value: object, text: str) -> None:
@@ -499,35 +501,38 @@ def _require(value: object, text: str) -> None:
 
 def _node_services(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
     _require(q.node, "Must provide node")
-    return store.catalog_reads.node_services(q.node)
+    return store.reads_of(q.peer_name).node_services(q.node)
 
 
 def _node_service_list(store: StateStore, q: r.NodeSpecificRequest) -> QueryResult[Any]:
     _require(q.node, "Must provide node")
-    result = store.catalog_reads.node_service_list(q.node)
-    return CentralSettings(store.config_entries).merge_node(result) if q.merge_central_config else result
+    result = store.reads_of(q.peer_name).node_service_list(q.node)
+    return CentralSettings(store.config_entries).merge_node(result) if q.merge_central_config and not q.peer_name else result
 
 
 def _catalog_read(
     query: Callable[[CatalogReads, Any], QueryResult[Chunks[Any]]],
     is_long: Callable[[StateStore, Any], bool] = lambda store, request: True,
-    convert: Callable[[list[Any]], Any] = lambda items: items,
 ) -> LongRead:
     """Return the definition of a read that covers all nodes, and whose result may be too long to build in one step."""
-    return LongRead(lambda s, q: query(s.catalog_reads, q), lambda s, q: s.catalog.node_rows.build_outdated(), is_long, convert)
+    return LongRead(
+        lambda s, q: query(s.reads_of(q.peer_name), q),
+        lambda s, q: s.reads_of(q.peer_name).catalog.node_rows.build_outdated(),
+        is_long,
+    )
 
 
 def _services(store: StateStore, q: r.DCSpecificRequest) -> QueryResult[Chunks[dict[str, list[str]]]]:
     """Return the names of the services with their tags, as one dictionary that is the only item of the result's chunks."""
     if q.node_meta_filters:
-        return store.catalog_reads.services_on_nodes(q.node_meta_filters)
-    result = store.catalog_reads.services()
+        return store.reads_of(q.peer_name).services_on_nodes(q.node_meta_filters)
+    result = store.reads_of(q.peer_name).services()
     return QueryResult(result.index, iter(([result.value],)), result.topics)
 
 
 def _request_all_instances(q: r.DCSpecificRequest) -> tuple[methods.Method[Any, Any], r.ServiceDumpRequest]:
     options = {name: getattr(q, name) for name in r.QueryOptions.__struct_fields__}
-    return methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(**options)
+    return methods.INTERNAL_SERVICE_DUMP, r.ServiceDumpRequest(peer_name=q.peer_name, **options)
 
 
 async def _filter_services(q: r.DCSpecificRequest, reply: r.IndexedCheckServiceNodes) -> r.IndexedServices:
@@ -536,9 +541,10 @@ async def _filter_services(q: r.DCSpecificRequest, reply: r.IndexedCheckServiceN
 
 
 def _prepare_services(store: StateStore, q: r.DCSpecificRequest) -> Steps[None]:
-    return store.catalog.node_rows.build_outdated() if q.node_meta_filters else store.catalog.summaries.build_tags()
+    catalog = store.reads_of(q.peer_name).catalog
+    return catalog.node_rows.build_outdated() if q.node_meta_filters else catalog.summaries.build_tags()
 
 
 def _is_large_service(store: StateStore, q: r.ServiceSpecificRequest) -> bool:
     is_plain = not (q.connect or q.ingress or q.tag_filter or q.node_meta_filters or q.service_address or q.merge_central_config)
-    return is_plain and store.service_is_large(q.service_name, with_times=q.with_times)
+    return is_plain and store.service_is_large(q.service_name, with_times=q.with_times, peer_name=q.peer_name)
