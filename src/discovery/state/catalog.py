@@ -42,7 +42,7 @@ from .node_rows import NodeRowsCache
 from .service_summaries import ServiceSummaries
 from .services import ServiceChecks, connect_name, with_defaults
 from .session import Sessions
-from .tables import Changes, Steps, Table, Topics, with_shared_index
+from .tables import Changes, Steps, Table, Topics, release_dict, with_shared_index
 from .virtual_ips import VirtualIpTable
 
 NODES: Final = ("nodes",)
@@ -197,14 +197,17 @@ class Catalog:
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
-    def put_node(self, node: Node) -> Steps[None]:
-        """Insert or update a node. If the id exists under a different name, rename the node, which removes its services."""
-        existing = self.nodes.find_by_id(node.id) if node.id else None
+    def put_node(self, node: Node, *, by_name: bool = False) -> Steps[None]:
+        """Insert or update a node. If the id exists under a different name, rename the node, which removes its services.
+
+        With `by_name`, only the name identifies the node, and several nodes may have the same id.
+        """
+        existing = self.nodes.find_by_id(node.id) if node.id and not by_name else None
         if existing is not None and fold(existing.node) != fold(node.node):
             self._require_free_name(node, f'Error while renaming Node ID: "{node.id}" ({node.address})', may_adopt=False)
             yield from self.remove_node(existing.node)
         elif existing is None:
-            if node.id:
+            if node.id and not by_name:
                 self._require_free_name(node, f'Error while renaming Node ID: "{node.id}"', may_adopt=True)
             existing = self.find_node(node.node)
         index, peer = self._changes.index, self._topics.peer_name
@@ -442,6 +445,16 @@ class Catalog:
             self._topics.touch(connect_topic(connect))
 
     # --- Snapshots ----------------------------------------------------------------------------------------------------
+
+    def release(self) -> Steps[None]:
+        """Free the tables of a catalog that is no longer used, in steps. Views that were taken before remain valid."""
+        yield from self.node_rows.release()
+        # A read that still builds summaries skips the services that are missing here.
+        yield from release_dict(self.services.tag_counts)
+        for table in (self.services, self.checks, self.status_times, self.nodes):
+            yield from table.release()
+        yield from self.summaries.release()
+        yield from release_dict(self.health_cache)
 
     def load_nodes(self, nodes: Iterable[Node]) -> None:
         self.nodes.load({fold(node.node): with_shared_index(node) for node in nodes})

@@ -178,16 +178,11 @@ class Database:
         Freeing them at once would block the event loop. Views that were taken before remain valid. Tokens, users and leases are
         not removed, because they are still needed to decide about requests.
         """
-        yield from self.catalog.node_rows.release()
-        # A read that still builds summaries skips the services that are missing here.
-        yield from release_dict(self.catalog.services.tag_counts)
+        yield from self.catalog.release()
         for ordered in (self.kv.ordered, self.kv.graveyard.keys.ordered, self.kv.graveyard.trees.ordered):
             while ordered.remove_some_under(""):
                 yield
-        for table in (self.catalog.services, self.catalog.checks, self.catalog.status_times, self.catalog.nodes):
-            yield from table.release()
-        yield from self.catalog.summaries.release()
-        for entries in (self.catalog.health_cache, self.topics.indexes, self.topics.tombstones):
+        for entries in (self.topics.indexes, self.topics.tombstones):
             yield from release_dict(entries)
         for state in list(self.features.values()):
             yield from state.release()
