@@ -26,7 +26,7 @@ from discovery.tasks import cancel_task, keep_running, load_module, report_failu
 from discovery.telemetry import fields
 
 from . import LEAF_EXPIRY, LEAF_OVERDUE
-from .ca.identity import service_uri
+from .ca.identity import gateway_uri, service_uri
 from .ca.renewal import ROTATION_SECONDS, choose_renewal_time
 from .schema import CONNECT_CA_ROOTS, CONNECT_CA_SIGN, CaRoots, CaSignRequest, IssuedCertificate
 
@@ -39,9 +39,9 @@ _MAX_SLEEP_SECONDS: Final = 600.0
 
 
 class _Subject(NamedTuple):
-    """Names in a certificate. Only ingress gateways have `dns_names`."""
+    """Names in a certificate. Only ingress gateways have `dns_names`. The service None stands for a mesh gateway."""
 
-    service: str
+    service: str | None
     dns_names: tuple[str, ...]
 
 
@@ -80,9 +80,12 @@ class LeafCertificates:
         """Tasks that are creating a certificate that the cache lacks. Concurrent requests for the same names share one task."""
 
     async def get(
-        self, service: str, token: str, *, min_index: int = 0, wait_seconds: float = 0.0, dns_names: tuple[str, ...] = ()
+        self, service: str | None, token: str, *, min_index: int = 0, wait_seconds: float = 0.0, dns_names: tuple[str, ...] = ()
     ) -> CachedReply:
-        """Return the certificate of a service. With `min_index`, wait for a newer one. Raises `DiscoveryError`."""
+        """Return the certificate of a service, or for None that of a mesh gateway. Raises `DiscoveryError`.
+
+        With `min_index`, wait for a newer one.
+        """
         subject = _Subject(service, dns_names)
         entry = self._entries.get(subject)
         if entry is not None and entry.certificate.valid_before <= self._clock() * 1e9:
@@ -143,7 +146,8 @@ class LeafCertificates:
     async def _issue(self, subject: _Subject, token: str) -> tuple[IssuedCertificate, str]:
         """Return a new certificate with its key, and the id of the root that was active just before it was signed."""
         roots = await self._read_roots()
-        uri = service_uri(roots.trust_domain, self._datacenter, subject.service)
+        place = (roots.trust_domain, self._datacenter)
+        uri = gateway_uri(*place) if subject.service is None else service_uri(*place, subject.service)
         certificates = await load_module("discovery.features.mesh.ca.certificates")
         csr, private_key = await asyncio.to_thread(certificates.create_signing_request, uri, subject.dns_names)
         request = CaSignRequest(datacenter=self._datacenter, token=token, csr=csr)
@@ -173,7 +177,7 @@ class LeafCertificates:
                 delay = self._rng.uniform(0, ROTATION_SECONDS)
                 _log.warning(
                     "certificate not renewed, will retry",
-                    extra=fields(service=subject.service, error=error, retry_seconds=round(delay, 1)),
+                    extra=fields(service=subject.service or "mesh gateway", error=error, retry_seconds=round(delay, 1)),
                 )
                 if not isinstance(error, DiscoveryError):
                     report_failure("certificate not renewed", error)

@@ -36,3 +36,10 @@ def test_common_name_has_only_letters_and_digits_of_the_service() -> None:
     assert identity.common_name(ServiceIdentity(DOMAIN, "default", "dc1", "We-b 2")) == "web2.svc.default.11111111.consul"
     assert identity.common_name(AgentIdentity(DOMAIN, "dc1", "node-1")) == "node1.agnt.11111111.consul"
     assert len(identity.common_name(ServiceIdentity(DOMAIN, "default", "dc1", "x" * 300))) == 64
+
+
+def test_mesh_gateway_has_the_uri_of_consul() -> None:
+    uri = "spiffe://t.consul/gateway/mesh/dc/dc1"
+    assert identity.gateway_uri("t.consul", "dc1") == uri
+    assert identity.parse_uri(uri) == identity.GatewayIdentity("t.consul", "dc1")
+    assert identity.parse_uri(f"{uri}/svc/web") is None

@@ -23,7 +23,19 @@ from discovery.features.mesh.schema import CaAuthority, CaRoot, IssuedCertificat
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.timestamp import Timestamp
 
-from .identity import AgentIdentity, ServiceIdentity, agent_uri, authority_uri, common_name, parse_uri, service_uri, trust_domain
+from .identity import (
+    AgentIdentity,
+    GatewayIdentity,
+    Identity,
+    ServiceIdentity,
+    agent_uri,
+    authority_uri,
+    common_name,
+    gateway_uri,
+    parse_uri,
+    service_uri,
+    trust_domain,
+)
 from .roots import intermediate_id
 from .settings import InvalidSettings
 
@@ -41,7 +53,7 @@ PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 class SigningRequest(msgspec.Struct, frozen=True):
     """Checked request to sign a certificate. `dns_names` and `ip_addresses` are signed only for an agent."""
 
-    identity: ServiceIdentity | AgentIdentity
+    identity: Identity
     public_key: CertificatePublicKeyTypes
     dns_names: tuple[str, ...] = ()
     ip_addresses: tuple[str, ...] = ()
@@ -309,6 +321,8 @@ def list_names(request: SigningRequest) -> tuple[str, Sequence[str], Sequence[st
     identity = request.identity
     if isinstance(identity, ServiceIdentity):
         return service_uri(identity.trust_domain, identity.datacenter, identity.service), request.gateway_names, ()
+    if isinstance(identity, GatewayIdentity):
+        return gateway_uri(identity.trust_domain, identity.datacenter), (), ()
     return agent_uri(identity.trust_domain, identity.datacenter, identity.node), request.dns_names, request.ip_addresses
 
 
@@ -348,7 +362,7 @@ def describe_leaf(chain: str, request: SigningRequest, index: int) -> IssuedCert
         service=identity.service if isinstance(identity, ServiceIdentity) else "",
         service_uri=uri if is_service else "",
         agent=identity.node if isinstance(identity, AgentIdentity) else "",
-        agent_uri="" if is_service else uri,
+        agent_uri=uri if isinstance(identity, AgentIdentity) else "",
         valid_after=_to_timestamp(certificate.not_valid_before_utc),
         valid_before=_to_timestamp(certificate.not_valid_after_utc),
         create_index=index,

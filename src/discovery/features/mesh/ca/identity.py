@@ -5,13 +5,15 @@ host of that URI is the *trust domain*, which is the same in all datacenters of 
 """
 
 import re
-from typing import Final
+from typing import Final, TypeAlias
 from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
 _NAMESPACE: Final = "default"
 _SCHEME: Final = "spiffe"
+GATEWAY_PATH: Final = "/gateway/mesh/dc/"
+"""Part of the URIs of mesh gateways. No other URI contains it, because slashes in names are escaped."""
 _UNESCAPED: Final = "$&+:=@"
 """Characters that Go does not escape in a segment of a path."""
 _NOT_ALPHANUMERIC: Final = re.compile(r"[^a-z0-9]")
@@ -33,6 +35,16 @@ class AgentIdentity(msgspec.Struct, frozen=True):
     trust_domain: str
     datacenter: str
     node: str
+
+
+class GatewayIdentity(msgspec.Struct, frozen=True):
+    """Parts of the URI with which a mesh gateway passes on the HTTP requests of cluster peers."""
+
+    trust_domain: str
+    datacenter: str
+
+
+Identity: TypeAlias = ServiceIdentity | AgentIdentity | GatewayIdentity
 
 
 def trust_domain(cluster_id: str) -> str:
@@ -75,17 +87,33 @@ def datacenter_host(domain: str, datacenter: str) -> str:
     return f"{datacenter}.internal.{domain}"
 
 
+def peer_host(domain: str, peer: str) -> str:
+    """Return the end of the server names with which the cluster peer `peer` calls the services of the trust domain."""
+    return f"{peer}.external.{domain}"
+
+
+def exported_host(domain: str, peer: str, service: str) -> str:
+    """Return the server name with which a cluster peer calls a service. It has a namespace and a partition."""
+    return f"{service}.{_NAMESPACE}.default.{peer_host(domain, peer)}"
+
+
+def gateway_uri(domain: str, datacenter: str) -> str:
+    return f"{_SCHEME}://{domain}{GATEWAY_PATH}{_escape(datacenter)}"
+
+
 def agent_uri(domain: str, datacenter: str, node: str) -> str:
     return f"{_SCHEME}://{domain}/agent/client/dc/{_escape(datacenter)}/id/{_escape(node)}"
 
 
-def parse_uri(uri: str) -> ServiceIdentity | AgentIdentity | None:
-    """Return the service or the agent that a URI names, or None if it names neither."""
+def parse_uri(uri: str) -> Identity | None:
+    """Return the service, agent or mesh gateway that a URI names, or None."""
     try:
         parts = urlsplit(uri)
     except ValueError:
         return None
     path = parts.path.split("/")
+    if parts.scheme == _SCHEME and len(path) == 5 and parts.path.startswith(GATEWAY_PATH):
+        return GatewayIdentity(parts.netloc, unquote(path[4]))
     if parts.scheme != _SCHEME or len(path) != 7:
         return None
     if (path[1], path[3], path[5]) == ("ns", "dc", "svc"):
@@ -95,11 +123,13 @@ def parse_uri(uri: str) -> ServiceIdentity | AgentIdentity | None:
     return None
 
 
-def common_name(identity: ServiceIdentity | AgentIdentity) -> str:
+def common_name(identity: Identity) -> str:
     """Return the common name of a leaf certificate. It is only for people: clients compare the URI."""
     suffix = f"{identity.trust_domain[:8]}.consul"
     if isinstance(identity, ServiceIdentity):
         return _shorten(identity.service, f"svc.{_NAMESPACE}.{suffix}")
+    if isinstance(identity, GatewayIdentity):
+        return _shorten("mesh", f"gateway.{suffix}")
     return _shorten(identity.node, f"agnt.{suffix}")
 
 
