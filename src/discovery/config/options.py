@@ -393,6 +393,12 @@ class Connect(Section, frozen=True, kw_only=True):
     """Initial settings of the authority. Later, only the HTTP API can change them."""
 
 
+class Peering(Section, frozen=True, kw_only=True):
+    """Cluster peering. It opens no port, and does nothing until an operator creates a peering."""
+
+    enabled: bool = True
+
+
 class AutoEncrypt(Section, frozen=True, kw_only=True):
     """Certificates that servers issue to client agents."""
 
@@ -603,6 +609,7 @@ class Options(Section, frozen=True, kw_only=True):
     auto_encrypt: AutoEncrypt = AutoEncrypt()
     config_entries: ConfigEntries = ConfigEntries()
     connect: Connect = Connect()
+    peering: Peering = Peering()
     etcd: Etcd = Etcd()
     sql: Sql = Sql()
     ranges: Ranges = Ranges()

@@ -51,7 +51,7 @@ _NO_EFFECT_YET: Final[Mapping[ValueType, str]] = {
         tls_prefer_server_cipher_suites disable_kv_key_validation enable_xds_load_balancing
         rpc.enable_streaming performance.enable_xds_load_balancing raft_prevote_disabled audit.rpc_enabled
         telemetry.certificate.enabled telemetry.certificate.exclude_auto_renewable
-        connect.enable_mesh_gateway_wan_federation connect.enable_serverless_plugin peering.enabled
+        connect.enable_mesh_gateway_wan_federation connect.enable_serverless_plugin
         telemetry.disable_compat_1.9 telemetry.enable_host_metrics telemetry.retry_failed_connection
         telemetry.disable_per_tenancy_usage_metrics
         ui_config.hcp_enabled tls.defaults.use_auto_cert tls.https.use_auto_cert tls.internal_rpc.use_auto_cert

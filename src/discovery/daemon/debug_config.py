@@ -54,7 +54,7 @@ _RENAMED: Final = """
     DisableHTTPUnprintableCharFilter=disable_http_unprintable_char_filter DisableHostNodeID=disable_host_node_id
     EnableAgentTLSForChecks=enable_agent_tls_for_checks EnableRemoteScriptChecks=enable_script_checks EncryptKey=encrypt
     ExposeMaxPort=ports.expose_max_port ExposeMinPort=ports.expose_min_port
-    GRPCPort=ports.grpc GRPCTLSPort=ports.grpc_tls HTTPBlockEndpoints=http_config.block_endpoints
+    GRPCPort=ports.grpc GRPCTLSPort=ports.grpc_tls HTTPBlockEndpoints=http_config.block_endpoints PeeringEnabled=peering.enabled
     HTTPMaxConnsPerClient=limits.http_max_conns_per_client HTTPPort=ports.http HTTPResponseHeaders=http_config.response_headers
     HTTPSHandshakeTimeout=limits.https_handshake_timeout HTTPSPort=ports.https HTTPUseCache=http_config.use_cache
     KVMaxValueSize=limits.kv_max_value_size LeaveDrainTime=performance.leave_drain_time LeaveOnTerm=leave_on_terminate
@@ -115,7 +115,6 @@ _CONSTANTS: Final[Mapping[str, object]] = {
     "DisableUpdateCheck": True,
     "EnterpriseRuntimeConfig": {},
     "Experiments": (),
-    "PeeringEnabled": False,
     "PrimaryGateways": (),
     "RPCProtocol": 2,
     "Revision": __version__,

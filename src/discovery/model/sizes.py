@@ -54,6 +54,7 @@ _TEXT_LIMITS: Final = {
     # An agent derives these from the ID or the name of a service.
     **dict.fromkeys(("HealthCheck.check_id", "HealthCheck.name"), 2 * MAX_TEXT),
     **dict.fromkeys(("token", "switched_by", "bearer_token", "code", "csr", "http", "header", "args", "script_args"), 65_536),
+    "peering_token": 65_536,
     **dict.fromkeys(("key", "prefix", "key_prefix", "prefixes", "fold_below", "start", "cursor"), 1 << 20),
 }
 _ITEM_LIMITS: Final = {

@@ -267,7 +267,9 @@ GAPS: Final = (
     # The whole cluster
     Gap(("mesh",), "Peering", _NO_PEERS),
     Gap(("mesh",), "ValidateClusters", "Envoy does not check that the clusters of its routes exist"),
-    Gap(("exported-services",), "Services", "there are no peers or partitions to export to"),
+    _build_scope_gap(("exported-services",), "Services.Namespace"),
+    Gap(("exported-services",), "Services.Consumers.Partition", "there are no partitions to export to"),
+    Gap(("exported-services",), "Services.Consumers.SamenessGroup", _NO_GROUPS),
     Gap(("sameness-group",), "Members", _NO_GROUPS),
     Gap(("jwt-provider",), "JSONWebKeySet", "proxies do not verify JSON Web Tokens"),
     Gap(("control-plane-request-limit",), "Mode", _USE_LIMITS, Effect.LIMITS_NOTHING, lambda m: m == "enforcing", "`enforcing`"),

@@ -13,6 +13,7 @@ import re
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, TypeAlias
 
 import msgspec
@@ -27,8 +28,10 @@ from .prometheus import Kind, Series, encode_gauges, encode_series, unlabelled
 _COMMIT_BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _UNFIT: Final = re.compile(r"[ .\-=/]")
 
-Declaration: TypeAlias = tuple[str, str, str, float | None]
+Declaration: TypeAlias = tuple[str, str, str, float | None, tuple[str, ...]]
 """Declaration of a metric of a feature. It has the fields of `Metric` in `model/feature.py`."""
+ReadGauges: TypeAlias = Callable[[], Iterable[tuple[tuple[str, ...], float]]]
+"""Returns the values of the labels and the value of each gauge of a series."""
 SeesService: TypeAlias = Callable[[str], bool]
 """Returns whether the reader of the metrics may read a service."""
 SeesInstance: TypeAlias = Callable[[str, str], bool]
@@ -114,6 +117,7 @@ class Metrics:
         self._series: list[_Series] = []
         self._copies: dict[str, Family[Counter] | Family[Sample]] = {}
         self._of_features: dict[str, Instrument] = {}
+        self._readers: dict[str, ReadGauges] = {}
         self._rules: list[tuple[str, bool]] = []
         self._allowed_by_default = True
         self._timer: asyncio.TimerHandle | None = None
@@ -135,7 +139,11 @@ class Metrics:
         self._declare_store()
         self._declare_agent(version)
         for declaration in of_features:
-            self._declare(declaration)
+            name, _, text, _, labels = declaration
+            if labels:
+                self._series.append(_Series(name, "gauge", text, labels, partial(self._read_gauges, name)))
+            else:
+                self._declare(declaration)
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the first window."""
@@ -190,6 +198,16 @@ class Metrics:
         assert isinstance(instrument, Sample)
         return instrument
 
+    def set_reader(self, declaration: Declaration, read: ReadGauges) -> None:
+        """Set the function that the leader calls for the values of a feature's gauge with labels."""
+        self._readers[declaration[0]] = read
+
+    def _read_gauges(self, name: str) -> Iterator[tuple[tuple[str, ...], Gauge]]:
+        for labels, value in self._readers.get(name, tuple)() if self.is_leader() else ():
+            gauge = Gauge()
+            gauge.set(float(value))
+            yield labels, gauge
+
     def read_gauge(self, name: str) -> float | None:
         """Return the value of a gauge that a feature has declared, or None if the gauge is missing or has no value."""
         gauge = self._of_features.get(name)
@@ -220,7 +238,7 @@ class Metrics:
 
     def _declare(self, declaration: Declaration) -> Instrument:
         """Return the instrument of a feature's series, and add the series if it is new."""
-        name, kind, text, initial = declaration
+        name, kind, text, initial, _ = declaration
         if name not in self._of_features:
             declare: Mapping[str, Callable[[str, str], Instrument]] = {
                 "counter": self._counter,

@@ -5,19 +5,29 @@ gRPC stream to the acceptor's leader. On that stream, each side exports the serv
 
 Where to find what:
 
-- `schema.py` has the records, log commands and RPC methods. `state.py` stores them, with one catalog for each peer (`imports.py`).
+- `schema.py` has the records, log commands and RPC methods. `state.py` stores them, and `imports.py` each peer's catalog.
 - `rpc.py`, `http.py` and `commands.py` create, read and delete peerings. `token.py` has the format of the token.
 """
 
 from typing import Final
 
-from discovery.model.feature import Feature
+from discovery.model.feature import Feature, Metric
 
 from . import schema
+
+_LABELS: Final = ("peer_name", "peer_id")
+HEALTHY: Final = Metric("peering.healthy", "leader_gauge", "1 if the peering has a stream, else 0", labels=_LABELS)
+EXPORTED_SERVICES: Final = Metric("peering.exported_services", "leader_gauge", "Services exported to the peer", labels=_LABELS)
 
 FEATURE: Final = Feature(
     package=__name__,
     requires=("mesh",),
+    paths=("/v1/peering", "/v1/internal/ui/exported-services"),
+    metrics=(HEALTHY, EXPORTED_SERVICES),
+    cli={
+        "peering": "Connects this cluster with others, so that they can share services",
+        "services export": "Shares a service with peered clusters",
+    },
     commands=schema.COMMANDS,
     needs_space=schema.needs_space,
     methods=schema.METHODS,

@@ -5,7 +5,7 @@ change a new peering with the same name.
 """
 
 from collections.abc import Mapping
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -234,8 +234,6 @@ def needs_space(command: Command) -> bool:
 
 
 class TokenRequest(Request, frozen=True, kw_only=True):
-    scope_fields: ClassVar[tuple[str, ...]] = ("partition",)
-
     peer_name: str = always(str)
     meta: dict[str, str] | None = None
     server_external_addresses: list[str] | None = None
@@ -246,8 +244,6 @@ class TokenReply(Record, frozen=True, kw_only=True):
 
 
 class EstablishRequest(Request, frozen=True, kw_only=True):
-    scope_fields: ClassVar[tuple[str, ...]] = ("partition",)
-
     peer_name: str = always(str)
     peering_token: str = always(str)
     meta: dict[str, str] | None = None

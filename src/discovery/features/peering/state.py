@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from discovery.model.config_entries import WILDCARD
 from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
+from discovery.model.identifiers import fold, join_host_port
 from discovery.model.query import QueryResult
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, PASSING, WARNING
 from discovery.model.service_rules import TERMINATING_GATEWAY
 from discovery.model.snapshot_rows import ServiceRow
 from discovery.model.timestamp import Timestamp
-from discovery.state.catalog import CHECKS, NODES, SERVICES, Catalog, state_topic
+from discovery.state.catalog import CHECKS, NODES, SERVICES, Catalog, service_topic, state_topic
 from discovery.state.catalog_reads import CatalogReads
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
@@ -100,6 +100,15 @@ class State(FeatureState):
         is_silent = peering is not None and peering.state not in (s.ACTIVE, s.TERMINATED)
         return str(peering.last_contact) if is_silent and peering and peering.last_contact else ""
 
+    def list_server_addresses(self) -> QueryResult[list[str]]:
+        """Return the addresses at which a peer reaches the local servers. A node's WAN address is preferred."""
+        catalog, addresses = self._core.catalog, []
+        for key in catalog.services.by_name[CONSUL_SERVICE]:
+            node, port = catalog.nodes.rows[key[0]], (catalog.services.rows[key].meta or {}).get("grpc_tls_port", "")
+            if port.isdecimal():
+                addresses.append(join_host_port((node.tagged_addresses or {}).get("wan") or node.address, int(port)))
+        return self._core.topics.read(addresses, service_topic(CONSUL_SERVICE))
+
     def list_exports(self, peer_name: str) -> QueryResult[Exports]:
         """Return what the entry `exported-services` gives to a peer. An unknown or terminated peer gets nothing.
 
@@ -160,7 +169,9 @@ class State(FeatureState):
         if existing is None or existing.is_dialer == is_dialer:
             return existing
         role = "was established with a token of the other cluster" if existing.is_dialer else "has generated a token"
-        raise InvalidRequest(f'cannot create peering with name: "{name}"; a peering with this name {role}. Delete it first')
+        raise InvalidRequest(
+            f'cannot create peering with name: "{name}"; a peering with this name {role}. Delete it first', status=500
+        )
 
     def _put(self, peering: s.Peering) -> None:
         old, index = self.peerings.rows.get(peering.id), self.changes.index

@@ -1,0 +1,220 @@
+"""`Peering.*`: tokens, establishment, reads and deletion. Each datacenter has its own peerings."""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from discovery.acl.permissions import MESH, PEERING, SERVICE
+from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots
+from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.methods import Method
+from discovery.model.requests import DCSpecificRequest, Empty
+from discovery.model.service_rules import validate_metadata
+from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule, keep, requires
+from discovery.server.context import ServerContext
+from discovery.tasks import runtime
+from discovery.wire.grpc import GrpcError, Status
+from discovery.wire.protobuf import InvalidMessage
+
+from . import EXPORTED_SERVICES, HEALTHY, wire
+from . import schema as s
+from .state import State, is_same_secret
+from .token import Token, decode_token, encode_token, format_server_name, require_addresses
+from .transport import dial
+
+_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_ADDRESS_WAIT_SECONDS: Final = 5.0
+"""Time for which a token waits until a new leader has registered the servers."""
+_RETRY_SECONDS: Final = 5.0
+"""Time for which an establishment begins further rounds through the addresses of the token."""
+_RETRY_PAUSE_SECONDS: Final = 0.5
+_EXCHANGE_SECONDS: Final = 10.0
+_ESTABLISH_SECONDS: Final = 25.0
+
+_keep_readable: Final = keep("services", lambda call, name: call.allows(SERVICE, READ, name), SERVICE)
+
+
+def install(server: ServerContext) -> "Peerings":
+    peerings = Peerings(server)
+
+    async def refuse(_request: object) -> Any:
+        raise RequestFailed("peering must be enabled to use this endpoint: set peering.enabled on all servers")
+
+    def add(method: Method[Any, Any], handler: Callable[[Any], Awaitable[Any]], rule: Rule) -> None:
+        is_enabled = server.agent_options.peering.enabled
+        server.add_endpoint(method, handler if is_enabled else refuse, rule=rule, allow_stale=not method.write)
+
+    may_write = Rule(check=requires(PEERING, WRITE))
+    add(s.PEERING_GENERATE_TOKEN, peerings.generate_token, may_write)
+    add(s.PEERING_ESTABLISH, peerings.establish, may_write)
+    add(s.PEERING_DELETE, peerings.delete, may_write)
+    add(s.PEERING_LIST, peerings.read, Rule(check=requires(PEERING, READ)))
+    add(s.PEERING_EXPORTS, peerings.read_exports, Rule(filter=_filter_exports))
+    add(s.PEERING_EXCHANGE_SECRET, peerings.exchange_secret, SERVERS_ONLY)
+    server.metrics.set_reader(HEALTHY, lambda: peerings.measure(lambda peering: peering.state == s.ACTIVE))
+    server.metrics.set_reader(EXPORTED_SERVICES, lambda: peerings.measure(lambda peering: len(peerings.list_sent(peering))))
+    return peerings
+
+
+async def _filter_exports(call: Call, reply: s.IndexedExports) -> Any:
+    """Show all names to a token that may change the exports, as Consul does."""
+    return reply if call.allows(MESH, WRITE) else await _keep_readable(call, reply)
+
+
+class Peerings:
+    """Handlers of the RPC methods."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self.find_times: Callable[[str], s.StreamStatus | None] = lambda _id: None
+        """Returns the times of the last messages on this server's stream, given the ID of a peering."""
+
+    @property
+    def _state(self) -> State:
+        return self._server.store.feature(State)
+
+    # --- The acceptor -------------------------------------------------------------------------------------------------
+
+    async def generate_token(self, request: s.TokenRequest) -> s.TokenReply:
+        server = self._server
+        _require_valid(request.peer_name, request.meta)
+        require_addresses(request.server_external_addresses or ())
+        if server.agent_options.ports.grpc_tls <= 0:
+            raise RequestFailed("TLS for gRPC must be enabled when generating peering tokens: set ports.grpc_tls on all servers")
+        roots = await self._read_roots()
+        addresses, secret = await self._wait_for_addresses(), runtime.create_uuid()
+        token = Token(
+            ca=[root.root_cert.rstrip("\n") + "\n" for root in roots.roots or ()],
+            manual_server_addresses=request.server_external_addresses or None,
+            server_addresses=addresses,
+            server_name=format_server_name(server.options.datacenter, roots.trust_domain),
+            peer_id=await server.propose(s.TokenCreation(runtime.create_uuid(), request.peer_name, request.meta or None, secret)),
+            establishment_secret=secret,
+            remote=s.Remote(datacenter=server.options.datacenter),
+        )
+        return s.TokenReply(peering_token=encode_token(token))
+
+    async def _read_roots(self) -> CaRoots:
+        return await self._server.dispatcher.call(CONNECT_CA_ROOTS, DCSpecificRequest(datacenter=self._server.options.datacenter))
+
+    async def _wait_for_addresses(self) -> list[str]:
+        deadline, index = runtime.monotonic() + _ADDRESS_WAIT_SECONDS, 0
+        while (remaining := deadline - runtime.monotonic()) > 0:
+            found = await self._server.blocking_queries.run(lambda: self._state.list_server_addresses(), index, remaining)
+            if found.value:
+                return found.value
+            index = found.index
+        raise RequestFailed("the catalog has no server with a port for gRPC with TLS yet, try again")
+
+    async def exchange_secret(self, request: s.ExchangeRequest) -> str:
+        await self._server.replica.finish_entry()
+        # Anyone can send this request, so a wrong secret must not reach the log.
+        if not is_same_secret(request.establishment_secret, self._state.get_secrets(request.peer_id).establishment):
+            return ""
+        command = s.SecretExchange(request.peer_id, request.establishment_secret, runtime.create_uuid())
+        return command.pending if await self._server.propose(command) else ""
+
+    # --- The dialer ---------------------------------------------------------------------------------------------------
+
+    async def establish(self, request: s.EstablishRequest) -> Empty:
+        server = self._server
+        _require_valid(request.peer_name, request.meta)
+        token, roots = decode_token(request.peering_token), await self._read_roots()
+        if token.server_name == format_server_name(server.options.datacenter, roots.trust_domain):
+            raise InvalidRequest(
+                f'cannot create a peering within the same cluster "{token.server_name}": use the token at the other cluster',
+                status=500,
+            )
+        peering = s.Peering(
+            id=runtime.create_uuid(),
+            name=request.peer_name,
+            meta=request.meta or None,
+            peer_ca_pems=token.ca,
+            peer_id=token.peer_id,
+            peer_server_name=token.server_name,
+            peer_server_addresses=token.server_addresses,
+            manual_server_addresses=token.manual_server_addresses or None,
+            remote=token.remote,
+        )
+        # The token works only once, so find out first whether the peering can be stored.
+        await server.propose(s.Establishment(peering))
+        await server.propose(s.Establishment(peering, await _obtain_secret(peering, token.establishment_secret)))
+        server.log.info("Established the peering %s", peering.name)
+        return Empty()
+
+    # --- Both ---------------------------------------------------------------------------------------------------------
+
+    async def delete(self, request: s.DeleteRequest) -> Empty:
+        await self._server.replica.finish_entry()
+        if peering := self._state.find(request.name.lower()):
+            await self._server.propose(s.PeeringEnd(peering.id, is_deletion=True))
+            self._server.log.info("Deleted the peering %s", peering.name)
+        return Empty()
+
+    async def read(self, request: s.PeeringQuery) -> s.IndexedPeerings:
+        found = await self._server.blocking_queries.run_request(request, lambda: self._state.list_peerings())
+        await self._server.replica.finish_entry()
+        shown = [self._show(peering) for peering in found.value if request.name.lower() in ("", peering.name)]
+        return self._server.build_reply(s.IndexedPeerings, request, found.index, peerings=shown)
+
+    def _show(self, peering: s.Peering) -> s.Peering:
+        status = replace(
+            self.find_times(peering.id) or s.StreamStatus(),
+            imported_services=self._state.list_imported(peering.name) or None,
+            exported_services=self.list_sent(peering) or None,
+        )
+        times = filter(None, (peering.last_contact, status.last_heartbeat, status.last_receive))
+        return replace(peering, stream_status=status, last_contact=max(times, default=None))
+
+    def list_sent(self, peering: s.Peering) -> list[str]:
+        """Return the exported names, unless the peering has not had a stream yet."""
+        return self._state.list_exports(peering.name).value.names if peering.state in (s.ACTIVE, s.FAILING) else []
+
+    async def read_exports(self, request: s.PeeringQuery) -> s.IndexedExports:
+        found = await self._server.blocking_queries.run_request(request, lambda: self._state.list_exports(request.name))
+        return self._server.build_reply(s.IndexedExports, request, found.index, services=found.value.services)
+
+    def measure(self, compute: Callable[[s.Peering], float]) -> Iterator[tuple[tuple[str, ...], float]]:
+        """Yield the labels and the value of a gauge for each peering."""
+        return (((peering.name, peering.id), compute(peering)) for peering in self._state.list_peerings().value)
+
+
+def _require_valid(name: str, meta: Mapping[str, str] | None) -> None:
+    if not _NAME.fullmatch(name):
+        raise InvalidRequest(
+            f"{name} is not a valid peer name: a valid peering name must consist of lower case alphanumeric characters or '-',"
+            " and must start and end with an alphanumeric character",
+            status=500,
+        )
+    if error := next(validate_metadata(meta), ""):
+        raise InvalidRequest(f"meta tags failed validation: {error}", status=500)
+
+
+async def _obtain_secret(peering: s.Peering, establishment_secret: str) -> str:
+    """Exchange the secret of a token for a stream secret, at any server of the acceptor. Raises `RequestFailed`."""
+    message = wire.encode_exchange_request(peering.peer_id, establishment_secret)
+    last_round, reasons = runtime.monotonic() + _RETRY_SECONDS, dict[str, str]()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_ESTABLISH_SECONDS):
+            while runtime.monotonic() < last_round:
+                for address in peering.dial_addresses:
+                    try:
+                        connection = await dial([address], peering.peer_server_name, peering.peer_ca_pems or ())
+                        reply = await connection.call(wire.EXCHANGE_SECRET_PATH, message, timeout=_EXCHANGE_SECONDS)
+                        if secret := wire.decode_exchange_reply(reply):
+                            return secret
+                        reasons[address] = "it has sent an empty secret"
+                    except InvalidMessage as error:
+                        reasons[address] = f"its reply is invalid: {error}"
+                    except GrpcError as error:
+                        if error.status == Status.PERMISSION_DENIED:
+                            text = "a new peering token must be generated: the other cluster has refused its secret"
+                            raise RequestFailed(text, status=403) from None
+                        reasons[address] = str(error)
+                await asyncio.sleep(_RETRY_PAUSE_SECONDS)
+    details = "; ".join(f'through address "{address}": {reason}' for address, reason in reasons.items())
+    raise RequestFailed(f"failed to exchange peering secret {details:.2000}")
