@@ -9,6 +9,7 @@ from typing import Final
 from dnslib import DNSRecord
 
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
+from discovery.features.peering.wire import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
 from discovery.wire.grpc import Status
 from tests.features.dataplane import client as dataplane
 from tests.features.dataplane.client import OpenCall
@@ -32,6 +33,9 @@ ACCESS: Final = {
     dataplane.BOOTSTRAP: "NOT_FOUND NOT_FOUND OK UNAUTHENTICATED",
     dataplane.WATCH_SERVERS: "UNAUTHENTICATED open open UNAUTHENTICATED",
     dataplane.QUERY: "empty empty OK empty",
+    # Only the secret of a peering counts. The status for an unknown peering is Consul's.
+    EXCHANGE_SECRET_PATH: "PERMISSION_DENIED PERMISSION_DENIED PERMISSION_DENIED PERMISSION_DENIED",
+    STREAM_RESOURCES_PATH: "INVALID_ARGUMENT INVALID_ARGUMENT INVALID_ARGUMENT INVALID_ARGUMENT",
 }
 
 

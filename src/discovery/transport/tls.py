@@ -281,14 +281,15 @@ class Tls:
         return self._options.verify_server_hostname
 
     def is_agent(self, tls_session: ssl.SSLObject) -> bool:
-        """Return False if the peer's certificate is that of a mesh service, which may not call this server.
+        """Return False if the peer's certificate is that of a mesh service or a mesh gateway, which may not call this server.
 
         The check is needed with `auto_encrypt`, where services and client agents get their certificates from the same authority.
         """
         if not (self._options.issues_certificates and self._options.verify_incoming):
             return True
         certificate = tls_session.getpeercert() or {}
-        return not any(name[0] == "URI" and "/svc/" in str(name[1]) for name in certificate.get("subjectAltName", ()))
+        uris = [str(name[1]) for name in certificate.get("subjectAltName", ()) if name[0] == "URI"]
+        return not any("/svc/" in uri or "/gateway/mesh/dc/" in uri for uri in uris)
 
     def find_server_refusal(self, tls_session: ssl.SSLObject) -> TlsFailure | None:
         """Return the reason why the peer's certificate cannot belong to a server of this datacenter, or None if it can."""

@@ -1,6 +1,7 @@
 """Client of gRPC that can send what real ones do not, and that waits in virtual time."""
 
 import gzip
+import socket
 from collections import defaultdict
 from contextlib import suppress
 from itertools import count
@@ -21,16 +22,21 @@ _GRPC_TYPE: Final = b"\x08"
 
 
 class Connection:
-    """HTTP/2 connection. It ignores the server's windows, so a request should compress well."""
+    """HTTP/2 connection. It ignores the server's windows, so a request should compress well.
 
-    def __init__(self, agent: Agent, port: int = GRPC_PORT, *, keeps_data: bool = False) -> None:
+    `opened` is a socket to use instead of a new one, such as one with TLS.
+    """
+
+    def __init__(
+        self, agent: Agent, port: int = GRPC_PORT, *, keeps_data: bool = False, opened: socket.socket | None = None
+    ) -> None:
         self.is_closed = False
         self.results: dict[int, tuple[Status, str]] = {}
         self.received_bytes: dict[int, int] = defaultdict(int)
         self.data: dict[int, bytearray] = defaultdict(bytearray)
         """Messages of each stream, if `keeps_data` is set."""
         self._keeps_data = keeps_data
-        self._socket = cast(VirtualBackEnd, current_back_end()).connect((agent.address, port), 10)
+        self._socket = opened or cast(VirtualBackEnd, current_back_end()).connect((agent.address, port), 10)
         self._ids = count(1, 2)
         self._input = b""
         self._decoder = hpack.Decoder()

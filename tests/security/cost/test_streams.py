@@ -20,6 +20,7 @@ from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
 from discovery.features.mesh.xds import proxyless
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES
 from discovery.features.mesh.xds.queries import QuerySet
+from discovery.features.peering.wire import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
 from discovery.model.limits import MemoryBudget
 from discovery.transport.grpc.calls import Router
 from discovery.wire.consul_forms import TRANSFER_LEADER_PATH
@@ -112,6 +113,13 @@ METHODS: Final = {
     dataplane.BOOTSTRAP: Method(GRPC_PORT, {"web": lambda _: encode_message({2: "dev", 3: "web-sidecar-proxy"})}, ANY_PLACE[:6]),
     dataplane.WATCH_SERVERS: Method(GRPC_PORT, {"empty": lambda _: b""}, [(2,)]),
     dataplane.QUERY: Method(GRPC_PORT, {"web": lambda _: encode_message(dataplane.build_query("web.service.consul"))}, [(1,)]),
+    EXCHANGE_SECRET_PATH: Method(GRPC_PORT, {"guess": lambda token: encode_message({1: "peering", 2: token})}, ANY_PLACE[:3]),
+    STREAM_RESOURCES_PATH: Method(
+        GRPC_PORT,
+        {"guess": lambda token: encode_message({1: encode_message({1: "peering", 2: token})})},
+        [*ANY_PLACE[:5], (1, 1), (1, 2), (1, 3), (3, 4)],
+        ((1, 2),),
+    ),
     SUBSCRIBE_PATH: Method(SERVER_PORT, {"web": subscribe}, [*ANY_PLACE, (10, 1), (11,)]),
     TRANSFER_LEADER_PATH: Method(SERVER_PORT, {"empty": lambda _: b""}, [(1,)]),
     "/hashicorp.consul.internal.peering.PeeringService/TrustBundleListByService": Method(

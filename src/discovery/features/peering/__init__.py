@@ -7,6 +7,7 @@ Where to find what:
 
 - `schema.py` has the records, log commands and RPC methods. `state.py` stores them, and `imports.py` each peer's catalog.
 - `rpc.py`, `http.py` and `commands.py` create, read and delete peerings. `token.py` has the format of the token.
+- `agent.py` accepts the connections of peers, with the certificate from `certificate.py`. `transport.py` dials them.
 """
 
 from typing import Final
@@ -22,6 +23,7 @@ EXPORTED_SERVICES: Final = Metric("peering.exported_services", "leader_gauge", "
 FEATURE: Final = Feature(
     package=__name__,
     requires=("mesh",),
+    is_enabled=lambda o: o.server and o.peering.enabled and (o.ports.grpc > 0 or o.ports.grpc_tls > 0),
     paths=("/v1/peering", "/v1/internal/ui/exported-services"),
     metrics=(HEALTHY, EXPORTED_SERVICES),
     cli={

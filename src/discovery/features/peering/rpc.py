@@ -9,7 +9,9 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import MESH, PEERING, SERVICE
-from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots
+from discovery.features.mesh.ca.identity import ServerIdentity
+from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
+from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots, CaSignRequest, IssuedCertificate
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.requests import DCSpecificRequest, Empty
@@ -55,6 +57,7 @@ def install(server: ServerContext) -> "Peerings":
     add(s.PEERING_LIST, peerings.read, Rule(check=requires(PEERING, READ)))
     add(s.PEERING_EXPORTS, peerings.read_exports, Rule(filter=_filter_exports))
     add(s.PEERING_EXCHANGE_SECRET, peerings.exchange_secret, SERVERS_ONLY)
+    add(s.PEERING_SIGN_SERVER, peerings.sign_server, SERVERS_ONLY)
     server.metrics.set_reader(HEALTHY, lambda: peerings.measure(lambda peering: peering.state == s.ACTIVE))
     server.metrics.set_reader(EXPORTED_SERVICES, lambda: peerings.measure(lambda peering: len(peerings.list_sent(peering))))
     return peerings
@@ -109,6 +112,13 @@ class Peerings:
                 return found.value
             index = found.index
         raise RequestFailed("the catalog has no server with a port for gRPC with TLS yet, try again")
+
+    async def sign_server(self, request: CaSignRequest) -> IssuedCertificate:
+        identity = ServerIdentity((await self._read_roots()).trust_domain, self._server.options.datacenter)
+        parsed = await asyncio.to_thread((await load_certificates()).parse_signing_request, request.csr)
+        authority: CertificateAuthority = await self._server.load_feature("mesh")
+        name = format_server_name(identity.datacenter, identity.trust_domain)
+        return await authority.sign(replace(parsed, identity=identity, dns_names=(name,)))
 
     async def exchange_secret(self, request: s.ExchangeRequest) -> str:
         await self._server.replica.finish_entry()

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.features.mesh.schema import CaSignRequest, IssuedCertificate
 from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
 from discovery.model.commands import Command
@@ -281,6 +282,8 @@ PEERING_LIST: Final = Method("Peering.List", PeeringQuery, IndexedPeerings)
 PEERING_EXPORTS: Final = Method("Peering.Exports", PeeringQuery, IndexedExports)
 PEERING_EXCHANGE_SECRET: Final = Method("Peering.ExchangeSecret", ExchangeRequest, str, write=True, servers_only=True)
 """Method that returns a new stream secret, or an empty text if the peering is unknown or the secret is wrong."""
+PEERING_SIGN_SERVER: Final = Method("Peering.SignServer", CaSignRequest, IssuedCertificate, write=True, servers_only=True)
+"""Method that returns the certificate with which a server accepts peers. Only the key of the signing request is used."""
 
 METHODS: Final = (
     PEERING_GENERATE_TOKEN,
@@ -289,5 +292,6 @@ METHODS: Final = (
     PEERING_LIST,
     PEERING_EXPORTS,
     PEERING_EXCHANGE_SECRET,
+    PEERING_SIGN_SERVER,
 )
 PEERING: Final = Capability("peering", commands=COMMANDS, methods=METHODS, sections=tuple(name for name, _ in SECTIONS.values()))

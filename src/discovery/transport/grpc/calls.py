@@ -13,11 +13,14 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from discovery.tasks import charge, runtime, start_task
 from discovery.telemetry.instruments import Histogram
 from discovery.wire.grpc import GrpcError, Status
+
+if TYPE_CHECKING:
+    from .server import NamedRouter
 
 _log = logging.getLogger(__name__)
 
@@ -77,6 +80,11 @@ class Route:
     kind: Kind
     start: DirectHandler
     counts: CallCounts = field(default_factory=CallCounts, compare=False)
+    request_limits: tuple[int, int] | None = None
+    """Maximum size of a request before and after the call's first response, instead of the port's `max_message_bytes`.
+
+    It is for a handler that responds only to callers that it has authenticated.
+    """
 
 
 class Router:
@@ -89,6 +97,8 @@ class Router:
 
     def __init__(self) -> None:
         self.routes: dict[str, Route] = {}
+        self.named: NamedRouter | None = None
+        """Other methods, which replace these for the TLS connections with a certain server name."""
 
     def add_direct(self, path: str, handler: DirectHandler) -> None:
         self.routes[path] = Route(path, "unary", handler)

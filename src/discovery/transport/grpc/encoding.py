@@ -39,6 +39,8 @@ def interpret_headers(
         return _refuse(405, Status.INTERNAL, "expected the method POST")
     path = headers.get(b":path", b"").decode("latin-1")
     if (route := router.routes.get(path)) is None:
+        if options.refusal_text:
+            return _refuse(200, Status.PERMISSION_DENIED, options.refusal_text)
         return _refuse(200, Status.UNIMPLEMENTED, _describe_unknown_path(router, path))
     encoding = headers.get(b"grpc-encoding", b"").decode("latin-1")
     if encoding not in ("", "identity", "gzip"):

@@ -130,7 +130,11 @@ class GrpcCall(Call):
         self._channel.schedule_flush()
 
     def _read_messages(self, buffer: bytearray, is_last: bool) -> None:
-        while not self._has_all_requests and (message := self._take_message(buffer)) is not None:
+        limit, max_unread = self._channel.options.max_message_bytes, self._channel.options.max_unread_bytes
+        if self.route.request_limits:
+            limit = self.route.request_limits[self._has_sent_headers]
+            max_unread = max(max_unread, 2 * limit)
+        while not self._has_all_requests and (message := self._take_message(buffer, limit)) is not None:
             self._channel.receiver.work += 1 + len(message) // _BYTES_PER_WORK
             self._end_upload()
             if self.route.kind == "bidi_stream":
@@ -139,12 +143,12 @@ class GrpcCall(Call):
                 self._add_running(len(message))
             self.feed(message)
             # One frame can contain many compressed requests of the largest size.
-            if self._queued_bytes > self._channel.options.max_unread_bytes:
+            if self._queued_bytes > max_unread:
                 break
         self._count_unread()
         if self._has_all_requests:
             return
-        if self._channel.unread_bytes > self._channel.options.max_unread_bytes:
+        if self._channel.unread_bytes > max_unread:
             raise GrpcError(Status.RESOURCE_EXHAUSTED, "too many unfinished requests on this connection, send fewer at a time")
         if not is_last:
             self._update_window()
@@ -153,11 +157,10 @@ class GrpcCall(Call):
         else:
             self.end_requests()
 
-    def _take_message(self, buffer: bytearray) -> bytes | None:
+    def _take_message(self, buffer: bytearray, limit: int) -> bytes | None:
         if len(buffer) < _PREFIX_BYTES:
             return None
         is_compressed, size = MESSAGE_PREFIX.unpack_from(buffer)
-        limit = self._channel.options.max_message_bytes
         if size > limit:
             raise GrpcError(Status.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {limit})")
         if is_compressed and not self._uses_gzip:

@@ -21,6 +21,8 @@ class GrpcOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Names of the headers that may contain the caller's token. The first header that is not empty is used."""
     reads_common_name: bool = False
     """Whether the common name in a client's TLS certificate is passed to the handlers, to identify the user."""
+    refusal_text: str = ""
+    """Text with which calls of unknown methods get `PERMISSION_DENIED`. Without it, they get `UNIMPLEMENTED`."""
     max_calls: int = 100
     """Maximum number of open calls on one connection."""
     max_message_bytes: int = 2 * 2**20

@@ -14,7 +14,7 @@ from typing import Final
 from discovery.model.limits import ClientQuota
 
 from .options import Listener
-from .tls_listener import TlsListener
+from .tls_listener import NamedService, TlsListener
 
 _BACKLOG: Final = 1024
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 8}
@@ -74,7 +74,8 @@ def _parse_id(text: str, look_up: Callable[[str], int]) -> int:
 class ListenerSet:
     """Open listeners of one interface. `tls_name`, such as `HTTPS`, is the name of its TLS listeners in the log."""
 
-    def __init__(self, tls_name: str) -> None:
+    def __init__(self, tls_name: str, named: NamedService | None = None) -> None:
+        self._named = named
         self._tls_name = tls_name
         self._open: list[asyncio.Server | TlsListener] = []
         self._socket_files: list[str] = []
@@ -125,4 +126,4 @@ class ListenerSet:
         if listener.tls_context is None:
             return await loop.create_unix_server(factory, sock=bound, backlog=_BACKLOG)
         bound.listen(_BACKLOG)
-        return TlsListener(bound, factory, listener.tls_context, listener.handshake_timeout, self._tls_name, quota)
+        return TlsListener(bound, factory, listener.tls_context, listener.handshake_timeout, self._tls_name, quota, self._named)

@@ -2,10 +2,11 @@
 
 import asyncio
 import logging
+import re
 import socket
 import ssl
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, Final, NamedTuple
 
 from discovery.model.limits import ClientQuota
 from discovery.tasks import OrderedSet, charge, get_scheduler, keep_running, start_task
@@ -23,6 +24,23 @@ _PLAIN_HTTP: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP reque
 _MAX_DISCARDED_BYTES: Final = 64 * 1024
 _WITHOUT_CERTIFICATE: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 """Context that fails each handshake with an alert."""
+_RECORD_HEAD_BYTES: Final = 5
+_MAX_RECORD_BYTES: Final = _RECORD_HEAD_BYTES + 2**14
+
+
+class NamedService(NamedTuple):
+    """Second service on a TLS port, for the clients whose first TLS record contains a server name (SNI) that matches `name`.
+
+    The listener chooses the TLS context and the protocol together, before the handshake. So a client that gets this context
+    never reaches the port's usual protocol. OpenSSL's callback for server names would not do: it keeps the first context's rule
+    for client certificates and its sessions, which a client could then resume under the other name.
+
+    `get_context` may raise `HandshakeRefused`.
+    """
+
+    name: re.Pattern[bytes]
+    get_context: Callable[[], Awaitable[ssl.SSLContext]]
+    factory: Callable[[], asyncio.BaseProtocol]
 
 
 class TlsListener:
@@ -41,6 +59,7 @@ class TlsListener:
         timeout: float,
         name: str,
         quota: ClientQuota,
+        named: NamedService | None = None,
     ) -> None:
         listening.setblocking(False)
         self.sockets: Sequence[socket.socket] = (listening,)
@@ -49,6 +68,7 @@ class TlsListener:
         self._timeout = timeout
         self._name = name
         self._quota = quota
+        self._named = named
         self._handshakes = ClientQuota()
         self._tasks: OrderedSet[asyncio.Task[None]] = OrderedSet()
         self._spawn(keep_running(self._accept, listening))
@@ -108,6 +128,9 @@ class TlsListener:
                 connection.close()
 
     async def _start_tls(self, connection: socket.socket, client: str) -> None:
+        if (named := self._named) and named.name.search(await _peek_first_record(connection)):
+            await accept_tls(connection, named.factory, await named.get_context())
+            return
         context = self._context()
         if context is None:
             _log.warning(
@@ -116,6 +139,18 @@ class TlsListener:
                 client=client,
             )
         await accept_tls(connection, self._factory, context or _WITHOUT_CERTIFICATE)
+
+
+async def _peek_first_record(connection: socket.socket) -> bytes:
+    """Return the first TLS record without consuming it. Its first byte must have arrived. The caller limits the time."""
+    pause = 0.005
+    while True:
+        data = connection.recv(_MAX_RECORD_BYTES, socket.MSG_PEEK)
+        size = min(_RECORD_HEAD_BYTES + int.from_bytes(data[3:_RECORD_HEAD_BYTES]), _MAX_RECORD_BYTES)
+        if len(data) >= size:
+            return data[:size]
+        # The socket stays readable, so the event loop cannot report further data.
+        await asyncio.sleep(pause := 2 * pause)
 
 
 async def _peek_first_byte(connection: socket.socket) -> int | None:

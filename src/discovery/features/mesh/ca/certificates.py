@@ -27,12 +27,14 @@ from .identity import (
     AgentIdentity,
     GatewayIdentity,
     Identity,
+    ServerIdentity,
     ServiceIdentity,
     agent_uri,
     authority_uri,
     common_name,
     gateway_uri,
     parse_uri,
+    server_uri,
     service_uri,
     trust_domain,
 )
@@ -51,9 +53,9 @@ PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
 class SigningRequest(msgspec.Struct, frozen=True):
-    """Checked request to sign a certificate. `dns_names` and `ip_addresses` are signed only for an agent."""
+    """Checked request to sign a certificate. `dns_names` and `ip_addresses` are signed only for an agent or a server."""
 
-    identity: Identity
+    identity: Identity | ServerIdentity
     public_key: CertificatePublicKeyTypes
     dns_names: tuple[str, ...] = ()
     ip_addresses: tuple[str, ...] = ()
@@ -323,6 +325,8 @@ def list_names(request: SigningRequest) -> tuple[str, Sequence[str], Sequence[st
         return service_uri(identity.trust_domain, identity.datacenter, identity.service), request.gateway_names, ()
     if isinstance(identity, GatewayIdentity):
         return gateway_uri(identity.trust_domain, identity.datacenter), (), ()
+    if isinstance(identity, ServerIdentity):
+        return server_uri(identity.trust_domain, identity.datacenter), request.dns_names, ()
     return agent_uri(identity.trust_domain, identity.datacenter, identity.node), request.dns_names, request.ip_addresses
 
 

@@ -44,6 +44,13 @@ class GatewayIdentity(msgspec.Struct, frozen=True):
     datacenter: str
 
 
+class ServerIdentity(msgspec.Struct, frozen=True):
+    """Parts of the URI with which a server accepts cluster peers. `parse_uri` refuses it, so no client can request it."""
+
+    trust_domain: str
+    datacenter: str
+
+
 Identity: TypeAlias = ServiceIdentity | AgentIdentity | GatewayIdentity
 
 
@@ -105,6 +112,10 @@ def agent_uri(domain: str, datacenter: str, node: str) -> str:
     return f"{_SCHEME}://{domain}/agent/client/dc/{_escape(datacenter)}/id/{_escape(node)}"
 
 
+def server_uri(domain: str, datacenter: str) -> str:
+    return f"{_SCHEME}://{domain}/agent/server/dc/{_escape(datacenter)}"
+
+
 def parse_uri(uri: str) -> Identity | None:
     """Return the service, agent or mesh gateway that a URI names, or None."""
     try:
@@ -123,11 +134,13 @@ def parse_uri(uri: str) -> Identity | None:
     return None
 
 
-def common_name(identity: Identity) -> str:
+def common_name(identity: Identity | ServerIdentity) -> str:
     """Return the common name of a leaf certificate. It is only for people: clients compare the URI."""
     suffix = f"{identity.trust_domain[:8]}.consul"
     if isinstance(identity, ServiceIdentity):
         return _shorten(identity.service, f"svc.{_NAMESPACE}.{suffix}")
+    if isinstance(identity, ServerIdentity):
+        return _shorten("server", f"agnt.{suffix}")
     if isinstance(identity, GatewayIdentity):
         return _shorten("mesh", f"gateway.{suffix}")
     return _shorten(identity.node, f"agnt.{suffix}")

@@ -10,7 +10,14 @@ from msgspec.structs import replace
 from discovery.acl.permissions import MESH, NODE, SERVICE, Access
 from discovery.config.secrets import is_secret_name
 from discovery.features.mesh import schema
-from discovery.features.mesh.ca.identity import AgentIdentity, GatewayIdentity, Identity, ServiceIdentity, trust_domain
+from discovery.features.mesh.ca.identity import (
+    AgentIdentity,
+    GatewayIdentity,
+    Identity,
+    ServerIdentity,
+    ServiceIdentity,
+    trust_domain,
+)
 from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import VAULT, hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
@@ -185,13 +192,14 @@ class ConnectCaEndpoints:
             verify_server_hostname=tls.verifies_server_names,
         )
 
-    async def _require_write(self, token: str, subject: Identity) -> None:
+    async def _require_write(self, token: str, subject: Identity | ServerIdentity) -> None:
         identity = await self._resolver.resolve(token)
         if isinstance(subject, ServiceIdentity):
             identity.require(SERVICE, Access.WRITE, subject.service)
         elif isinstance(subject, GatewayIdentity):
             identity.require(MESH, Access.WRITE)
         else:
+            assert isinstance(subject, AgentIdentity)
             identity.require(NODE, Access.WRITE, subject.node)
 
 

@@ -1,0 +1,123 @@
+"""The two gRPC methods that peers call on a server.
+
+A dialer asks for the server name `server.DATACENTER.peering.TRUST_DOMAIN` at the TLS port. It needs no client certificate, so its
+connection reaches only these two methods, and shares no limits with the connections of proxies. As in Consul, the other
+connections of the gRPC ports have the two methods too.
+"""
+
+import asyncio
+import re
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from discovery.daemon import open_files
+from discovery.daemon.features import AgentContext
+from discovery.model.limits import ClientQuota
+from discovery.model.rate_limit import ClientRateLimit
+from discovery.server.context import ServerContext
+from discovery.server.request_limits import wait_for_client
+from discovery.tasks import load_module
+from discovery.transport.grpc.calls import Call, Route, Router
+from discovery.transport.grpc.options import GrpcOptions
+from discovery.transport.grpc.server import Connections, NamedRouter
+from discovery.transport.tls_handshake import HandshakeRefused
+from discovery.wire.grpc import GrpcError, Status
+
+from . import FEATURE
+from .schema import PEERING
+from .wire import EXCHANGE_SECRET_PATH, MAX_MESSAGE_BYTES, STREAM_RESOURCES_PATH
+
+if TYPE_CHECKING:
+    from .certificate import ServerCertificate
+
+MAX_FIRST_BYTES: Final = 16 * 1024
+"""Maximum size of a request before the caller has proved its secret."""
+CALLS_PER_SECOND: Final = 50
+"""Maximum rate of new calls from one address, which may be that of a load balancer."""
+_CERTIFICATE_SECONDS: Final = 4.0
+"""Maximum time for which a handshake waits for the certificate. A dialer may connect right after the first token."""
+_OPTIONS: Final = GrpcOptions(
+    name="peering",
+    refusal_text="invalid permissions to the specified endpoint",
+    max_calls=8,
+    max_unread_bytes=2 * MAX_FIRST_BYTES,
+    budget_bytes=256 * 2**20,
+)
+
+
+@asynccontextmanager
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    server, options = agent.server, agent.options
+    assert server is not None
+    routes = _create_routes(server)
+    agent.grpc.routes |= routes
+    if options.ports.grpc_tls > 0:
+        (router := Router()).routes |= routes
+        quota = ClientQuota(open_files.get_limit() // 16, options.limits.grpc_max_conns_per_client)
+        name = re.compile(re.escape(f"server.{options.datacenter}.peering.").encode() + rb"[!-~]{1,200}\.consul")
+        certificate = _LateCertificate(agent, server)
+        agent.start_task(certificate.run)
+        agent.grpc.named = NamedRouter(name, certificate.get_context, Connections(router, _OPTIONS, quota))
+    yield
+
+
+def _create_routes(server: ServerContext) -> dict[str, Route]:
+    rate_limit = ClientRateLimit(CALLS_PER_SECOND)
+
+    async def admit(call: Call) -> Any:
+        """Return the server's `Streams`, when the rate limit allows the call."""
+        if not await wait_for_client(rate_limit, call.client):
+            raise GrpcError(Status.RESOURCE_EXHAUSTED, "too many calls from this address, try again later")
+        return await server.load_feature(FEATURE.name)
+
+    async def exchange_secret(request: bytes, call: Call) -> bytes:
+        reply: bytes = await (await admit(call)).exchange_secret(request, call)
+        return reply
+
+    async def accept(call: Call) -> None:
+        await (await admit(call)).accept(call)
+
+    router = Router()
+    router.add_unary(EXCHANGE_SECRET_PATH, exchange_secret)
+    router.add_bidi_stream(STREAM_RESOURCES_PATH, accept)
+    limits = (MAX_FIRST_BYTES, MAX_MESSAGE_BYTES)
+    return {path: Route(path, route.kind, route.start, request_limits=limits) for path, route in router.routes.items()}
+
+
+class _LateCertificate:
+    """Wrapper that imports and starts the `ServerCertificate` when the cluster has its first peering."""
+
+    def __init__(self, agent: AgentContext, server: ServerContext) -> None:
+        self._agent = agent
+        self._server = server
+        self._is_needed = asyncio.Event()
+        self._is_loaded = asyncio.Event()
+        self._certificate: ServerCertificate | None = None
+        server.on_applied.append(self._notice_peering)
+
+    def _notice_peering(self) -> None:
+        if PEERING.name in self._server.store.used_capabilities:
+            self._is_needed.set()
+
+    async def run(self) -> None:
+        self._notice_peering()
+        await self._is_needed.wait()
+        if self._certificate is None:
+            module = await load_module(f"{FEATURE.package}.certificate")
+            self._certificate = module.ServerCertificate(self._server, lambda: self._agent.options)
+            self._is_loaded.set()
+        assert self._certificate is not None
+        await self._certificate.run()
+
+    async def get_context(self) -> ssl.SSLContext:
+        self._notice_peering()
+        try:
+            async with asyncio.timeout(_CERTIFICATE_SECONDS):
+                await self._is_loaded.wait()
+                assert self._certificate is not None
+                return await self._certificate.get_context()
+        except TimeoutError:
+            reason = "none has been signed yet" if self._is_needed.is_set() else "this cluster has no peering"
+            raise HandshakeRefused(f"the client expects the certificate for peers, but {reason}") from None
