@@ -8,6 +8,8 @@ Where to find what:
 - `schema.py` has the records, log commands and RPC methods. `state.py` stores them, and `imports.py` each peer's catalog.
 - `rpc.py`, `http.py` and `commands.py` create, read and delete peerings. `token.py` has the format of the token.
 - `agent.py` accepts the connections of peers, with the certificate from `certificate.py`. `transport.py` dials them.
+- `leader.py` dials and accepts the streams, and `stream.py` runs one, with `exporter.py` and `importer.py` as its two directions.
+  `wire.py` has the messages, and `status.py` the problems and the rate limits of a peer.
 """
 
 from typing import Final

@@ -24,6 +24,7 @@ from discovery.wire.protobuf import InvalidMessage
 
 from . import EXPORTED_SERVICES, HEALTHY, wire
 from . import schema as s
+from .leader import Streams
 from .state import State, is_same_secret
 from .token import Token, decode_token, encode_token, format_server_name, require_addresses
 from .transport import dial
@@ -40,8 +41,10 @@ _ESTABLISH_SECONDS: Final = 25.0
 _keep_readable: Final = keep("services", lambda call, name: call.allows(SERVICE, READ, name), SERVICE)
 
 
-def install(server: ServerContext) -> "Peerings":
-    peerings = Peerings(server)
+def install(server: ServerContext) -> Streams:
+    streams = Streams(server)
+    peerings = Peerings(server, streams)
+    server.add_leader_task(streams.run)
 
     async def refuse(_request: object) -> Any:
         raise RequestFailed("peering must be enabled to use this endpoint: set peering.enabled on all servers")
@@ -60,7 +63,7 @@ def install(server: ServerContext) -> "Peerings":
     add(s.PEERING_SIGN_SERVER, peerings.sign_server, SERVERS_ONLY)
     server.metrics.set_reader(HEALTHY, lambda: peerings.measure(lambda peering: peering.state == s.ACTIVE))
     server.metrics.set_reader(EXPORTED_SERVICES, lambda: peerings.measure(lambda peering: len(peerings.list_sent(peering))))
-    return peerings
+    return streams
 
 
 async def _filter_exports(call: Call, reply: s.IndexedExports) -> Any:
@@ -71,10 +74,9 @@ async def _filter_exports(call: Call, reply: s.IndexedExports) -> Any:
 class Peerings:
     """Handlers of the RPC methods."""
 
-    def __init__(self, server: ServerContext) -> None:
+    def __init__(self, server: ServerContext, streams: Streams) -> None:
         self._server = server
-        self.find_times: Callable[[str], s.StreamStatus | None] = lambda _id: None
-        """Returns the times of the last messages on this server's stream, given the ID of a peering."""
+        self._streams = streams
 
     @property
     def _state(self) -> State:
@@ -173,7 +175,7 @@ class Peerings:
 
     def _show(self, peering: s.Peering) -> s.Peering:
         status = replace(
-            self.find_times(peering.id) or s.StreamStatus(),
+            self._streams.find_times(peering.id) or s.StreamStatus(),
             imported_services=self._state.list_imported(peering.name) or None,
             exported_services=self.list_sent(peering) or None,
         )

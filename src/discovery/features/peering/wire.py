@@ -4,7 +4,7 @@ A peer is not trusted, so the decoders limit the number of fields, and thereby t
 import does not use, and raise `InvalidMessage`. Whether the values make sense is decided in `importer.py`.
 """
 
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
@@ -161,16 +161,16 @@ def decode_trust_bundle(content: bytes) -> tuple[str, list[str], str]:
     return bundle.get_text(1), _get_texts(bundle, 4), bundle.get_text(5)
 
 
-def decode_service(content: bytes) -> Generator[None, None, list[records.CheckServiceNode]]:
-    """Decode the instances of a service in steps."""
-    instances = []
-    for data in Message(content, MAX_ITEMS).get_repeated(1):
-        yield
-        instance = Message(data, _MAX_FIELDS)
-        node, service = (Message(instance.get_bytes(number), _MAX_LIST_FIELDS) for number in (1, 2))
-        checks = [_decode_check(Message(each, _MAX_LIST_FIELDS)) for each in instance.get_repeated(3)]
-        instances.append(records.CheckServiceNode(_decode_node(node), _decode_instance(service), checks))
-    return instances
+def split_service(content: bytes) -> Sequence[bytes]:
+    """Return the encoded instances of a service."""
+    return Message(content, MAX_ITEMS).get_repeated(1)
+
+
+def decode_instance(data: bytes) -> records.CheckServiceNode:
+    instance = Message(data, _MAX_FIELDS)
+    node, service = (Message(instance.get_bytes(number), _MAX_LIST_FIELDS) for number in (1, 2))
+    checks = [_decode_check(Message(each, _MAX_LIST_FIELDS)) for each in instance.get_repeated(3)]
+    return records.CheckServiceNode(_decode_node(node), _decode_service(service), checks)
 
 
 def _get_message(parent: Message, number: int) -> Message:
@@ -209,7 +209,7 @@ def _decode_node(node: Message) -> records.Node:
     )
 
 
-def _decode_instance(service: Message) -> records.NodeService:
+def _decode_service(service: Message) -> records.NodeService:
     weights = _get_message(service, 8)
     proxy = Message(service.get_bytes(11), _MAX_LIST_FIELDS)
     addresses = {entry.get_text(1): _get_message(entry, 2) for entry in _get_entries(service, 15)}

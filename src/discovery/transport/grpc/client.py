@@ -62,8 +62,8 @@ class ClientCall(Connection):
         super().__init__(_WRITE_TIMEOUT_SECONDS)
         self.authority = authority
         self.has_ended = False
-        self.has_received = False
-        """Whether the server has sent anything."""
+        self.received_bytes = 0
+        """Number of bytes that the server has sent, also those outside of messages."""
         self._h2 = H2Connection(H2Configuration(header_encoding="latin-1"))
         self._reader = asyncio.StreamReader()
         self._task: asyncio.Task[None] | None = None
@@ -226,7 +226,7 @@ class ClientCall(Connection):
         self._reader.set_transport(self.transport)
 
     def data_received(self, data: bytes) -> None:
-        self.has_received = True
+        self.received_bytes += len(data)
         self._reader.feed_data(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -293,7 +293,7 @@ async def call_once(dialer: Dialer, address: str, path: str, token: str, message
     try:
         return await call.call(path, message, token=token)
     except NoStatus as error:
-        if call.has_received:
+        if call.received_bytes:
             raise NoReply(address, sent=True, reason=str(error)) from None
         raise RpcError(f"the server {address} closed the gRPC connection: {path} needs a newer release of Consul") from None
     except GrpcError as error:

@@ -1,0 +1,301 @@
+"""The sending half of a stream: what a peer learns about this cluster.
+
+Each *resource* is one message: the list of services, one service, the trust bundle, or the addresses of the servers. A watch on
+the store marks a resource as outdated. It is read and encoded only when the stream can take it, so a slow peer gets fewer
+updates, and costs only one mark for each resource.
+"""
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+
+from discovery.features.mesh.ca import identity
+from discovery.features.mesh.chain_records import ChainOverrides
+from discovery.features.mesh.state import State as MeshState
+from discovery.model import records
+from discovery.model.config_entries import HTTP_PROTOCOLS
+from discovery.model.errors import InvalidRequest
+from discovery.model.identifiers import fold
+from discovery.model.query import Topic
+from discovery.model.records import CheckServiceNode
+from discovery.model.service_rules import CONNECT_PROXY
+from discovery.model.virtual_ips import VIRTUAL_TAG
+from discovery.server.context import ServerContext
+from discovery.state.catalog import service_topic
+from discovery.state.config_entries import CONFIG_ENTRIES, entry_topic
+from discovery.state.watches import Watch
+from discovery.tasks import Pauses, join_in_steps, runtime
+from discovery.wire.health_events import encode_instance
+
+from . import wire
+from .schema import SIDECAR_SUFFIX, Peering
+from .state import State
+from .status import PeerStatus
+
+ROUND_SECONDS: Final = 0.05
+"""Minimum pause after the outdated resources were sent. It combines the changes that follow each other closely."""
+RETRY_SECONDS: Final = 30.0
+"""Time after which a resource that the peer has refused is sent again."""
+_MAX_ROUND_SECONDS: Final = 2.0
+_MAX_CONTENT_BYTES: Final = wire.MAX_MESSAGE_BYTES - 2**17
+
+Resource: TypeAlias = tuple[str, str]
+"""Type URL and ID."""
+_LIST, _BUNDLE, _ADDRESSES = ((url, name) for url, name in wire.RESOURCE_IDS.items())
+
+
+def summarize_checks(node: records.Node, service: records.NodeService, checks: Sequence[records.HealthCheck]) -> CheckServiceNode:
+    """Return an instance with one check that has the worst status of `checks`, or without a check if there are none.
+
+    Maintenance and unknown statuses count as critical. Consul sends `maintenance`, which its own DNS takes for healthy.
+    """
+    statuses = {records.CRITICAL if records.is_maintenance(check.check_id) else check.status for check in checks}
+    status = records.WARNING if records.WARNING in statuses else records.PASSING
+    overall = records.HealthCheck(
+        node=node.node,
+        check_id=f"{service.id}:overall-check",
+        name="overall-check",
+        status=status if statuses <= {records.PASSING, records.WARNING} else records.CRITICAL,
+        service_id=service.id,
+        service_name=service.service,
+    )
+    return CheckServiceNode(node, service, [overall] if checks else [])
+
+
+def _hide_details(instance: CheckServiceNode) -> CheckServiceNode:
+    """Return an instance without indexes, settings of the mesh, and the definitions and outputs of checks."""
+    own = instance.service
+    service = records.NodeService(
+        id=own.id,
+        service=own.service,
+        tags=own.tags,
+        address=own.address,
+        tagged_addresses={tag: each for tag, each in (own.tagged_addresses or {}).items() if tag != VIRTUAL_TAG},
+        meta=own.meta,
+        port=own.port,
+        weights=own.weights,
+        enable_tag_override=own.enable_tag_override,
+        socket_path=own.socket_path,
+        locality=own.locality,
+    )
+    return summarize_checks(replace(instance.node, create_index=0, modify_index=0), service, instance.checks)
+
+
+def _build_proxy(name: str, meta: records.PeerMeta, number: int, gateway: CheckServiceNode) -> CheckServiceNode:
+    """Return a mesh gateway in the form of a sidecar of the service `name`."""
+    own = gateway.service
+    service = records.NodeService(
+        kind=CONNECT_PROXY,
+        id=f"{name}{SIDECAR_SUFFIX}-instance-{number}",
+        service=name + SIDECAR_SUFFIX,
+        address=own.address,
+        tagged_addresses=own.tagged_addresses,
+        port=own.port,
+        weights=own.weights,
+        socket_path=own.socket_path,
+        proxy=records.Proxy(destination_service_name=name, destination_service_id=f"{name}-instance-{number}"),
+        connect=records.Connect(peer_meta=meta),
+    )
+    return summarize_checks(gateway.node, service, gateway.checks)
+
+
+class Exporter:
+    """Exports of one stream. `drain` waits until the stream can take a message."""
+
+    def __init__(
+        self,
+        server: ServerContext,
+        peering: Peering,
+        status: PeerStatus,
+        send: Callable[[wire.Response], None],
+        drain: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._server, self._store, self._peer_name = server, server.store, peering.name
+        self._status, self._send, self._drain = status, send, drain
+        self._subscribed: set[str] = set()
+        self._outdated: dict[Resource, None] = {}
+        self._has_work = asyncio.Event()
+        self._watches: dict[Resource, Watch] = {}
+        self._entry_watch: Watch | None = None
+        self._sent: dict[Resource, tuple[str, bytes]] = {}
+        """Nonce and digest of the last response for each resource."""
+        self._by_nonce: dict[str, Resource] = {}
+        self._retry_at: dict[Resource, float] = {}
+        self._count = 0
+        self._services: dict[Resource, None] = {}
+        """Resources of the listed services, and of their sidecars."""
+        self._mesh_names: set[str] = set()
+        self._gateways: list[CheckServiceNode] = []
+
+    def handle(self, request: wire.Request) -> None:
+        """Process a subscription or an acknowledgement."""
+        if request.type_url not in self._subscribed:
+            self._subscribed.add(request.type_url)
+            # A peer accepts only the services of the list, so it gets the list in any case.
+            self._mark({wire.TRUST_BUNDLE: _BUNDLE, wire.SERVER_ADDRESSES: _ADDRESSES}.get(request.type_url, _LIST))
+        elif resource := self._by_nonce.pop(request.nonce, None):
+            text = "" if request.error is None else f"the peer refuses {resource[1]!r:.100}: {request.error[1]}"
+            self._status.set_problem("refused", resource[1], text)
+            if text:
+                self._retry_at.setdefault(resource, runtime.monotonic() + RETRY_SECONDS)
+
+    def retry_refused(self) -> None:
+        """Mark the refused resources that are due. The peer may have space for them now. Call it every few seconds."""
+        now = runtime.monotonic()
+        for resource in [resource for resource, due in self._retry_at.items() if due <= now]:
+            self._forget_response(resource)
+            self._mark(resource)
+
+    async def run(self) -> None:
+        """Send outdated resources until the task is cancelled. Raises `DiscoveryError`, and the errors of `drain`."""
+        try:
+            while True:
+                await self._has_work.wait()
+                self._has_work.clear()
+                started, pauses = runtime.monotonic(), Pauses()
+                if _LIST in self._outdated:
+                    await self._update(_LIST)
+                for resource in [each for each in self._outdated if each != _LIST]:
+                    await pauses.pause_if_due()
+                    await self._update(resource)
+                # Large services that change all the time must not keep the leader busy.
+                await asyncio.sleep(min(ROUND_SECONDS + 3 * (runtime.monotonic() - started), _MAX_ROUND_SECONDS))
+        finally:
+            for watch in self._watches.values():
+                watch.cancel()
+
+    def _mark(self, resource: Resource) -> None:
+        self._outdated[resource] = None
+        self._has_work.set()
+
+    def _watch(self, resource: Resource, topics: Iterable[Topic]) -> None:
+        if old := self._watches.get(resource):
+            old.cancel()
+        self._watches[resource] = watch = self._store.watches.watch(tuple(topics))
+        watch.on_fire(partial(self._mark, resource))
+
+    def _forget_response(self, resource: Resource) -> None:
+        self._retry_at.pop(resource, None)
+        self._by_nonce.pop(self._sent.pop(resource, ("", b""))[0], None)
+
+    async def _update(self, resource: Resource) -> None:
+        await self._drain()
+        await self._server.replica.finish_entry()
+        # The operator may have removed the export while this round was waiting for the peer.
+        while resource != _LIST and self._entry_watch is not None and self._entry_watch.fired:
+            self._outdated[_LIST] = None
+            await self._update(_LIST)
+            await self._server.replica.finish_entry()
+        if resource not in self._outdated:
+            return
+        del self._outdated[resource]
+        if resource == _LIST:
+            await self._update_list()
+        elif resource == _BUNDLE:
+            mesh = self._store.feature(MeshState)
+            roots = mesh.connect_ca.roots()
+            self._watch(resource, roots.topics)
+            if roots.value and (domain := self._find_trust_domain()):
+                self._respond(resource, wire.encode_trust_bundle(domain, (root.root_cert for root in roots.value)))
+        elif resource == _ADDRESSES:
+            addresses = self._store.feature(State).list_server_addresses()
+            self._watch(resource, addresses.topics)
+            if addresses.value:
+                self._respond(resource, wire.encode_list(sorted(addresses.value)))
+        else:
+            await self._update_service(resource)
+
+    def _respond(self, resource: Resource, content: bytes, version: int = 0) -> None:
+        """Send a resource, unless the peer has this content and version."""
+        digest = hashlib.sha256(content).digest() + str(version).encode()
+        if self._sent.get(resource, ("", b""))[1] != digest:
+            self._forget_response(resource)
+            self._count += 1
+            nonce = f"{self._count:08x}"
+            self._sent[resource], self._by_nonce[nonce] = (nonce, digest), resource
+            self._send(wire.Response(*resource, content, nonce))
+
+    def _find_trust_domain(self) -> str:
+        authority = self._store.feature(MeshState).connect_ca.authority().value
+        return identity.trust_domain(authority.cluster_id) if authority else ""
+
+    async def _update_list(self) -> None:
+        exports = self._store.feature(State).list_exports(self._peer_name)
+        names, mesh_names = exports.value.names, set(exports.value.mesh_services)
+        gateways = self._store.catalog_reads.gateways("mesh-gateway") if mesh_names else None
+        self._watch(_LIST, (*exports.topics, *(gateways.topics if gateways else ())))
+        self._entry_watch = self._store.watches.watch((entry_topic("exported-services", "default"),))
+        self._respond(_LIST, wire.encode_list(names))
+
+        old_gateways, self._gateways = self._gateways, list(map(_hide_details, gateways.value)) if gateways else []
+        changed = mesh_names ^ self._mesh_names if old_gateways == self._gateways else mesh_names | self._mesh_names
+        old, self._mesh_names, pauses = self._services, mesh_names, Pauses()
+        self._services = {}
+        # A service outside the mesh gets an empty sidecar, which removes the one that an earlier stream may have sent.
+        for name in names if wire.SERVICE in self._subscribed else ():
+            for resource in ((wire.SERVICE, name), (wire.SERVICE, name + SIDECAR_SUFFIX)):
+                self._services[resource] = None
+                if resource not in old or name in changed:
+                    self._mark(resource)
+            await pauses.pause_if_due()
+        for resource in [each for each in old if each not in self._services]:
+            if watch := self._watches.pop(resource, None):
+                watch.cancel()
+            self._outdated.pop(resource, None)
+            self._forget_response(resource)
+            for source in ("export", "refused"):
+                self._status.set_problem(source, resource[1], "")
+            await pauses.pause_if_due()
+
+    async def _update_service(self, resource: Resource) -> None:
+        name, problem = resource[1], ""
+        is_sidecar = name.endswith(SIDECAR_SUFFIX)
+        try:
+            instances = self._read_proxies(resource) if is_sidecar else await self._read_instances(resource)
+        except InvalidRequest as error:
+            instances, problem = [], f"the service {name!r:.100} is exported without instances: {error.text}"
+        encoded: list[bytes] = []
+        size, pauses = 0, Pauses()
+        for instance in instances:
+            data = encode_instance(instance if is_sidecar else _hide_details(instance))
+            if (size := size + len(data) + 8) > _MAX_CONTENT_BYTES or len(encoded) == wire.MAX_ITEMS:
+                problem = f"only {len(encoded)} of the {len(instances)} instances of {name!r:.100} fit into a message to the peer"
+                break
+            encoded.append(data)
+            await pauses.pause_if_due()
+        self._status.set_problem("export", name, problem)
+        # An instance that had another service's name for a moment has left this service at the peer, and must be sent again.
+        version = max((instance.service.modify_index for instance in instances), default=0)
+        self._respond(resource, wire.encode_list(encoded), version)
+
+    async def _read_instances(self, resource: Resource) -> list[CheckServiceNode]:
+        name, reads = resource[1], self._store.catalog_reads
+        self._watch(resource, (service_topic(fold(name)),))
+        if self._store.service_is_large(name):
+            instances = await join_in_steps(reads.large_service(name).value)
+        else:
+            instances = reads.check_service_nodes(name).value if name else []
+        return [instance for instance in instances if not instance.service.kind]
+
+    def _read_proxies(self, resource: Resource) -> list[CheckServiceNode]:
+        name, datacenter = resource[1].removesuffix(SIDECAR_SUFFIX), self._server.options.datacenter
+        if name not in self._mesh_names or not self._gateways:
+            return []
+        mesh, domain = self._store.feature(MeshState), self._find_trust_domain()
+        self._watch(resource, (CONFIG_ENTRIES, *mesh.connect_ca.roots().topics))
+        chain = mesh.chains.compile(name, datacenter, ChainOverrides(), domain).value
+        targets = [target for _, target in sorted(chain.targets.items()) if not target.peer]
+        if not domain or any(target.service == records.CONSUL_SERVICE for target in targets):
+            return []
+        # For HTTP the gateway ends TLS. For TCP the caller sees the certificate of the target. Both are listed in any case, so
+        # that calls continue while the protocol changes.
+        identities = [identity.service_uri(domain, datacenter, name), identity.gateway_uri(domain, datacenter)]
+        if chain.protocol not in HTTP_PROTOCOLS:
+            identities += (identity.service_uri(domain, target.datacenter, target.service) for target in targets)
+        host = identity.exported_host(domain, self._peer_name, name)
+        meta = records.PeerMeta([host], list(dict.fromkeys(identities)), chain.protocol)
+        return [_build_proxy(name, meta, number, gateway) for number, gateway in enumerate(self._gateways)]

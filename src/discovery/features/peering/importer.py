@@ -1,0 +1,270 @@
+"""The receiving half of a stream: it checks what a peer sends, and writes the changes to the log.
+
+A peer is not trusted. It can change only its own catalog, list, trust bundle and addresses, and within the limits below and those
+of `status.py`. If only some instances of a service are refused, the others are still imported. Otherwise one invalid instance
+would keep all others at their old health.
+"""
+
+import re
+from collections.abc import Callable, Generator, Sequence
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import Encoding
+from msgspec.structs import replace
+
+from discovery.features.mesh.ca import identity
+from discovery.features.mesh.state import State as MeshState
+from discovery.model import records
+from discovery.model.config_entries import HTTP_PROTOCOLS, WILDCARD
+from discovery.model.errors import InvalidRequest, NoLeader
+from discovery.model.identifiers import fold
+from discovery.model.records import CheckServiceNode
+from discovery.model.service_rules import CONNECT_PROXY, validate_address
+from discovery.model.sizes import MAX_TEXT, describe_excess, measure_bytes
+from discovery.server.context import ServerContext
+from discovery.state.lookup import is_uuid
+from discovery.tasks import Pauses, run_in_steps
+from discovery.wire.grpc import Status
+from discovery.wire.protobuf import InvalidMessage
+
+from . import schema as s
+from . import wire
+from .exporter import summarize_checks
+from .imports import Imports
+from .state import State
+from .status import PeerStatus
+from .token import require_addresses
+
+MAX_PEER_BYTES: Final = 64 * 2**20
+"""Limit for the stored nodes, instances and checks of one peer."""
+MAX_SERVICE_BYTES: Final = 8 * 2**20
+"""Limit for the instances of one service, which become one command."""
+MAX_SERVICES: Final = 10_000
+MAX_LIST_BYTES: Final = 2**20
+MAX_ROOTS: Final = 32
+MAX_BUNDLE_BYTES: Final = 128 * 1024
+MAX_ADDRESSES: Final = 64
+
+_MAX_EARLY_BYTES: Final = 8 * 2**20
+_PASSING_PROBLEM_SECONDS: Final = 60.0
+"""Time for which a message is reported that no later message can correct, such as one for a service outside the list."""
+_MAX_PORT: Final = 65535
+_TRUST_DOMAIN: Final = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)+")
+_MAX_HOST_LENGTH: Final = 255
+
+
+class Importer:
+    """Imports of one stream. `acknowledge` sends a request to the peer."""
+
+    def __init__(
+        self, server: ServerContext, peering: s.Peering, status: PeerStatus, acknowledge: Callable[[wire.Request], None]
+    ) -> None:
+        self._server, self._peering, self._status, self._acknowledge = server, peering, status, acknowledge
+        self._state = server.store.feature(State)
+        self._allowed = _list_allowed(self._state.list_imported(peering.name))
+        self._early: list[wire.Response] = []
+        """Sidecars that wait for the next list. Consul sends the sidecar of a new export before the list that names it."""
+        self._early_bytes = 0
+
+    async def handle(self, response: wire.Response) -> None:
+        """Apply a response, and acknowledge it. Raises `DiscoveryError` if the log does not take a valid change."""
+        name, size = response.resource_id, len(response.content or b"") + len(response.resource_id) + len(response.nonce) + 1024
+        is_early = response.type_url == wire.SERVICE and name.endswith(s.SIDECAR_SUFFIX) and fold(name) not in self._allowed
+        if is_early and response.content and self._early_bytes + size <= _MAX_EARLY_BYTES:
+            self._early.append(response)
+            self._early_bytes += size
+            self._status.set_problem("import", fold(name), f"the peer has sent {name!r:.100}, which is not in its list")
+            return
+        await self._apply(response)
+        if response.type_url == wire.SERVICE_LIST:
+            early, self._early, self._early_bytes, pauses = self._early, [], 0, Pauses()
+            for each in early:
+                await self._apply(each)
+                await pauses.pause_if_due()
+
+    async def _apply(self, response: wire.Response) -> None:
+        type_url, name, problem = response.type_url, response.resource_id, ""
+        try:
+            await self._import(response)
+        except InvalidMessage as error:
+            problem = f"the message is not valid: {error}"
+        except InvalidRequest as error:
+            problem = error.text
+        text = problem and f"refused {wire.RESOURCE_IDS.get(type_url, name)!r:.100} from the peer: {problem}"
+        if type_url in wire.RESOURCE_IDS:
+            self._status.set_problem(type_url, "", text)
+        elif type_url == wire.SERVICE and fold(name) in self._allowed:
+            self._status.set_problem("import", fold(name), text)
+        else:
+            self._status.set_problem("unexpected", "", text, _PASSING_PROBLEM_SECONDS)
+        # Consul ends a stream after a request for a type that it does not know.
+        if type_url in wire.TYPE_URLS:
+            refusal = (Status.INVALID_ARGUMENT.value, problem[:400]) if problem else None
+            self._acknowledge(wire.Request(type_url, response.nonce[:64], error=refusal))
+
+    async def _import(self, response: wire.Response) -> None:
+        if response.type_url not in wire.TYPE_URLS:
+            raise InvalidRequest(f"the type {response.type_url!r:.100} is unknown")
+        if response.operation != wire.UPSERT or response.content is None or not response.nonce:
+            raise InvalidRequest("expected the operation 1, a nonce, and a resource of the type that the response names")
+        await self._server.replica.finish_entry()
+        if response.type_url == wire.SERVICE:
+            await self._import_service(response.resource_id, response.content)
+        elif response.type_url == wire.SERVICE_LIST:
+            await self._import_list(response.content)
+        elif response.type_url == wire.TRUST_BUNDLE:
+            await self._import_trust_bundle(response.content)
+        else:
+            await self._import_addresses(response.content)
+
+    def _get_imports(self) -> Imports:
+        if self._state.find_open(self._peering.id) is None:
+            raise InvalidRequest("the peering has ended")
+        return self._state.imports.rows[self._peering.name]
+
+    async def _write(self, command: object) -> None:
+        await self._status.spend(writes=1, size=measure_bytes(command))
+        await self._server.propose(command)
+
+    async def _import_list(self, content: bytes) -> None:
+        if len(content) > MAX_LIST_BYTES:
+            raise InvalidRequest(f"the list has {len(content)} bytes, expected at most {MAX_LIST_BYTES}")
+        names = sorted(set(wire.decode_list(content)))
+        if len(names) > MAX_SERVICES:
+            raise InvalidRequest(f"the list has {len(names)} services, expected at most {MAX_SERVICES}")
+        if any(name in ("", WILDCARD) or len(name) > MAX_TEXT for name in names):
+            raise InvalidRequest(f"a name is empty, {WILDCARD}, or longer than {MAX_TEXT} characters")
+        if self._get_imports().list_unlisted(names) or names != self._state.list_imported(self._peering.name):
+            await self._write(s.ListImport(self._peering.id, names))
+        self._allowed = _list_allowed(names)
+        for name in self._status.list_subjects("import"):
+            if name not in self._allowed:
+                self._status.set_problem("import", name, "")
+
+    async def _import_service(self, name: str, content: bytes) -> None:
+        if fold(name) not in self._allowed:
+            # Consul empties the sidecar of a service whose export it removes.
+            if content:
+                raise InvalidRequest("the service is not in the list of exported services")
+            return
+        imports = self._get_imports()
+        instances, problem = await run_in_steps(select_valid(name, content))
+        known = [each for each in instances if imports.catalog.find_service(each.node.node, each.service.id)]
+        # At the limit, the known instances still get their updates, if these fit.
+        for attempt in (instances, known, []):
+            growth = await run_in_steps(imports.predict(name, attempt))
+            if growth is None:
+                break
+            if growth <= 0 or imports.size_bytes + growth <= MAX_PEER_BYTES:
+                await self._write(s.ServiceImport(self._peering.id, name, attempt))
+                break
+            problem = f"instances are left out, because one peer may store at most {MAX_PEER_BYTES} bytes. Export fewer services"
+        if problem:
+            raise InvalidRequest(problem)
+
+    async def _import_trust_bundle(self, content: bytes) -> None:
+        if len(content) > MAX_BUNDLE_BYTES:
+            raise InvalidRequest(f"the trust bundle has {len(content)} bytes, expected at most {MAX_BUNDLE_BYTES}")
+        domain, roots, _ = wire.decode_trust_bundle(content)
+        domain, peering = fold(domain), self._peering
+        authority = self._server.store.feature(MeshState).connect_ca.authority().value
+        if authority is None:
+            raise NoLeader("the certificate authority of this cluster is not initialized yet")
+        if len(domain) > _MAX_HOST_LENGTH or not _TRUST_DOMAIN.fullmatch(domain):
+            raise InvalidRequest(f"the trust domain {domain!r:.100} is not a host name")
+        if domain == fold(identity.trust_domain(authority.cluster_id)):
+            raise InvalidRequest("both clusters have the same trust domain, so their services cannot be told apart")
+        if peering.is_dialer and not fold(peering.peer_server_name).endswith(f".peering.{domain}"):
+            raise InvalidRequest(f"the trust domain {domain!r:.100} is not the one of the token. Establish the peering again")
+        bundle = s.TrustBundle(peer_name=peering.name, trust_domain=domain, root_pems=normalize_roots(roots))
+        stored = self._state.find_open(peering.id) or peering
+        if bundle != self._state.trust_bundles.rows.get(peering.name) or bundle.root_pems != stored.peer_ca_pems:
+            await self._write(s.TrustBundleImport(peering.id, domain, bundle.root_pems))
+
+    async def _import_addresses(self, content: bytes) -> None:
+        addresses = wire.decode_list(content)
+        if not self._peering.is_dialer:
+            raise InvalidRequest("only the dialer needs the addresses of servers")
+        if not 0 < len(addresses) <= MAX_ADDRESSES or any(len(each) > _MAX_HOST_LENGTH for each in addresses):
+            raise InvalidRequest(f"expected 1 to {MAX_ADDRESSES} addresses of at most {_MAX_HOST_LENGTH} characters")
+        require_addresses(addresses)
+        stored = self._state.find_open(self._peering.id) or self._peering
+        if sorted(addresses) != sorted(stored.peer_server_addresses or ()):
+            await self._write(s.AddressImport(self._peering.id, addresses))
+
+
+def _list_allowed(names: Sequence[str]) -> set[str]:
+    return {fold(name) + suffix for name in names for suffix in ("", s.SIDECAR_SUFFIX)}
+
+
+def normalize_roots(roots: Sequence[str]) -> list[str]:
+    """Return the certificates in PEM texts, without anything else. Raises `InvalidRequest`.
+
+    Envoy refuses a whole listener for one invalid root, so the roots of a peer could otherwise stop the updates of local proxies.
+    """
+    try:
+        certificates = [each for text in roots for each in x509.load_pem_x509_certificates(text.encode())]
+        if not 0 < len(certificates) <= MAX_ROOTS:
+            raise InvalidRequest(f"the trust bundle has {len(certificates)} roots, expected 1 to {MAX_ROOTS}")
+        for each in certificates:
+            _ = each.public_key(), each.subject, each.issuer, each.extensions
+    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension,
+            x509.UnsupportedGeneralNameType):  # fmt: skip
+        raise InvalidRequest("a root is not a certificate in PEM format") from None
+    return [each.public_bytes(Encoding.PEM).decode() for each in certificates]
+
+
+def select_valid(name: str, content: bytes) -> Generator[None, None, tuple[list[CheckServiceNode], str]]:
+    """Return the valid instances in a message for the service `name`, and the reason why others are left out.
+
+    Raises `InvalidMessage` if the message is not a list of instances.
+    """
+    found: dict[tuple[str, str], CheckServiceNode] = {}
+    size, problem = 0, ""
+    for data in wire.split_service(content):
+        yield
+        try:
+            instance = _validate(name, wire.decode_instance(data))
+        except (InvalidMessage, InvalidRequest) as error:
+            problem = problem or f"an instance is left out: {error}"
+            continue
+        # The catalog copies the tags into the check.
+        if (size := size + measure_bytes((instance, instance.service.tags))) > MAX_SERVICE_BYTES:
+            return list(found.values()), f"instances are left out, because one service may have at most {MAX_SERVICE_BYTES} bytes"
+        found[fold(instance.node.node), fold(instance.service.id)] = instance
+    return list(found.values()), problem
+
+
+def _validate(name: str, instance: CheckServiceNode) -> CheckServiceNode:
+    """Return an instance in the form in which it is stored. Raises `InvalidRequest`."""
+    node, service = instance.node, instance.service
+    if fold(service.service) != fold(name):
+        raise InvalidRequest(f"it belongs to the service {service.service!r:.100}")
+    if not node.node or not service.id:
+        raise InvalidRequest("it has no node or no ID")
+    weights = service.weights or records.DEFAULT_WEIGHTS
+    numbers = [service.port, weights.passing, weights.warning, *(each.port for each in (service.tagged_addresses or {}).values())]
+    if max(numbers) > _MAX_PORT:
+        raise InvalidRequest(f"a port or a weight of {service.id!r:.100} is not between 0 and {_MAX_PORT}")
+    if problem := validate_address(service.address) or describe_excess(node) or describe_excess(service):
+        raise InvalidRequest(problem)
+    if not service.kind:
+        service = replace(service, proxy=records.NO_PROXY, connect=records.NO_CONNECT)
+    elif service.kind != CONNECT_PROXY or fold(service.proxy.destination_service_name) + s.SIDECAR_SUFFIX != fold(name):
+        raise InvalidRequest(f"{service.id!r:.100} is neither a plain instance nor the sidecar that its name stands for")
+    elif not _is_usable(service.connect.peer_meta):
+        raise InvalidRequest(f"the sidecar {service.id!r:.100} lacks a valid server name, identity or protocol")
+    return summarize_checks(node if is_uuid(node.id) else replace(node, id=""), service, instance.checks)
+
+
+def _is_usable(meta: records.PeerMeta | None) -> bool:
+    """Return whether Envoy accepts a cluster with these values."""
+    return (
+        meta is not None
+        and bool(meta.sni and meta.spiffe_id)
+        and all(0 < len(host.encode()) <= _MAX_HOST_LENGTH and host.isprintable() for host in meta.sni or ())
+        and all(uri.startswith("spiffe://") and uri.isprintable() for uri in meta.spiffe_id or ())
+        and meta.protocol in ("", "tcp", *HTTP_PROTOCOLS)
+    )

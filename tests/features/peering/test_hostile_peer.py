@@ -1,0 +1,330 @@
+"""A peer that knows its secret, and sends what it likes."""
+
+import random
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from typing import Any, Final
+
+import pytest
+from discovery.features.peering.token import decode_token
+from msgspec.structs import replace
+
+from discovery.features.peering import exporter, importer, status, wire
+from discovery.model import records
+from discovery.wire.grpc import MESSAGE_PREFIX, Status
+from discovery.wire.health_events import encode_instance
+from discovery.wire.http2 import frames
+from discovery.wire.protobuf import InvalidMessage
+from tests.cluster.agents import BackEnd, current_back_end, until
+from tests.cluster.virtual_agents import run_virtual_agents
+from tests.security.cost.grpc_client import Connection, pack
+from tests.support.tiers import split_cases
+
+from .clusters import Side, create_token, run_sides
+
+NAME: Final = "evil"
+META: Final = records.PeerMeta(["api.external"], ["spiffe://evil.consul/ns/default/dc/dc1/svc/api"], "tcp")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def back_end() -> Iterator[BackEnd]:
+    """Replace the usual fixture, because the client of these tests works only in virtual time."""
+    with run_virtual_agents(0) as virtual:
+        yield virtual
+
+
+class RawCall(Connection):
+    """Call of a method of peering at the plain gRPC port."""
+
+    def __init__(self, side: Side, path: str, request: bytes) -> None:
+        super().__init__(side.agent, keeps_data=True)
+        self.stream = self.open(path, {})
+        self.write(request)
+
+    def write(self, message: bytes) -> None:
+        self.send(self.stream, pack(message))
+
+    def take(self, seconds: float = 0.1) -> list[bytes]:
+        """Let the agent work, and return the messages that have arrived since the last call."""
+        self.wait(seconds)
+        data, messages = self.data[self.stream], []
+        while len(data) >= MESSAGE_PREFIX.size and len(data) >= (
+            end := MESSAGE_PREFIX.size + MESSAGE_PREFIX.unpack_from(data)[1]
+        ):
+            messages.append(bytes(data[MESSAGE_PREFIX.size : end]))
+            del data[:end]
+        return messages
+
+    def wait_for_end(self) -> Status:
+        self.wait(0.2)
+        return self.results[self.stream][0]
+
+    def set_window(self, size: int) -> None:
+        self._write(frames.encode_frame(frames.SETTINGS, 0, 0, frames.SETTING.pack(frames.INITIAL_WINDOW_SIZE, size)))
+
+
+class Peer(RawCall):
+    """Stream of a dialer."""
+
+    def __init__(self, side: Side, opening: wire.Open) -> None:
+        super().__init__(side, wire.STREAM_RESOURCES_PATH, wire.encode(opening))
+        self.opening = opening
+        self.take()
+
+    def offer(self, type_url: str, name: str, content: bytes | None) -> str:
+        """Send a resource, and return the error in its acknowledgement."""
+        self.write(wire.encode(wire.Response(type_url, name, content, "1")))
+        replies = until(lambda: [each for each in map(wire.decode, self.take(0.01)) if isinstance(each, wire.Request)], "a reply")
+        return replies[0].error[1] if replies[0].error else ""
+
+    def offer_list(self, *names: str) -> str:
+        return self.offer(wire.SERVICE_LIST, "exported-service-list", wire.encode_list(names))
+
+    def offer_service(self, name: str, *instances: records.CheckServiceNode) -> str:
+        return self.offer(wire.SERVICE, name, encode_service(*instances))
+
+    def take_responses(self, seconds: float = 0.5) -> list[wire.Response]:
+        return [each for each in map(wire.decode, self.take(seconds)) if isinstance(each, wire.Response)]
+
+
+def build(name: str, node: str = "n1", health: str = "passing", **fields: Any) -> records.CheckServiceNode:
+    service = replace(records.NodeService(id=name, service=name, port=80), **fields)
+    return records.CheckServiceNode(records.Node(node=node, address="10.6.6.6"), service, [records.HealthCheck(status=health)])
+
+
+def build_proxy(destination: str = "api", meta: records.PeerMeta | None = META) -> records.CheckServiceNode:
+    proxy, connect = records.Proxy(destination_service_name=destination), records.Connect(peer_meta=meta)
+    return build("api-sidecar-proxy", kind="connect-proxy", proxy=proxy, connect=connect)
+
+
+def encode_service(*instances: records.CheckServiceNode) -> bytes:
+    return wire.encode_list([encode_instance(each) for each in instances])
+
+
+def read_local(side: Side) -> list[Any]:
+    return [side.http("GET", path) for path in ("catalog/nodes", "health/service/api", "catalog/services", "health/state/any")]
+
+
+def read_last_index(side: Side) -> int:
+    """Return the index of a new write."""
+    side.http("PUT", "kv/index", str(current_back_end().now()).encode())
+    return int(side.http("GET", "kv/index")[0]["ModifyIndex"])
+
+
+@pytest.fixture(scope="module")
+def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Side]:
+    with run_sides(tmp_path_factory.mktemp("hostile"), "west", flags=["-grpc-port=8502"]) as (side,):
+        side.register("api")
+        yield side
+
+
+@pytest.fixture
+def peer(side: Side) -> Iterator[Peer]:
+    """Yield the stream of a new peering. It must leave the local catalog unchanged."""
+    local, token = read_local(side), decode_token(create_token(side, NAME))
+    request = wire.encode_exchange_request(token.peer_id, token.establishment_secret)
+    with closing(RawCall(side, wire.EXCHANGE_SECRET_PATH, request)) as call:
+        (reply,) = until(call.take, "the stream secret")
+    with closing(Peer(side, wire.Open(token.peer_id, wire.decode_exchange_reply(reply), "dc9"))) as peer:
+        peer.write(wire.encode(wire.Heartbeat()))
+        assert peer.offer_list("api") == ""
+        yield peer
+    side.http("DELETE", f"peering/{NAME}")
+    side.export(NAME)
+    assert read_local(side) == local
+    assert peer.opening.secret not in side.agent.log()
+
+
+def wait_for_error(side: Side, text: str) -> None:
+    until(lambda: text in side.read_peering(NAME).get("Error", ""), f"the peering to report {text!r}")
+
+
+def test_stream_needs_the_secret_and_replaces_the_previous_one(side: Side, peer: Peer) -> None:
+    peer_id = peer.opening.peer_id
+    for path, request, expected in [
+        (wire.EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, ""), Status.PERMISSION_DENIED),
+        (wire.EXCHANGE_SECRET_PATH, wire.encode_exchange_request(peer_id, peer.opening.secret), Status.PERMISSION_DENIED),
+        (wire.EXCHANGE_SECRET_PATH, b"\xff", Status.INVALID_ARGUMENT),
+        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "")), Status.PERMISSION_DENIED),
+        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open(peer_id, "ä")), Status.PERMISSION_DENIED),
+        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Open("other", peer.opening.secret)), Status.INVALID_ARGUMENT),
+        (wire.STREAM_RESOURCES_PATH, wire.encode(wire.Terminated()), Status.INVALID_ARGUMENT),
+    ]:
+        with closing(RawCall(side, path, request)) as call:
+            assert (call.wait_for_end(), call.take()) == (expected, [])
+    assert peer.offer_service("api", build("api")) == ""
+    with closing(Peer(side, peer.opening)) as second:
+        assert peer.wait_for_end() is Status.UNAVAILABLE
+        assert second.offer_service("api", build("api", health="maintenance")) == ""
+        assert side.read_health(NAME, "api") == {"n1": "critical"}
+        peering = side.read_peering(NAME)
+        assert (peering["State"], peering["Remote"]["Datacenter"]) == ("ACTIVE", "dc9")
+        second.write(wire.encode(wire.Terminated()))
+        assert second.wait_for_end() is Status.OK
+    assert (side.read_peering(NAME)["State"], side.read_health(NAME, "api")) == ("TERMINATED", {})
+
+
+def test_invalid_instances_are_left_out_and_the_others_stay_current(side: Side, peer: Peer) -> None:
+    invalid = [
+        build("db"), build("api", ""), build("api", id=""), build("api", port=-1), build("api", address="0.0.0.0"),
+        build("api", kind="mesh-gateway"), build("api", tags=["a" * 5000]), build("api", tags=["a"] * 600),
+        build("api", weights=records.Weights(2**40, 1)), build("api", kind="connect-proxy"),
+    ]  # fmt: skip
+    for number, instance in enumerate(invalid):
+        assert "left out" in peer.offer_service("api", instance, build("api", f"good{number}"))
+        assert side.read_health(NAME, "api") == {f"good{number}": "passing"}
+    wait_for_error(side, "left out")
+    for proxy in (build_proxy("db"), build_proxy(meta=None), build_proxy(meta=replace(META, sni=["a\0"]))):
+        assert "left out" in peer.offer_service("api-sidecar-proxy", proxy)
+    assert "not in the list" in peer.offer_service("db", build("db"))
+    assert list(side.http("GET", f"catalog/services?peer={NAME}")) == ["api"]
+
+
+def test_sidecar_waits_for_the_list_that_names_it(side: Side, peer: Peer) -> None:
+    for names, expected in ((["db"], {}), (["api"], {"n1": "passing"})):
+        assert peer.offer_list() == ""
+        peer.write(wire.encode(wire.Response(wire.SERVICE, "api-sidecar-proxy", encode_service(build_proxy()), "1")))
+        peer.take()
+        assert side.read_health(NAME, "api-sidecar-proxy") == {}
+        assert peer.offer_list(*names) == ""
+        peer.take()
+        assert side.read_health(NAME, "api-sidecar-proxy") == expected
+
+
+def test_lists_bundles_and_addresses_are_checked_before_the_log(side: Side, peer: Peer) -> None:
+    roots = side.http("GET", "connect/ca/roots")
+    root, index = roots["Roots"][0]["RootCert"], read_last_index(side)
+    assert "same trust domain" in peer.offer(
+        wire.TRUST_BUNDLE, "roots", wire.encode_trust_bundle(roots["TrustDomain"].upper(), [root])
+    )
+    for domain, pems in [
+        ("a/b.consul", [root]),
+        ("", [root]),
+        ("a.consul", []),
+        ("a.consul", [root, "x"]),
+        ("a.consul", [root] * 33),
+    ]:
+        assert peer.offer(wire.TRUST_BUNDLE, "roots", wire.encode_trust_bundle(domain, pems))
+    assert peer.offer(wire.SERVER_ADDRESSES, "server-addrs", wire.encode_list(["10.0.0.1:1"]))
+    for names in ([""], ["*"], ["a" * 5000], map(str, range(importer.MAX_SERVICES + 1))):
+        assert peer.offer_list(*names)
+    assert peer.offer(wire.SERVICE, "api", None)
+    # The reason of the refusals may have been written.
+    assert read_last_index(side) <= index + 2
+    broken = f"{root}-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n"
+    assert peer.offer(wire.TRUST_BUNDLE, "roots", wire.encode_trust_bundle("a.consul", [broken])) == ""
+    peering = side.read_peering(NAME)
+    assert (peering["PeerCAPems"], peering["StreamStatus"]["ImportedServices"]) == ([root], ["api"])
+
+
+def test_unchanged_data_is_not_written(side: Side, peer: Peer) -> None:
+    bundle = wire.encode_trust_bundle("a.consul", [side.http("GET", "connect/ca/roots")["Roots"][0]["RootCert"]])
+    indexes = []
+    for _ in range(2):
+        assert peer.offer_list("api") + peer.offer(wire.TRUST_BUNDLE, "roots", bundle) == ""
+        assert peer.offer_service("api", build("api", tags=["a"])) + peer.offer_service("api-sidecar-proxy", build_proxy()) == ""
+        indexes.append(read_last_index(side))
+    assert indexes[1] == indexes[0] + 1
+
+
+def test_known_instances_stay_current_at_the_limit_of_bytes(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(importer, "MAX_PEER_BYTES", 3000)
+    assert peer.offer_service("api", build("api")) == ""
+    many = [build("api", f"n{number}", "critical") for number in range(10)]
+    assert "at most 3000 bytes" in peer.offer_service("api", *many)
+    assert side.read_health(NAME, "api") == {"n1": "critical"}
+    wait_for_error(side, "at most 3000 bytes")
+    assert peer.offer_service("api", build("api", tags=["a" * 3000]))
+    assert side.read_health(NAME, "api") == {}
+    assert peer.offer_service("api", build("api")) == ""
+    until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
+
+
+def test_flood_of_changes_is_delayed_and_reported(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status, "WRITES_PER_SECOND", 1)
+    index = read_last_index(side)
+    for port in range(1, 61):
+        peer.write(wire.encode(wire.Response(wire.SERVICE, "api", encode_service(build("api", port=port)), "1")))
+    peer.take(5)
+    assert read_last_index(side) - index <= status.BURST_SECONDS + 5 + 3
+    wait_for_error(side, "updates are delayed")
+    until(lambda: side.http("GET", f"health/service/api?peer={NAME}")[0]["Service"]["Port"] == 60, "the last change", 60)
+
+
+def test_slow_reader_gets_the_latest_state_and_nothing_that_is_no_longer_exported(side: Side, peer: Peer) -> None:
+    side.export(NAME, "big", "secret")
+    for type_url in (wire.SERVICE, wire.SERVICE_LIST):
+        peer.write(wire.encode(wire.Request(type_url)))
+    assert peer.take_responses()[0].content == wire.encode_list(["big", "secret"])
+    peer.set_window(0)
+    for port in range(1, 21):
+        side.register("big", "large", Port=port, Tags=[f"{number:04000}" for number in range(30)])
+        peer.wait()
+    side.register("secret", "large")
+    peer.wait()
+    side.export(NAME, "big")
+    peer.set_window(frames.MAX_31_BITS)
+    responses = peer.take_responses() + peer.take_responses()
+    assert "secret" not in [each.resource_id for each in responses]
+    updates = [each for each in responses if each.resource_id == "big"]
+    assert len(updates) <= 5
+    assert wire.decode_instance(wire.split_service(updates[-1].content or b"")[0]).service.port == 20
+
+    peer.write(wire.encode(wire.Request(wire.SERVICE, updates[-1].nonce, error=(8, "full\n"))))
+    wait_for_error(side, "the peer refuses 'big': full")
+    assert [each.content for each in peer.take_responses(exporter.RETRY_SECONDS + 3)] == [updates[-1].content]
+    side.http("PUT", "catalog/deregister", {"Node": "large"})
+
+
+def mutate(rng: random.Random, data: bytes) -> bytes:
+    changed = bytearray(data)
+    for _ in range(rng.randrange(3)):
+        position = rng.randrange(len(changed) + 1)
+        changed[position : position + rng.choice((0, 1, 1, 1, 8))] = rng.choice(
+            (rng.randbytes(1), b"\0", b"A", b"\xff" * 9 + b"\1")
+        )
+    return bytes(changed)
+
+
+def generate_message(rng: random.Random, root: str) -> bytes:
+    names = ["api", "API", "db", "consul", "api-sidecar-proxy", "", "*", "ä\n"]
+    name = rng.choice(names[:2] + names)
+    instances = [build_proxy()] if rng.random() < 0.2 else []
+    for _ in range(rng.randrange(4)):
+        each = build(
+            rng.choice([name, name, *names[:3]]), rng.choice(["n1", "N1", "s1", ""]), id=rng.choice(names), meta={"a": name}
+        )
+        node = replace(each.node, id=rng.choice(["", "x", "0d6e3a52-91c4-4f0b-8a77-5b2e9c1d4f38"]))
+        instances.append(replace(each, node=node, checks=each.checks * rng.randrange(3)))
+    type_url, content = rng.choice([
+        *[(wire.SERVICE, wire.encode_list([mutate(rng, encode_instance(each)) for each in instances]))] * 6,
+        (wire.SERVICE_LIST, mutate(rng, wire.encode_list(rng.sample(names[:5], 3)))),
+        (wire.TRUST_BUNDLE, mutate(rng, wire.encode_trust_bundle("a.consul", [root]))),
+        (rng.choice([*wire.TYPE_URLS, "other"]), rng.randbytes(rng.randrange(9))),
+    ])  # fmt: skip
+    request = wire.Request(type_url, f"{rng.randrange(4):08x}", error=rng.choice([None, (99, "\0")]))
+    message = wire.encode(request if rng.random() < 0.1 else wire.Response(type_url, name, content, "1"))
+    # A message that cannot be decoded ends the stream, and so does a termination.
+    with suppress(InvalidMessage):
+        if rng.random() < 0.2 and not isinstance(wire.decode(changed := mutate(rng, message)), wire.Terminated):
+            return changed
+    return message
+
+
+@pytest.mark.parametrize("seed", split_cases(short=[0], long=range(1, 10)))
+def test_generated_messages_change_only_the_listed_services_of_the_peer(side: Side, peer: Peer, seed: int) -> None:
+    rng, root = random.Random(seed), side.http("GET", "connect/ca/roots")["Roots"][0]["RootCert"]
+    imported = 0
+    for _ in range(20):
+        for _ in range(15):
+            peer.write(generate_message(rng, root))
+        peer.take()
+        listed = side.read_peering(NAME)["StreamStatus"]["ImportedServices"] or ()
+        stored = {name.lower() for name in side.http("GET", f"catalog/services?peer={NAME}")}
+        assert stored <= {name.lower() + suffix for name in listed for suffix in ("", "-sidecar-proxy")}
+        imported += len(stored)
+    assert imported
+    assert peer.stream not in peer.results
+    side.http("PUT", "snapshot", side.agent.exchange("GET", "/v1/snapshot")[2])
+    assert peer.wait_for_end() is Status.FAILED_PRECONDITION
+    assert "Traceback" not in side.agent.log()
