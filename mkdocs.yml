@@ -132,6 +132,7 @@ nav:
           - http/events.md
           - http/acl.md
           - http/mesh.md
+          - http/peering.md
           - http/operator.md
           - http/internal.md
   - Internals:

@@ -363,7 +363,7 @@ Issued certificates:
   connect.ca_config: Initial settings of the authority. Later, only the HTTP API changes them.
 
 Cluster peering:
-  peering.enabled: Whether the servers create and serve peerings with other clusters. It opens no port. To accept a peer, the servers also need `ports.grpc_tls`.
+  peering.enabled: Whether the servers create and serve peerings with other clusters. To accept one, they also need `ports.grpc_tls`.
 
 Logs and metrics:
   log_level: Lowest level that is logged, `TRACE`, `DEBUG`, `INFO`, `WARN` or `ERROR`. Child processes log nothing below `INFO`.

@@ -58,7 +58,6 @@ def test_refusal_never_advises_acl_access_for_anonymous_clients(server: Agent) -
         ("PUT kv/a?partition=team", "1", 400, "Partitions are a Consul Enterprise feature"),
         ("GET kv/a?partition=team", None, 400, "Partitions are a Consul Enterprise feature"),
         ("GET kv/a?partition=default", None, 404, ""),
-        ("GET peerings", None, 404, ""),
         ("GET namespaces", None, 404, ""),
     ],
 )

@@ -322,8 +322,9 @@ _TABLE = "See https://www.consul.io/docs/internals/consensus.html#deployment-tab
             "verify_raft_hostname = false\nverify_server_hostname = true",
             ["verify_raft_hostname = false has no effect: verify_server_hostname requires the names of servers"],
         ),
-        ("peering { enabled = true }", ["peering.enabled has no effect yet (flags-1.hcl:1:11)"]),
-        ("peering { enabled = false }", []),
+        ("rpc { enable_streaming = true }", ["rpc.enable_streaming has no effect yet (flags-1.hcl:1:7)"]),
+        ("rpc { enable_streaming = false }", []),
+        ("peering { enabled = true }", []),
         ("connect { enabled = true }", []),
         (
             'license_path = "a"',
@@ -376,7 +377,7 @@ def test_node_name_that_dns_cannot_represent_causes_a_warning(name: str, expecte
 
 
 def test_option_set_in_several_sources_causes_one_warning() -> None:
-    text = "peering { enabled = true }"
+    text = "rpc { enable_streaming = true }"
     assert len(load_fragments(BASE, text, text).warnings) == 1
 
 
@@ -425,5 +426,5 @@ def test_development_mode_warns_of_slower_raft_timeouts(multiplier: int) -> None
 
 
 def test_warnings_are_single_lines() -> None:
-    text = "server = true bootstrap_expect = 2 peering { enabled = true } ports { grpc = 8502 } audit {} raft_protocol = 2"
+    text = "server = true bootstrap_expect = 2 raft_prevote_disabled = true ports { grpc = 8502 } audit {} raft_protocol = 2"
     assert all("\n" not in warning for warning in load_fragments(BASE, text).warnings)

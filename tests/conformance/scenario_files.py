@@ -10,7 +10,7 @@ from typing import Any
 Json = dict[str, Any]
 
 FOLDER = Path(__file__).parent
-SETS = {"main": FOLDER / "scenarios", "acl": FOLDER / "scenarios/acl", "connect": FOLDER / "scenarios/connect"}
+SETS = {"main": FOLDER / "scenarios", **{name: FOLDER / "scenarios" / name for name in ("acl", "connect", "peering")}}
 """Folders of scenarios. Each needs a server with the settings in its `server.hcl`."""
 FILE_KEYS = {"topic", "about", "token", "scenario"}
 SCENARIO_KEYS = {"name", "about", "steps", "cleanup", "slow", "timed"}

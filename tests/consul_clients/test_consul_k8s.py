@@ -21,7 +21,6 @@ MANAGEMENT = "5b1f3c1e-7a52-4c0e-9d35-0c6f1f0a8e11"
 HTTPS_PORT, GRPC_TLS_PORT = 8501, 8503
 SYNC_RULES = 'node "k8s-sync" { policy = "write" } node_prefix "" { policy = "read" } service_prefix "" { policy = "write" }'
 
-NO_PEERING = "cluster peering is not implemented"
 EXPECTED_FAILURES: dict[str, dict[str, str]] = {
     "api-gateway/controllers": {
         "TestControllerDoesNotInfinitelyReconcile": "fails unless an entry is written again, and we write no status afterwards",
@@ -29,14 +28,7 @@ EXPECTED_FAILURES: dict[str, dict[str, str]] = {
     "catalog/to-consul": {},
     "catalog/to-k8s": {},
     "connect-inject/controllers/endpoints": {},
-    "connect-inject/controllers/peering": {
-        "TestReconcile_CreateUpdatePeeringAcceptor": NO_PEERING,
-        "TestReconcile_CreateUpdatePeeringDialer": NO_PEERING,
-        "TestReconcile_DeletePeeringAcceptor": NO_PEERING,
-        "TestReconcileDeletePeeringDialer": NO_PEERING,
-        "TestReconcile_VersionAnnotation": NO_PEERING,
-        "TestReconcile_VersionAnnotationPeeringDialer": NO_PEERING,
-    },
+    "connect-inject/controllers/peering": {},
     "controllers/configentries": {
         "TestConfigEntryControllers_updatesStatusWhenDeleteFails": "expects status 500 for a refused deletion; ours is 400",
     },

@@ -11,17 +11,12 @@ from tests.support.namespaces import package_registries
 from .go_suite import MODULE, compile_suite, has_suitable_go
 
 NO_CERTIFICATES = "reads certificates from a folder that the Go module does not contain"
-NO_PEERING = "cluster peering is not implemented"
 EXPECTED_FAILURES = {
     "github.com/hashicorp/consul/api": {
         "TestAPI_ClientTLSOptions": NO_CERTIFICATES,
         "TestAPI_SetupTLSConfig": NO_CERTIFICATES,
         "TestAPI_Peering_Read_ErrorHandling": NO_CERTIFICATES,
-        "TestAPI_Peering_ACLDeny": NO_PEERING,
-        "TestAPI_Peering_GenerateToken_ExternalAddresses": NO_PEERING,
-        "TestAPI_Peering_GenerateToken_Read_Establish_Delete": NO_PEERING,
-        "TestAPI_Peering_List": NO_PEERING,
-        "TestAPI_RawV2ExportedServices": NO_PEERING,
+        "TestAPI_RawV2ExportedServices": "needs the experimental API for resources below /api/",
         "TestAPI_ConfigEntries_IngressGateway": "stores TLS.SDS, a protection that proxies lack, which is refused as intended",
         "TestAPI_ConnectCAConfig_get_set": "needs `test_state`, a setting that exists only for Consul's own tests",
     },

@@ -37,6 +37,7 @@ EXEMPTED: Final = {
     "notes": "CheckSpec HealthCheck",
     "ops": "TxnReadRequest TxnRequest",
     "output": "CheckRun HealthCheck",
+    "peering_token": "EstablishRequest",
     "permissions": "Intention",
     "policy_ids": "PolicyBatchRequest",
     "prefix": "CreateRequest DeletePartRequest DeleteRequest HistoryRequest KeyListRequest KeySearchRequest KeyValuesRequest "

@@ -40,7 +40,9 @@ BLOCKED = '["/v1/kv/secret/", "/v1/agent/maintenance", "/v1/health/service/", "/
 
 def test_each_added_route_names_its_originals() -> None:
     added = {route.path for route in ROUTES} - CONSUL_PATHS
-    assert {route.path for route in ROUTES if route.originals} == added - {"/v1/openapi.json"}
+    # Consul 1.8.7 has no route with the data or the effect of these.
+    unrelated = {"/v1/openapi.json", "/v1/peerings", "/v1/peering/", "/v1/peering/token", "/v1/peering/establish"}
+    assert {route.path for route in ROUTES if route.originals} == added - unrelated
     assert {path for route in ROUTES for path in route.originals} <= CONSUL_PATHS
 
 

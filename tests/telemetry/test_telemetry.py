@@ -83,7 +83,7 @@ def test_every_series_is_used() -> None:
 def test_feature_declares_exactly_the_series_that_it_uses(feature: Feature) -> None:
     package = import_module(feature.package)
     code = "".join(file.read_text() for file in Path(package.__path__[0]).rglob("*.py"))
-    used = re.findall(r"metrics\.(?:gauge|counter|sample)\(([A-Z_]+)\)", code)
+    used = re.findall(r"metrics\.(?:gauge|counter|sample|set_reader)\(([A-Z_]+)[,)]", code)
     assert {getattr(package, name) for name in used} == set(feature.metrics)
     assert set(re.findall(r'read_gauge\("(.+?)"', code)) <= {each.name for each in SCHEMA.metrics if "gauge" in each.kind}
 

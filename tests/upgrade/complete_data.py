@@ -26,6 +26,7 @@ from .releases import BACKUP, DATA_DIR, FREQUENT_SNAPSHOTS, RESPONSES, Release, 
 _FLAGS = (
     *sample_data.FLAGS,
     etcd_flag(),
+    "-grpc-tls-port=8503",
     f"-encrypt={base64.b64encode(b'key of recording').decode()}",
     "-hcl=acl { enable_token_persistence = true }",
     # A recording must not expire.
@@ -47,6 +48,10 @@ WITHOUT_SAMPLE = {
     "agent_commands": "a command ends after 30 seconds, and is disposable",
     "origin": "needs a second datacenter: test_secondary_datacenter.py lets the previous release write it",
     "replication_source": "needs a second datacenter: test_secondary_datacenter.py lets the previous release write it",
+    **dict.fromkeys(
+        ("peer_trust_bundles", "peer_service_names", "peer_nodes", "peer_services", "peer_checks"),
+        "needs a second cluster: the fixed log of the feature records the format",
+    ),
 }
 """Snapshot sections that a recording lacks, with the reason."""
 
@@ -122,6 +127,7 @@ def _write(cluster: RangeCluster, name: str) -> dict[str, Any]:
         *_write_entries(server, name),
         *_write_local_state(server, name),
         *_write_virtual_ip(server, name),
+        *_write_peering(server, name),
         *_write_etcd(server, name),
         *_write_range(cluster, name),
         *_write_history(server, name),
@@ -144,6 +150,11 @@ def _write_cluster(server: Agent, name: str) -> Sequence[str]:
     server.http("PUT", f"/v1/{autopilot}", server.http("GET", f"/v1/{autopilot}") | {"MaxTrailingLogs": 300})
     server.http("GET", f"/v1/agent/connect/ca/leaf/{name}")
     return f"health/node/{name}-external", f"coordinate/node/{name}", autopilot, "connect/ca/configuration"
+
+
+def _write_peering(server: Agent, name: str) -> Sequence[str]:
+    server.http("POST", "/v1/peering/token", {"PeerName": name, "Meta": {"a": "b"}})
+    return (f"peering/{name}",)
 
 
 def _write_access_control(server: Agent, name: str) -> Sequence[str]:

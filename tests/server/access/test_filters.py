@@ -24,6 +24,7 @@ from discovery.model.records import SERF_CHECK_ID, DirEntry, HealthCheck, Node, 
 from discovery.server.subscriptions.topics import Format
 from tests.features.cases import CLUSTER_ID, Filter, collect_cases
 from tests.features.mesh.cases import register_closed_gateway
+from tests.features.peering.cases import create_exports
 
 from .test_methods import CASES, COORDINATE, Server, load_rules
 from .tokens import start_protected_cluster
@@ -161,6 +162,8 @@ async def _create_mesh(server: Server) -> None:
             request = mesh.IntentionRequest(op="create", intention=intention)
             server.ids[f"{source} to {destination}"] = await server.call(mesh.INTENTION_APPLY, request)
     await write_entry("terminating-gateway", "gateway", Services=[{"Name": name} for name in SERVICES])
+    for command in create_exports(*SERVICES):
+        await server.node.server.replica.propose(command)
 
 
 def _find_texts(value: Any, path: tuple[str, ...] = ()) -> Texts:

@@ -40,6 +40,7 @@ from discovery.server.access.call import OPEN, Rule
 from discovery.server.context import answer
 from tests.features.cases import CLUSTER_ID, INSTANCE, Case, collect_cases, collect_lines
 from tests.features.mesh.cases import INTENTION, register_closed_gateway
+from tests.features.peering.cases import create_exports
 from tests.server.rig import Node, start_cluster
 from tests.support.schema import METHODS, SCHEMA
 
@@ -199,6 +200,8 @@ async def _create_objects(server: Server) -> None:
     entry = r.ConfigEntryRequest(op="upsert", kind="service-defaults", name="web", entry={"Protocol": "tcp"})
     await server.call(CONFIG_ENTRY_APPLY, entry)
     await server.node.server.replica.propose(register_closed_gateway("n1", "closed"))
+    for command in create_exports("web"):
+        await server.node.server.replica.propose(command)
 
 
 def _read(reply: Any, field: str) -> Any:

@@ -13,6 +13,7 @@ from discovery.model.naming import always
 from discovery.model.records import Record
 
 from . import schema as s
+from .token import require_addresses
 
 
 class TokenParams(Record, frozen=True, kw_only=True):
@@ -51,6 +52,10 @@ async def generate_token(context: RequestContext) -> Reply:
     body = await context.decode_body(_token_body, _DECODING_FAILED)
     if not body.peer_name:
         raise InvalidRequest("PeerName is required in the payload when generating a new peering token.")
+    try:
+        require_addresses(body.server_external_addresses or ())
+    except InvalidRequest as error:
+        context.warn([f"The other cluster will refuse this token: {error.text}"])
     request = s.TokenRequest(
         peer_name=body.peer_name,
         meta=body.meta,
@@ -98,7 +103,7 @@ async def list_peerings(context: RequestContext) -> Reply:
 @documented("Lists the services that are exported to a peer.", params=(*READ, "peer"), reply=list[ExportedName])
 async def list_exports(context: RequestContext) -> Reply:
     if not (peer := context.params.get("peer")):
-        raise InvalidRequest("must provide PeerName: add the parameter ?peer", status=500)
+        raise InvalidRequest("must provide PeerName: add the parameter ?peer")
     reply = await context.call(s.PEERING_EXPORTS, s.PeeringQuery(name=peer, **context.query_options()))
     return await context.query_reply([ExportedName(name=name, datacenter=context.datacenter) for name in reply.services], reply)
 

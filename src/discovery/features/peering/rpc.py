@@ -26,7 +26,7 @@ from . import EXPORTED_SERVICES, HEALTHY, wire
 from . import schema as s
 from .leader import Streams
 from .state import State, is_same_secret
-from .token import Token, decode_token, encode_token, format_server_name, require_addresses
+from .token import Token, decode_token, encode_token, format_server_name
 from .transport import dial
 
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -87,7 +87,6 @@ class Peerings:
     async def generate_token(self, request: s.TokenRequest) -> s.TokenReply:
         server = self._server
         _require_valid(request.peer_name, request.meta)
-        require_addresses(request.server_external_addresses or ())
         if server.agent_options.ports.grpc_tls <= 0:
             raise RequestFailed("TLS for gRPC must be enabled when generating peering tokens: set ports.grpc_tls on all servers")
         roots = await self._read_roots()
@@ -139,7 +138,6 @@ class Peerings:
         if token.server_name == format_server_name(server.options.datacenter, roots.trust_domain):
             raise InvalidRequest(
                 f'cannot create a peering within the same cluster "{token.server_name}": use the token at the other cluster',
-                status=500,
             )
         peering = s.Peering(
             id=runtime.create_uuid(),
@@ -200,10 +198,9 @@ def _require_valid(name: str, meta: Mapping[str, str] | None) -> None:
         raise InvalidRequest(
             f"{name} is not a valid peer name: a valid peering name must consist of lower case alphanumeric characters or '-',"
             " and must start and end with an alphanumeric character",
-            status=500,
         )
     if error := next(validate_metadata(meta), ""):
-        raise InvalidRequest(f"meta tags failed validation: {error}", status=500)
+        raise InvalidRequest(f"meta tags failed validation: {error}")
 
 
 async def _obtain_secret(peering: s.Peering, establishment_secret: str) -> str:

@@ -77,7 +77,8 @@ class State(FeatureState):
         return peering if peering is not None and peering.state != s.TERMINATED else None
 
     def get_secrets(self, peering_id: str) -> s.Secrets:
-        return self.secrets.rows.get(peering_id) or s.Secrets(peering_id)
+        """Return the secrets of a peering. They are empty if it is deleted or terminated."""
+        return (self.find_open(peering_id) and self.secrets.rows.get(peering_id)) or s.Secrets(peering_id)
 
     def list_peerings(self) -> QueryResult[list[s.Peering]]:
         return self._core.topics.read(sorted(self.peerings.rows.values(), key=lambda row: row.name), PEERINGS)
@@ -187,6 +188,7 @@ class State(FeatureState):
 
     def _put_secrets(self, secrets: s.Secrets) -> None:
         self.secrets.put(secrets.id, secrets)
+        self.peerings.put(secrets.id, replace(self.peerings.rows[secrets.id], modify_index=self.changes.index))
         self._core.topics.touch(PEERINGS)
 
     def _create_token(self, command: s.TokenCreation) -> str:

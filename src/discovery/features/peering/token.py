@@ -44,18 +44,16 @@ def encode_token(token: Token) -> str:
 
 
 def decode_token(text: str) -> Token:
-    """Return the content of a token, which may have line breaks. Raises `InvalidRequest` with Consul's status."""
+    """Return the content of a token, which may have line breaks. Raises `InvalidRequest`."""
     try:
         token = msgspec.json.decode(base64.b64decode("".join(text.split()), validate=True), type=Token)
     except (ValueError, RecursionError, msgspec.DecodeError):
-        raise InvalidRequest(
-            "failed to decode token: expected the whole output of `peering generate-token`", status=500
-        ) from None
+        raise InvalidRequest("failed to decode token: expected the whole output of `peering generate-token`") from None
     addresses = [*(token.server_addresses or ()), *(token.manual_server_addresses or ())]
     parts = {"CA": token.ca, "server addresses": addresses, "server name": token.server_name, "peer ID": token.peer_id}
     for name, value in parts.items():
         if not value:
-            raise InvalidRequest(f"peering token {name} value is empty", status=500)
+            raise InvalidRequest(f"peering token {name} value is empty")
     require_addresses(addresses)
     return token
 
@@ -64,4 +62,4 @@ def require_addresses(addresses: Iterable[str]) -> None:
     """Raise `InvalidRequest` unless each address is `host:port`."""
     for address in addresses:
         if not ((found := _ADDRESS.fullmatch(address)) and 0 < int(found[1]) <= 0xFFFF):
-            raise InvalidRequest(f"{address!r:.300} is not a valid peering server address, expected host:port", status=500)
+            raise InvalidRequest(f"{address!r:.300} is not a valid peering server address, expected host:port")

@@ -1,7 +1,7 @@
 data_dir = "/var/lib/discovery"
 bind_addr = "127.0.20.1"
-peering {
-  enabled = true
+rpc {
+  enable_streaming = true
 }
 
 acl {

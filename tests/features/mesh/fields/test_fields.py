@@ -179,7 +179,6 @@ def test_writer_is_told_about_a_proxy_that_cannot_apply(site: Site) -> None:
 
 
 _UNUSED_KINDS: Final[dict[str, dict[str, Any]]] = {
-    "exported-services": {"Name": "default", "Services": [{"Name": "api", "Consumers": [{"Peer": "east"}]}]},
     "sameness-group": {"Name": "group", "Members": [{"Peer": "east"}]},
     "jwt-provider": {"Name": "login", "JSONWebKeySet": {"Local": {"Filename": "/keys"}}},
     "control-plane-request-limit": {"Name": "global", "Mode": "permissive", "ReadRate": 10},
