@@ -35,7 +35,7 @@ EXCLUDED: Final = {
 NETWORK_FIELDS: Final = ("HTTP", "TCP", "UDP", "GRPC", "H2PING", "OSService", "Args", "ScriptArgs", "DockerContainerID")
 """Fields of checks that would make the agent connect to generated addresses or run generated commands."""
 
-CLUSTER_ERRORS: Final = ("No path to datacenter", "Failed to reload: ")
+CLUSTER_ERRORS: Final = ("No path to datacenter", "Failed to reload: ", "TLS for gRPC must be enabled")
 """Starts of the errors whose cause may be the state of the cluster or of the agent."""
 KNOWN_TO_PROGRAMS: Final = re.compile(
     r"Invalid Session TTL |(raft apply failed: )?(invalid session \"|apply failed: (Missing (node|check)|Check ))"

@@ -14,7 +14,7 @@ from discovery.features.peering.token import Token, decode_token, encode_token
 from discovery.state.snapshot import read_rows
 from discovery.wire.archive import read_state
 from tests.cli.programs import run
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, running, until
 from tests.features.mesh.fields.paths import list_marks
 from tests.support.schema import SCHEMA
 
@@ -181,6 +181,44 @@ def test_terminated_peering_is_established_again_in_both_roles(tmp_path: Path) -
             deleting.http("DELETE", f"peering/{other.name}")
             other.wait_for_state(deleting.name, "TERMINATED")
             assert (deleting.http("GET", "peerings"), east.read_health("west", "api")) == ([], {})
+
+
+def test_secondary_datacenter_has_its_own_peerings_and_exports(tmp_path: Path) -> None:
+    primary = Side(tmp_path, "north")
+    flags = ['-hcl=primary_datacenter = "north"', f"-retry-join-wan={primary.cluster.servers[0].address}"]
+    west, east = Side(tmp_path, "west", flags=flags), Side(tmp_path, "east")
+    with running(primary.cluster), running(west.cluster), running(east.cluster):
+        establish(west, east)
+        for side in (west, primary):
+            side.register("api", node=side.name)
+            side.register(side.name)
+            side.export("east", "api", side.name)
+        until(lambda: east.read_peering("west")["StreamStatus"]["ImportedServices"] == ["api", "west"], "the list")
+        east.wait_for_health("west", "api", {"west": "passing"})
+        assert (primary.http("GET", "peerings"), len(primary.http("GET", "peerings?dc=west"))) == ([], 1)
+
+
+def test_followers_show_the_peering_that_a_backup_brings_back(tmp_path: Path) -> None:
+    west, east = Side(tmp_path, "west"), Side(tmp_path, "east", servers=3)
+
+    def all_show(state: str) -> bool:
+        peerings = [server.http("GET", "/v1/peering/west?stale") for server in east.cluster.servers]
+        return all((each["State"], each["StreamStatus"]["ImportedServices"]) == (state, ["api"]) for each in peerings)
+
+    with running(west.cluster), running(east.cluster):
+        establish(west, east)
+        west.register("api")
+        west.export("east", "api")
+        east.wait_for_health("west", "api", {"n1": "passing"})
+        until(lambda: all_show("ACTIVE"), "an active peering on all servers")
+        backup = east.agent.exchange("GET", "/v1/snapshot")[2]
+        west.agent.kill()
+        east.http("DELETE", "peering/west")
+        east.http("PUT", "snapshot", backup)
+        until(lambda: all_show("FAILING"), "a failing peering on all servers")
+        assert east.read_health("west", "api") == {"n1": "passing"}
+        west.cluster.servers[0].start()
+        until(lambda: all_show("ACTIVE"), "a stream with the restored secret", 60)
 
 
 @pytest.mark.effect_of("peering.enabled")
