@@ -38,7 +38,12 @@ def test_other_forms_of_a_service_have_all_its_fields() -> None:
     """A new field must reach each form, or be named here. "Add a field" in docs/changing-formats.md lists the places."""
     stored = set(NodeService.__struct_fields__) - {"locally_registered_as_sidecar"}
     assert stored - set(AgentService.__struct_fields__) == {"create_index", "modify_index", "peer_name"}
-    renamed = {"service": "service_name", "create_index": "create_index", "modify_index": "modify_index"}
+    renamed = {
+        "service": "service_name",
+        "create_index": "create_index",
+        "modify_index": "modify_index",
+        "peer_name": "peer_name",
+    }
     assert {name for name in stored if renamed.get(name, f"service_{name}") not in ServiceNode.__struct_fields__} == {"ai"}
 
 

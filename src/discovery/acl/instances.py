@@ -1,9 +1,35 @@
-"""Rule for the header `X-Consul-Results-Filtered-By-ACLs` in service queries, shared by servers and client agents."""
+"""Rules for service queries that servers and client agents share: imported data, and `X-Consul-Results-Filtered-By-ACLs`."""
+
+from functools import cache
 
 from discovery.model.requests import ServiceSpecificRequest
 
 from .authorizer import Authorizer
 from .permissions import NODE, SERVICE, Access
+from .rules import Match, Rule
+
+
+def authorize_imports(authorizer: Authorizer) -> Authorizer:
+    """Return the permissions of a token for the data that was imported from cluster peers.
+
+    A peer chooses the names, so a rule for a local name says nothing about them. As in Consul, a token may read all imported
+    nodes, or all imported services, if it may read all local ones or write any service.
+    """
+    actual = authorizer.actual
+    is_service = actual.allows_any(Access.WRITE, (SERVICE,))
+
+    def may_read(resource: str) -> bool:
+        # In report mode, `allows` records the missing permission and returns True.
+        is_allowed = is_service or actual.allows_all(resource, Access.READ)
+        return is_allowed or (actual is not authorizer and authorizer.allows(resource, Access.READ, ""))
+
+    return _create_reader(*filter(may_read, (NODE, SERVICE)))
+
+
+@cache
+def _create_reader(*resources: str) -> Authorizer:
+    rules = [Rule(resource, "", Access.READ, Match.PREFIX) for resource in resources]
+    return Authorizer(rules, allow_by_default=False, key=" ".join(("imported", *resources)))
 
 
 def may_hide_instances(authorizer: Authorizer, request: ServiceSpecificRequest) -> bool | None:

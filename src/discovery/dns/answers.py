@@ -16,7 +16,7 @@ import msgspec
 
 from discovery.model.dns_name import Name, parse_name
 from discovery.model.identifiers import fold
-from discovery.model.records import CRITICAL, PASSING, WARNING, CheckServiceNode, Node
+from discovery.model.records import FAILING, PASSING, WARNING, CheckServiceNode, Node
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .addresses import (
@@ -101,7 +101,7 @@ class RecordSet(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DatacenterView(msgspec.Struct, frozen=True):
-    """Queried datacenter and DNS zone.
+    """Queried datacenter and DNS zone. For a cluster peer, `datacenter` is empty.
 
     It builds the names of nodes and services for a response, and selects LAN or WAN addresses.
     """
@@ -110,23 +110,26 @@ class DatacenterView(msgspec.Struct, frozen=True):
     datacenter: str
     use_wan: bool
     """Whether responses contain WAN addresses, because the datacenter is a remote one."""
+    peer: str = ""
+    """Cluster peer of the agent's datacenter. The nodes of another datacenter's peer have no DNS name."""
 
     def node_name(self, node: str) -> Name | None:
         """Return the DNS name of a node, or None if it is not a valid one."""
-        return _create_name(node, "node", self.datacenter, self.zone)
+        return _create_name(node, "node", f"{self.peer}.peer" if self.peer else self.datacenter, self.zone)
 
     def service_name(self, service: str) -> Name | None:
         """Return the DNS name of a service, or None if it is not a valid one."""
         return _create_name(service, "service", self.datacenter, self.zone)
 
     def address_name(self, address: bytes) -> Name:
-        return (address.hex().encode(), b"addr", self.datacenter.encode(), *self.zone)
+        datacenter = (self.datacenter.encode(),) if self.datacenter else ()
+        return (address.hex().encode(), b"addr", *datacenter, *self.zone)
 
 
 @functools.lru_cache(maxsize=MAX_CACHED_NAMES)
 def _create_name(subject: str, kind: str, datacenter: str, zone: Name) -> Name | None:
     try:
-        return parse_name(".".join((subject, kind, datacenter, *map(bytes.decode, zone))))
+        return parse_name(".".join((subject, kind, datacenter, *map(bytes.decode, zone)))) if datacenter else None
     except ValueError:
         return None
 
@@ -239,7 +242,7 @@ def filter_healthy(instances: Sequence[CheckServiceNode], *, only_passing: bool)
     healthy = []
     for instance in instances:
         for check in instance.checks:
-            if check.status == CRITICAL or (only_passing and check.status != PASSING):
+            if check.status in FAILING or (only_passing and check.status != PASSING):
                 break
         else:
             healthy.append(instance)

@@ -291,15 +291,18 @@ class Resolver:
         options = self._options
         return {"datacenter": datacenter or self._datacenter, "token": options.token, "allow_stale": options.allows_stale_reads}
 
-    def _view(self, query: Query, datacenter: str) -> DatacenterView:
+    def _view(self, query: Query, datacenter: str, peer: str = "") -> DatacenterView:
         datacenter = datacenter or self._datacenter
+        if peer:
+            own_peer = peer if datacenter == self._datacenter else ""
+            return DatacenterView(self._find_zone(query), "", self._options.translate_wan_addrs, own_peer)
         use_wan = self._options.translate_wan_addrs and datacenter != self._datacenter
         return DatacenterView(self._find_zone(query), datacenter, use_wan)
 
     # --- Nodes, services and prepared queries ------------------------------------------------------------------------
 
     async def _resolve_node(self, query: Query, lookup: NodeLookup) -> LookupResult:
-        options = self._query_options(lookup.datacenter)
+        options = self._query_options(lookup.datacenter) | {"peer_name": lookup.peer}
         reply, watch, valid_seconds = await self._read(
             methods.CATALOG_NODE_SERVICES, NodeSpecificRequest(node=lookup.node, **options)
         )
@@ -309,12 +312,12 @@ class Resolver:
             below, other_watch, _ = await self._read(methods.CATALOG_LIST_NODES, DCSpecificRequest(node_suffix=suffix, **options))
             exists = any(fold(each.node).endswith(suffix) for each in below.nodes or ())
             return LookupResult(NO_DATA if exists else NOT_FOUND, _join_watches(watch, other_watch), valid_seconds)
-        record_set = build_node_records(query, node, self._view(query, lookup.datacenter), self._options)
+        record_set = build_node_records(query, node, self._view(query, lookup.datacenter, lookup.peer), self._options)
         return LookupResult(record_set, watch, valid_seconds)
 
     async def _resolve_virtual_ip(self, query: Query, lookup: VirtualLookup) -> LookupResult:
         """Return the virtual IP of a service. As in Consul, an unknown service gets an empty response instead of NXDOMAIN."""
-        if lookup.datacenter not in ("", self._datacenter):
+        if lookup.peer or lookup.datacenter not in ("", self._datacenter):
             # In this datacenter, the same address belongs to another service.
             return LookupResult(NOT_FOUND)
         request = ServiceSpecificRequest(service_name=lookup.service, **self._query_options(lookup.datacenter))
@@ -340,7 +343,7 @@ class Resolver:
                 exists, watch = await _has_name_below(matching, lookup), _join_watches(watch, other_watch)
             return LookupResult(NO_DATA if exists else NOT_FOUND, watch, valid_seconds)
         ttl = self._options.service_ttl_seconds(lookup.service)
-        view = self._view(query, lookup.datacenter)
+        view = self._view(query, lookup.datacenter, lookup.peer)
         result, has_resolved = await self._resolve_instances(query, instances, view, ttl, search, shuffled=True)
         return replace(result, watch=None if has_resolved else watch, valid_seconds=valid_seconds)
 
@@ -380,7 +383,7 @@ class Resolver:
         search.budget.count_instances(len(reply.nodes))
         if reply.is_panic:
             self._metrics.health_service_panic.of(reply.service).inc()
-        view = self._view(query, reply.datacenter or lookup.datacenter)
+        view = self._view(query, reply.datacenter or lookup.datacenter, reply.peer_name)
         ttl = self._prepared_query_ttl(reply)
         result, _ = await self._resolve_instances(query, reply.nodes, view, ttl, search, shuffled=False)
         return replace(result, record_set=replace(result.record_set, subnet_scoped=True))
@@ -632,6 +635,7 @@ def build_instances_request(lookup: ServiceLookup, **options: Any) -> ServiceSpe
         tag_filter=bool(lookup.tag),
         connect=lookup.connect,
         ingress=lookup.ingress,
+        peer_name=lookup.peer,
         **options,
     )
 

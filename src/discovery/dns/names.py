@@ -1,8 +1,8 @@
 """Interpretation of DNS names: which lookup a query means.
 
 Names within the agent's zones are read from right to left. The first label that is a keyword determines the kind of lookup. The
-labels before it are the subject, and the labels after it name the datacenter. Source: Consul documentation, "DNS interface";
-observed from Consul 1.8.7.
+labels before it are the subject, and the labels after it name the datacenter or the cluster peer.
+Source: Consul documentation, "DNS interface"; observed from Consul 1.8.7.
 
 Whether a name exists does not depend on the query type. A name above an existing name exists too (RFC 8020).
 """
@@ -23,6 +23,7 @@ class NodeLookup(msgspec.Struct, frozen=True):
 
     node: str
     datacenter: str = ""
+    peer: str = ""
 
 
 class ServiceLookup(msgspec.Struct, frozen=True):
@@ -34,13 +35,15 @@ class ServiceLookup(msgspec.Struct, frozen=True):
     connect: bool = False
     ingress: bool = False
     port_name: str = ""
+    peer: str = ""
 
 
 class VirtualLookup(msgspec.Struct, frozen=True):
-    """Virtual IP of a service."""
+    """Virtual IP of a service. `datacenter` may also be the name of a cluster peer."""
 
     service: str
     datacenter: str = ""
+    peer: str = ""
 
 
 class PreparedQueryLookup(msgspec.Struct, frozen=True):
@@ -107,8 +110,9 @@ Lookup = (
 )
 
 _KEYWORDS: Final = (b"service", b"connect", b"ingress", b"virtual", b"node", b"query", b"addr")
+_KEYWORDS_OF_PEERS: Final = (b"service", b"virtual", b"node")
 _NO_TAG_FILTER: Final = "tcp"
-_LOCALITY_DEFAULTS: Final = {b"dc": b"", b"ns": b"default", b"ap": b"default"}
+_LOCALITY_DEFAULTS: Final = {b"dc": b"", b"peer": b"", b"ns": b"default", b"ap": b"default"}
 _IPV4_REVERSE: Final = (b"in-addr", b"arpa")
 _IPV6_REVERSE: Final = (b"ip6", b"arpa")
 
@@ -151,56 +155,58 @@ def _classify_in_zone(labels: Name) -> Lookup:
             return _build_lookup(b"service", labels[: index + 1], labels[index + 1 :])
     if len(labels) % 2 and labels[0] in _LOCALITY_DEFAULTS:
         labels = (_LOCALITY_DEFAULTS[labels[0]], *labels)
-    datacenter = _parse_datacenter(labels)
-    return NxDomain() if datacenter is None else NoData(datacenter)
+    place = _parse_locality(labels)
+    return NxDomain() if place is None else NoData(place[0])
 
 
 def _build_lookup(keyword: bytes, subject: Name, locality: Name) -> Lookup:
     if keyword == b"addr" and subject:
         return _parse_address_name(subject)
-    datacenter = _parse_datacenter(locality)
-    if datacenter is None:
+    place = _parse_locality(locality)
+    if place is None or (place[1] and keyword not in _KEYWORDS_OF_PEERS):
         return NxDomain()
+    datacenter, peer = place
     if not subject:
         return NoData(datacenter)
     labels = [label.decode() for label in subject]
     match keyword:
         case b"node":
-            return NodeLookup(".".join(labels), datacenter)
+            return NodeLookup(".".join(labels), datacenter, peer)
         case b"virtual":
-            return VirtualLookup(".".join(labels), datacenter)
+            return VirtualLookup(".".join(labels), datacenter, peer)
         case b"query":
             if len(labels) > 1 and labels[0].startswith("_") and labels[-1].startswith("_"):
                 return PreparedQueryLookup(".".join(labels[:-1])[1:], datacenter)
             return PreparedQueryLookup(".".join(labels), datacenter)
         case b"service":
-            return _build_service_lookup(labels, datacenter)
+            return _build_service_lookup(labels, datacenter, peer)
         case _:
             return ServiceLookup(labels[-1], "", datacenter, connect=keyword == b"connect", ingress=keyword == b"ingress")
 
 
-def _parse_datacenter(locality: Name) -> str | None:
-    """Return the datacenter that the labels after the keyword name, as in `web.service.dc2.consul`. Empty means the agent's own.
+def _parse_locality(locality: Name) -> tuple[str, str] | None:
+    """Return the datacenter and the cluster peer that the labels after the keyword name, as in `web.service.dc2.consul`.
 
-    The labels are `[<datacenter>]`, or the pairs `default.ns`, `default.ap` and `<datacenter>.dc`, each optional and in any
-    order. Return None for all other labels, because other namespaces, other partitions and peers are not supported.
+    The labels are `[<datacenter>]`, or the pairs `default.ns`, `default.ap` and either `<datacenter>.dc` or `<peer>.peer`, each
+    optional and in any order. Return None for all other labels, because other namespaces and partitions are not supported.
     """
     if len(locality) <= 1:
-        return b"".join(locality).decode()
+        return b"".join(locality).decode(), ""
     values = dict(zip(locality[1::2], locality[::2], strict=False))
     if 2 * len(values) != len(locality):
         return None
-    datacenter = values.pop(b"dc", b"")
-    return datacenter.decode() if values.items() <= {(b"ns", b"default"), (b"ap", b"default")} else None
+    datacenter, peer = values.pop(b"dc", b""), values.pop(b"peer", b"")
+    is_valid = not (datacenter and peer) and values.items() <= {(b"ns", b"default"), (b"ap", b"default")}
+    return (datacenter.decode(), peer.decode()) if is_valid else None
 
 
-def _build_service_lookup(labels: Sequence[str], datacenter: str) -> ServiceLookup:
+def _build_service_lookup(labels: Sequence[str], datacenter: str, peer: str) -> ServiceLookup:
     if len(labels) == 2 and labels[0].startswith("_") and labels[1].startswith("_"):
         tag = labels[1][1:]
-        return ServiceLookup(labels[0][1:], "" if tag == _NO_TAG_FILTER else tag, datacenter)
+        return ServiceLookup(labels[0][1:], "" if tag == _NO_TAG_FILTER else tag, datacenter, peer=peer)
     if len(labels) > 2 and labels[-2] == "port":
-        return ServiceLookup(labels[-1], "", datacenter, port_name=".".join(labels[:-2]))
-    return ServiceLookup(labels[-1], ".".join(labels[:-1]), datacenter)
+        return ServiceLookup(labels[-1], "", datacenter, port_name=".".join(labels[:-2]), peer=peer)
+    return ServiceLookup(labels[-1], ".".join(labels[:-1]), datacenter, peer=peer)
 
 
 def _parse_address_name(subject: Name) -> Lookup:

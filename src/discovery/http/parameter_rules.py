@@ -17,10 +17,12 @@ from .routes import Handler
 
 _CONDITIONS: Final = frozenset({"cas", "acquire", "release"})
 _NARROWING: Final = frozenset({
-    "authmethod", "filter", "key", "kind", "limit", "name", "node", "node-meta", "passing", "policy", "prefix", "role", "segment",
-    "separator", "service", "service-id", "servicename", "tag", "templatedpolicy",
+    "authmethod", "filter", "key", "kind", "limit", "name", "node", "node-meta", "passing", "peer", "policy", "prefix", "role",
+    "segment", "separator", "service", "service-id", "servicename", "tag", "templatedpolicy",
 })  # fmt: skip
 """Parameters that select a part of a result, or of the objects that a write changes."""
+_LOCAL_CATALOG_PATHS: Final = ("/v1/catalog/", "/v1/health/", "/v1/internal/ui/", "/v1/events/", "/v1/history/", "/v1/txn")
+"""Paths whose handlers would read or change the local catalog if they ignored `?peer`."""
 _BOOLEAN_ONLY: Final = frozenset({"connect", "local-only", "passing", "pem"})
 """Flags for which Consul refuses other values than Boolean ones."""
 
@@ -28,7 +30,7 @@ _BOOLEAN_ONLY: Final = frozenset({"connect", "local-only", "passing", "pem"})
 def check_parameters(context: RequestContext, handler: Handler) -> None:
     """Add warnings about unclear flags to `context`, and record the narrowing parameters that `handler` does not read.
 
-    Raises `InvalidRequest` for a condition that a write would ignore, and for a flag that needs a Boolean value.
+    Raises `InvalidRequest` for a condition or a cluster peer that would be ignored, and for a flag that needs a Boolean value.
     """
     params, known = context.params, _list_parameters(handler)
     is_write = context.method not in ("GET", "HEAD")
@@ -37,6 +39,8 @@ def check_parameters(context: RequestContext, handler: Handler) -> None:
             continue
         if is_write and name in _CONDITIONS:
             raise InvalidRequest(f"This request does not support the condition ?{name}, and was not executed")
+        if name == "peer" and params.get(name) and context.path.startswith(_LOCAL_CATALOG_PATHS):
+            raise InvalidRequest("This request does not support ?peer, and was not executed. Remove the parameter.")
         if name in _NARROWING and (name == "passing" or params.get(name)):
             context.ignored.append(name)
     for name, value in params.unclear_flags.items():

@@ -6,7 +6,7 @@ The threshold is part of the metadata of the instances, which servers of every r
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from .records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, CheckServiceNode
+from .records import MAINTENANCE, NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, CheckServiceNode
 
 META_KEY: Final = "panic_threshold"
 
@@ -52,4 +52,9 @@ def _parse_threshold(text: str) -> float:
 
 
 def _is_in_maintenance(instance: CheckServiceNode) -> bool:
-    return any(check.check_id.startswith((NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX)) for check in instance.checks)
+    prefixes = (NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX)
+    # A cluster peer sends one check for the whole instance. Consul marks maintenance in its status, and we do in its notes.
+    return any(
+        check.check_id.startswith(prefixes) or check.status == MAINTENANCE or (check.peer_name and check.notes == MAINTENANCE)
+        for check in instance.checks
+    )

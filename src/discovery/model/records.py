@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from .duration import Duration
+from .errors import InvalidRequest
 from .identifiers import fold
 from .naming import always, go_name, new_dict, new_list, null
 
@@ -20,6 +21,8 @@ CRITICAL = "critical"
 ANY = "any"
 MAINTENANCE = "maintenance"
 """Health state of an instance in maintenance mode. The maintenance check itself has the status `critical`."""
+FAILING = (CRITICAL, MAINTENANCE)
+"""Statuses that make an instance unhealthy. Consul gives `maintenance` to the check of an instance that it exports to a peer."""
 
 SERF_CHECK_ID = "serfHealth"
 SERF_CHECK_NAME = "Serf Health Status"
@@ -51,6 +54,15 @@ def is_reserved(check_id: str) -> bool:
 def is_maintenance(check_id: str) -> bool:
     """Return whether a check stands for the maintenance mode of a node or an instance."""
     return check_id == NODE_MAINTENANCE or check_id.startswith(SERVICE_MAINTENANCE_PREFIX)
+
+
+def refuse_imported(*rows: "Node | NodeService | HealthCheck | None") -> None:
+    """Raise `InvalidRequest` if a row of a registration or a transaction names a cluster peer."""
+    for row in rows:
+        if row is not None and row.peer_name:
+            raise InvalidRequest(
+                "cannot register requests with PeerName in them: only the peer changes its imported data. Remove the field."
+            )
 
 
 def misuses_reserved_id(check_id: str, service_id: str) -> bool:
@@ -513,6 +525,7 @@ class ServiceSummary(Record, frozen=True, kw_only=True):
     checks_critical: int = always(int)
     external_sources: list[str] | None = always(null)
     gateway_config: GatewayConfig = always(lambda: NO_GATEWAY_CONFIG)
+    peer_name: str = ""
 
 
 class DirEntry(Record, frozen=True):
@@ -586,7 +599,7 @@ class FailoverTarget(Record, frozen=True):
 
 
 class QueryFailover(Record, frozen=True):
-    """Datacenters that a prepared query tries if it finds no instance in the local one."""
+    """Datacenters and cluster peers that a prepared query tries if it finds no instance."""
 
     nearest_n: int = always(int)
     datacenters: list[str] | None = always(null)
@@ -596,7 +609,7 @@ class QueryFailover(Record, frozen=True):
 class QueryService(Record, frozen=True):
     """Service that a prepared query looks up, with its filters."""
 
-    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "peer", "samenessgroup")
+    scope_fields: ClassVar[tuple[str, ...]] = ("namespace", "partition", "samenessgroup")
 
     service: str = always(str)
     failover: QueryFailover = always(QueryFailover)
@@ -607,6 +620,8 @@ class QueryService(Record, frozen=True):
     node_meta: dict[str, str] | None = always(null)
     service_meta: dict[str, str] | None = always(null)
     connect: bool = always(bool)
+    peer: str = ""
+    """Cluster peer whose imported instances the query returns, instead of the local ones."""
 
 
 class QueryDNS(Record, frozen=True):

@@ -233,6 +233,7 @@ class NodeInfo(Record, frozen=True):
     meta: dict[str, str] | None = always(null)
     services: list[NodeService] | None = always(null)
     checks: list[HealthCheck] | None = always(null)
+    peer_name: str = ""
 
 
 class RegisterManyRequest(Request, frozen=True, kw_only=True):
@@ -607,6 +608,8 @@ class PreparedQueryExecuteResponse(QueryMeta, frozen=True, kw_only=True):
     dns: QueryDNS = always(QueryDNS)
     datacenter: str = always(str)
     failovers: int = always(int)
+    peer_name: str = ""
+    """Cluster peer from which the instances were imported. `datacenter` is then empty."""
     is_panic: bool = False
     """Whether the panic threshold has added unhealthy instances. Not part of Consul's RPC."""
 

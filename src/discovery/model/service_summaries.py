@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from .records import CRITICAL, EXTERNAL_SOURCE, PASSING, WARNING, CheckServiceNode, ServiceSummary
+from .records import CRITICAL, EXTERNAL_SOURCE, MAINTENANCE, PASSING, WARNING, CheckServiceNode, ServiceSummary
 
 
 class SummaryBuilder:
@@ -10,7 +10,7 @@ class SummaryBuilder:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._kind = ""
+        self._kind = self._peer_name = ""
         self._tags: set[str] = set()
         self._statuses: Counter[str] = Counter()
         self._destinations: set[str] = set()
@@ -20,7 +20,7 @@ class SummaryBuilder:
 
     def add(self, instance: CheckServiceNode) -> None:
         service = instance.service
-        self._kind = service.kind
+        self._kind, self._peer_name = service.kind, service.peer_name
         self._tags.update(service.tags)
         self._destinations.add(service.proxy.destination_service_name)
         self._sources.add((service.meta or {}).get(EXTERNAL_SOURCE, ""))
@@ -38,6 +38,7 @@ class SummaryBuilder:
             proxy_for=sorted(self._destinations - {""}) or None,
             checks_passing=self._statuses[PASSING],
             checks_warning=self._statuses[WARNING],
-            checks_critical=self._statuses[CRITICAL],
+            checks_critical=self._statuses[CRITICAL] + (self._statuses[MAINTENANCE] if self._peer_name else 0),
             external_sources=sorted(self._sources - {""}) or None,
+            peer_name=self._peer_name,
         )

@@ -397,6 +397,7 @@ def _build_node_info(rows: NodeRows) -> NodeInfo:
         meta=node.meta,
         services=list(rows.services),
         checks=list(rows.checks),
+        peer_name=node.peer_name,
     )
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from discovery.model.identifiers import fold
-from discovery.model.records import CheckServiceNode, NodeService, QueryService
+from discovery.model.records import FAILING, CheckServiceNode, NodeService, QueryService
 
 from .lookup import has_meta
 
@@ -18,7 +18,7 @@ def _is_healthy(node: CheckServiceNode, wanted: QueryService, ignored: set[str])
     for check in node.checks:
         if ignored and fold(check.check_id) in ignored:
             continue
-        if check.status == "critical" or (wanted.only_passing and check.status != "passing"):
+        if check.status in FAILING or (wanted.only_passing and check.status != "passing"):
             return False
     return True
 

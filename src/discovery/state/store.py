@@ -483,11 +483,11 @@ class StateStore:
 
     def reads_of(self, peer_name: str) -> CatalogReads:
         """Return the reads of a cluster peer's catalog, or of the local one for an empty name. Do not keep the object."""
-        return self._database.read_peer(peer_name) if peer_name else self.catalog_reads
+        return self._database.read_peer(fold(peer_name)) if peer_name else self.catalog_reads
 
     def find_last_contact(self, peer_name: str) -> str:
         """Return the time (RFC 3339) of the last contact with a cluster peer that is now silent, or else an empty text."""
-        return max((state.find_last_contact(peer_name) for state in self._database.features.values()), default="")
+        return max((state.find_last_contact(fold(peer_name)) for state in self._database.features.values()), default="")
 
     def kv_is_large(self, prefix: str) -> bool:
         """Return whether `kv.list_under` and `kv.keys` would block the event loop for long. If so, read them in chunks."""

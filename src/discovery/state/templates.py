@@ -171,6 +171,7 @@ def _fill_service(service: QueryService, fill: Callable[[str], str]) -> QuerySer
         ),
         ignore_check_ids=fill_list(service.ignore_check_ids),
         near=fill(service.near),
+        peer=fill(service.peer),
         tags=fill_list(service.tags),
         node_meta=fill_values(service.node_meta),
         service_meta=fill_values(service.service_meta),

@@ -75,13 +75,15 @@ _SCOPES: Final = (
 )  # fmt: skip
 _UNSUPPORTED: Final = {
     **dict.fromkeys(_SCOPES, "this cluster has no namespaces and no partitions"),
-    **dict.fromkeys(("Peer", "PeerName", "SamenessGroup"), "this cluster has no peers"),
+    **dict.fromkeys(("Peer", "PeerName"), "this request cannot name a cluster peer"),
+    "SamenessGroup": "this cluster has no sameness groups",
 }
 """Fields of Consul's requests that would change the result but that we do not support.
 
 Each has the explanation for the caller's error.
 """
 _ANY_SCOPE: Final = ("default", "*")
+_PEER_NAME: Final = go_msgpack.encode("PeerName")
 _USES: Final = {
     (key := go_msgpack.encode(name)): re.compile(key + rb"(?![\xa0\xc0\xc2]" + (rb"|\xa7default)" if name in _SCOPES else b")"))
     for name in _UNSUPPORTED
@@ -92,12 +94,12 @@ An expression does not match if the field's value is an empty text, nil, false, 
 """
 
 
-def may_be_unsupported(body: bytes) -> bool:
+def may_be_unsupported(body: bytes, *, reads_peers: bool = False) -> bool:
     """Return whether an encoded request may set an unsupported field, so that `refuse_unsupported` must check it.
 
-    This test costs much less than decoding the request again.
+    This test costs much less than decoding the request again. `reads_peers` says that the method supports `PeerName`.
     """
-    return any(key in body and use.search(body) for key, use in _USES.items())
+    return any(key in body and use.search(body) and not (reads_peers and key == _PEER_NAME) for key, use in _USES.items())
 
 
 def refuse_unsupported(value: object, record_type: object) -> None:

@@ -37,13 +37,12 @@ def decode_request(data: bytes) -> ServiceSpecificRequest:
         name, namespace, partition, peer = map(request.get_text, (2, 6, 7, 8))
     if not name:
         raise InvalidMessage("Key is required")
-    if peer:
-        raise InvalidMessage(f"peername {peer!r} is not supported in a subscription")
     for field, value in {"namespace": namespace, "partition": partition}.items():
         if not records.is_default_scope(records.NodeService, field, value):
-            raise InvalidMessage(f"{field} {value!r} does not exist, this cluster has no namespaces, partitions or peers")
+            raise InvalidMessage(f"{field} {value!r} does not exist, this cluster has no namespaces or partitions")
     return ServiceSpecificRequest(
         service_name=name,
+        peer_name=peer,
         connect=topic == _MESH_HEALTH,
         token=request.get_text(3),
         min_query_index=request.get_integer(4),
@@ -54,7 +53,9 @@ def decode_request(data: bytes) -> ServiceSpecificRequest:
 def encode_update(instance: records.CheckServiceNode, is_removed: bool) -> bytes:
     """Encode the event for one instance, without its index."""
     if is_removed:
-        instance = records.CheckServiceNode(records.Node(node=instance.node.node), instance.service, [])
+        instance = records.CheckServiceNode(
+            records.Node(node=instance.node.node, peer_name=instance.node.peer_name), instance.service, []
+        )
     return encode_message({10: encode_message({1: is_removed, 2: encode_instance(instance)})})
 
 
@@ -91,7 +92,7 @@ def _encode_config(config: dict[str, Any] | None) -> bytes | None:
 def _encode_node(node: records.Node) -> bytes:
     return encode_message({
         1: node.id, 2: node.node, 3: node.address, 4: node.datacenter, 5: encode_map(node.tagged_addresses),
-        6: encode_map(node.meta), 7: _encode_indexes(node), 10: _encode_locality(node.locality),
+        6: encode_map(node.meta), 7: _encode_indexes(node), 9: node.peer_name, 10: _encode_locality(node.locality),
     })  # fmt: skip
 
 
@@ -103,7 +104,7 @@ def _encode_service(service: records.NodeService) -> bytes:
         7: service.port, 8: None if weights is None else encode_message({1: weights.passing, 2: weights.warning}),
         9: service.enable_tag_override, 11: _encode_proxy(service.proxy), 12: _encode_connect(service.connect),
         13: service.locally_registered_as_sidecar, 14: _encode_indexes(service), 15: encode_map(addresses), 16: b"",
-        17: service.socket_path, 19: _encode_locality(service.locality),
+        17: service.socket_path, 18: service.peer_name, 19: _encode_locality(service.locality),
     })  # fmt: skip
 
 
@@ -152,7 +153,7 @@ def _encode_check(check: records.HealthCheck) -> bytes:
     return encode_message({
         1: check.node, 2: check.check_id, 3: check.name, 4: check.status, 5: check.notes, 6: check.output, 7: check.service_id,
         8: check.service_name, 9: check.service_tags, 10: _encode_definition(check.definition), 11: _encode_indexes(check),
-        12: check.type, 13: b"", 14: check.exposed_port, 15: check.interval, 16: check.timeout,
+        12: check.type, 13: b"", 14: check.exposed_port, 15: check.interval, 16: check.timeout, 17: check.peer_name,
     })  # fmt: skip
 
 

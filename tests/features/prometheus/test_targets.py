@@ -105,7 +105,7 @@ def test_parameters_select_instances(cluster: Cluster) -> None:
 
 
 def test_invalid_parameters_are_errors(cluster: Cluster) -> None:
-    expected = {"service=": 400, "tag=": 400, "filter=Service": 400, "ns=other": 400, "peer=other": 400, "dc=absent": 500}
+    expected = {"service=": 400, "tag=": 400, "filter=Service": 400, "ns=other": 400, "dc=absent": 500}
     assert {query: call(cluster.clients[0], "GET", f"{PATH}?{query}")[0] for query in expected} == expected
     assert call(cluster.clients[0], "PUT", "event/fire/deploy?service=web&service=db")[0] == 400
 

@@ -147,25 +147,6 @@ async def test_services_filter_applies_to_instances(api: ApiHarness) -> None:
         assert (response.json(), response.headers["X-Consul-Index"]) == (expected, "7")
 
 
-@pytest.mark.parametrize(
-    ("path", "empty"),
-    [
-        ("catalog/nodes", []),
-        ("catalog/services", {}),
-        ("catalog/service/web", []),
-        ("catalog/node/n1", None),
-        ("health/service/w", []),
-        ("health/service/w?cached", []),
-        ("health/checks/w", []),
-    ],
-)
-async def test_query_for_cluster_peer_returns_empty_result(api: ApiHarness, path: str, empty: object) -> None:
-    separator = "&" if "?" in path else "?"
-    response = await api.get(f"/v1/{path}{separator}peer=other")
-    assert (response.json(), response.headers["X-Consul-Index"]) == (empty, "7")
-    assert (await api.get(f"/v1/{path}{separator}peer=")).json() == (await api.get(f"/v1/{path}")).json()
-
-
 async def test_service_instances_are_selected_by_tags_and_filter(api: ApiHarness) -> None:
     response = await api.get("/v1/catalog/service/web?tag=a&tag=b&filter=x+in+ServiceTags")
     request = api.delegate.last_request

@@ -2,6 +2,7 @@
 
 import random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -47,6 +48,7 @@ class Executor:
             rng=random.Random(1),
             forward_to_datacenter=self.call_datacenter,
             reachable_datacenters=lambda: ["dc2", "dc3", "dc4"],
+            finish_entry=AsyncMock(),
         )
         coordinates = [
             (node, "", Coordinate(vec=[seconds] + [0.0] * 7))
@@ -149,7 +151,7 @@ def reply_from(datacenter: str) -> r.PreparedQueryExecuteResponse:
     ("failover", "called"),
     [
         (QueryFailover(), []),
-        (QueryFailover(targets=[FailoverTarget("", "dc4"), FailoverTarget("peer"), FailoverTarget("", "dc2")]), ["dc4", "dc2"]),
+        (QueryFailover(targets=[FailoverTarget("", "dc4"), FailoverTarget(), FailoverTarget("", "dc2")]), ["dc4", "dc2"]),
         (QueryFailover(nearest_n=2), ["dc2", "dc3"]),
         (QueryFailover(nearest_n=9), ["dc2", "dc3", "dc4"]),
         (QueryFailover(datacenters=["dc4", "nowhere", "dc2", "dc4"]), ["dc4", "dc2"]),
@@ -160,6 +162,13 @@ async def test_failover_order_of_datacenters(executor: Executor, failover: Query
     reply = await executor.execute(QueryService(service="none", failover=failover))
     assert [datacenter for datacenter, _ in executor.calls] == called
     assert (reply.nodes, reply.failovers, reply.datacenter) == ([], len(called), called[-1] if called else "dc1")
+
+
+async def test_other_datacenter_is_asked_for_its_own_instances_and_not_for_those_of_the_peer(executor: Executor) -> None:
+    failover = QueryFailover(targets=[FailoverTarget("west", "dc3"), FailoverTarget("", "dc2")])
+    reply = await executor.execute(QueryService(service="web", peer="east", failover=failover))
+    assert [(datacenter, request.query.service.peer) for datacenter, request in executor.calls] == [("dc2", "")]
+    assert (reply.nodes, reply.failovers) == ([], 2)
 
 
 async def test_failover_stops_at_first_datacenter_with_healthy_instances(executor: Executor) -> None:

@@ -178,11 +178,11 @@ async def test_fields_that_would_be_dropped_are_refused(rig: Rig) -> None:
     node = {"Node": "n01", "Address": "10.0.0.9"}
     names = {"SourceName": "a", "DestinationName": "b"}
     for method, fields, name in (
-        ("Health.ServiceNodes", WEB | {"PeerName": "other"}, "PeerName"),
+        ("Catalog.Register", node | {"PeerName": "other"}, "PeerName"),
         ("Catalog.Deregister", node | {"PeerName": "other"}, "PeerName"),
         ("Catalog.Register", node | {"Checks": [{"Name": "c", "Partition": "other"}]}, "Partition"),
         ("KVS.Apply", {"Op": "set", "DirEnt": {"Key": "a", "Value": b"\xff", "Namespace": "other"}}, "Namespace"),
-        ("PreparedQuery.Apply", {"Op": "create", "Query": {"Service": {"Service": "web", "Peer": "other"}}}, "Peer"),
+        ("PreparedQuery.Apply", {"Op": "create", "Query": {"Service": {"SamenessGroup": "other"}}}, "SamenessGroup"),
         ("DiscoveryChain.Get", {"Name": "web", "EvaluateInNamespace": "other"}, "EvaluateInNamespace"),
         ("Intention.Get", {"Exact": names | {"SourcePartition": "other"}}, "SourcePartition"),
     ):
@@ -201,7 +201,7 @@ async def test_fields_that_would_be_dropped_are_refused(rig: Rig) -> None:
 
 
 @given(
-    name=st.sampled_from(["Namespace", "Partition", "PeerName", "SamenessGroup"]),
+    name=st.sampled_from(["Namespace", "Partition", "Peer", "SamenessGroup"]),
     value=st.sampled_from(["", "default", "defaults"]) | st.text(max_size=300),
     place=st.sampled_from(["Node", "Service", "Check"]),
 )

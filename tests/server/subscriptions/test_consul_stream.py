@@ -15,6 +15,7 @@ import pytest
 from google.protobuf import duration_pb2, json_format, struct_pb2
 
 from discovery.acl.settings import AccessOptions
+from discovery.features.peering.schema import PeeringEnd, ServiceImport, TokenCreation
 from discovery.model import commands as c
 from discovery.model import methods, records, sections
 from discovery.model import requests as r
@@ -92,8 +93,8 @@ class Stream:
         assert (end.value.code(), text in end.value.details()) == (code, True), end.value
 
 
-def request(token: str = "", *, index: int = 0, datacenter: str = "dc1", topic: int = 1) -> bytes:
-    return encode_message({1: topic, 3: token, 4: index, 5: datacenter, 10: encode_message({1: "web"})})
+def request(token: str = "", *, index: int = 0, datacenter: str = "dc1", topic: int = 1, peer: str = "") -> bytes:
+    return encode_message({1: topic, 3: token, 4: index, 5: datacenter, 10: encode_message({1: "web", 4: peer})})
 
 
 @asynccontextmanager
@@ -195,11 +196,35 @@ async def test_client_gets_a_snapshot_and_then_changes(tmp_path: Path, monkeypat
         await wait_until(lambda: not server.server.publisher.count_subscriptions(), "the end of the subscriptions")
 
 
+async def test_local_service_and_those_of_peers_have_separate_streams(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster, connect(server := await cluster.wait_for_reconciliation()) as channel:
+
+        async def store(peer: str, status: str) -> None:
+            check = HealthCheck(check_id="c", service_id="web", status=status)
+            instance = records.CheckServiceNode(records.Node(node="n"), NodeService(id="web", service="web"), [check])
+            await server.server.replica.propose(ServiceImport(peer, "web", [instance]))
+
+        await register(server, "n")
+        local, east, west = (Stream(channel, request(peer=peer)) for peer in ("", "east", "west"))
+        assert [await stream.read_snapshot() for stream in (local, east, west)] == [["+n/web passing"], [], []]
+        for peer, stream, status in (("east", east, "warning"), ("west", west, "critical")):
+            await server.server.replica.propose(TokenCreation(peer, peer, None, "secret"))
+            await store(peer, status)
+            assert await stream.read_change() == [f"+n/web {status}"]
+        await store("east", "passing")
+        instance = parse(parse(parse(await east.call.read())[10][0])[2][0])
+        assert [parse(instance[part][0])[field] for part, field in ((1, 9), (2, 18), (3, 17))] == [[b"east"]] * 3
+        await server.server.replica.propose(PeeringEnd("west", is_deletion=True))
+        assert await west.read_change() == ["-n/web"]
+        await register(server, "n", "warning")
+        assert await local.read_change() == ["+n/web warning"]
+
+
 async def test_invalid_and_excess_calls_get_their_status(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster, connect(server := await cluster.leader()) as channel:
         await Stream(channel, b"", "/hashicorp.consul.internal.peering.PeeringService/PeeringList").expect_end(Code.UNIMPLEMENTED)
-        peer = encode_message({1: 1, 10: encode_message({1: "web", 4: "other"})})
-        for invalid in (b"", b"\x08", b"\x08\x01", b"\x08\x01\x12\x01\xff", b"\x0f", REQUEST[:-1], request(topic=3), peer):
+        partition = encode_message({1: 1, 10: encode_message({1: "web", 3: "other"})})
+        for invalid in (b"", b"\x08", b"\x08\x01", b"\x08\x01\x12\x01\xff", b"\x0f", REQUEST[:-1], request(topic=3), partition):
             await Stream(channel, invalid).expect_end(Code.INVALID_ARGUMENT)
         await Stream(channel, request(datacenter="dc9")).expect_end(Code.UNKNOWN, "No path to datacenter")
         server.server.limits.reconfigure(sections.RequestLimits(mode="enforcing", read_rate=0.0001))

@@ -165,3 +165,12 @@ async def test_client_works_with_consul_server_over_tls(tmp_path: Path) -> None:
             async with open_pool(dialer=dialer) as pool:
                 with pytest.raises(NoReply):
                     await pool.call(address, helpers.STATUS_LEADER, v.Empty(), timeout=10)
+
+
+async def test_read_for_a_peer_never_returns_the_local_instances_of_consul() -> None:
+    async with start_consul() as address, open_pool() as pool:
+        await wait_until_registered(pool, address)
+        request = ServiceSpecificRequest(datacenter="dc1", service_name="consul", peer_name="east")
+        (outcome,) = await asyncio.gather(pool.call(address, methods.HEALTH_SERVICE_NODES, request), return_exceptions=True)
+        # The result depends on the release of Consul.
+        assert "peering only since 1.13" in str(outcome) if isinstance(outcome, BaseException) else not outcome.nodes

@@ -14,7 +14,8 @@ Terms:
   service. The view ends after five minutes without reads.
 
 The rule: a view answers only stale reads, and blocking queries in the default consistency mode. A request with `?consistent`
-always goes to a server, even if it is a blocking query. A view is *usable* for a request only if all of these conditions hold:
+always goes to a server, even if it is a blocking query, and so does one for a cluster peer. A view is *usable* for a request only
+if all of these conditions hold:
 
 - The subscription is connected, and has delivered an update or a heartbeat within the last 3 s.
 - Unless the read is stale, the server's last message says that it had heard from the leader less than 2 s earlier.
@@ -272,7 +273,8 @@ class Views:
     async def read(self, request: ServiceSpecificRequest, forward: Forward) -> WatchedReply[IndexedCheckServiceNodes]:
         """Execute `Health.ServiceNodes` on a view if possible, else through `forward`. Raises `DiscoveryError`."""
         length = len(request.service_name) + len(request.datacenter) + len(request.token)
-        if not (self._options.use_streaming_backend and request.service_name) or request.ingress or length > MAX_KEY_LENGTH:
+        is_excluded = request.ingress or request.peer_name or length > MAX_KEY_LENGTH
+        if is_excluded or not (self._options.use_streaming_backend and request.service_name):
             return WatchedReply(await forward(request))
         if self._is_suitable(request) and (found := await self._find_view(request)):
             view, identity = found

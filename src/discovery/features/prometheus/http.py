@@ -11,11 +11,12 @@ from typing import Final
 import msgspec
 
 from discovery.acl.identity import PermissionDenied
+from discovery.acl.instances import authorize_imports
 from discovery.acl.permissions import NODE, SERVICE, Access, Permission
 from discovery.http.endpoints.access import server_decides
 from discovery.http.endpoints.agent_health import find_status, find_worst_status
 from discovery.http.endpoints.health import read_services
-from discovery.http.openapi.operation import READ, documented
+from discovery.http.openapi.operation import CATALOG, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
@@ -36,15 +37,13 @@ class TargetGroup(msgspec.Struct, frozen=True, gc=False):
 
 @documented(
     "Lists the instances of all services as targets for Prometheus.",
-    params=(*READ, "services", "tag", "passing", "filter", "node-meta"),
+    params=(*CATALOG, "services", "tag", "passing", "filter", "node-meta"),
     reply=list[TargetGroup],
 )
 async def list_targets(context: RequestContext) -> Reply:
     for name in ("service", "tag"):
         if "" in context.params.get_all(name):
             raise InvalidRequest(f"The parameter {name} is empty. Give it a value, or leave it out.")
-    if context.params.get("peer"):
-        raise InvalidRequest("Cluster peers are not supported. Leave out the parameter peer, or use dc.")
     result, by_name, services_in_panic = await read_services(context, names=context.params.get_all("service"))
     if not result.reply.nodes and context.api.identities.enabled:
         await _refuse_hidden_catalog(context)
@@ -59,14 +58,15 @@ async def list_targets(context: RequestContext) -> Reply:
 async def _refuse_hidden_catalog(context: RequestContext) -> None:
     """Raise `PermissionDenied` for a token that sees no instance, unless it is known to be for a part of the catalog.
 
-    Every catalog contains its servers, so only that part can be empty.
+    Every catalog contains its servers, so only that part, or the catalog of a cluster peer, can be empty.
     """
-    identity = await context.identify()
+    identity, peer = await context.identify(), context.params.get("peer")
+    authorizer = authorize_imports(identity.authorizer) if peer else identity.authorizer
     if context.datacenter == context.api.agent.datacenter:
         for resource in (SERVICE, NODE):
-            if not identity.authorizer.allows_any(Access.READ, (resource,)):
+            if not authorizer.allows_any(Access.READ, (resource,)):
                 raise identity.denial(Permission(resource, Access.READ, ""))
-        if not all(identity.authorizer.allows_all(resource, Access.READ) for resource in (SERVICE, NODE)):
+        if peer or not all(authorizer.allows_all(resource, Access.READ) for resource in (SERVICE, NODE)):
             return
     # The servers have applied other permissions than this agent knows: those of another datacenter, or newer ones.
     raise PermissionDenied(
@@ -78,7 +78,7 @@ def _build_group(instance: CheckServiceNode, datacenter: str) -> TargetGroup:
     node, service = instance.node, instance.service
     labels = {
         "__meta_consul_address": node.address,
-        "__meta_consul_dc": datacenter,
+        "__meta_consul_dc": node.datacenter if node.peer_name else datacenter,
         "__meta_consul_health": find_worst_status(map(find_status, instance.checks)),
         "__meta_consul_node": node.node,
         "__meta_consul_service": service.service,

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.identity import is_lasting_refusal, is_refusal
-from discovery.acl.instances import may_hide_instances
+from discovery.acl.instances import authorize_imports, may_hide_instances
 from discovery.acl.permissions import ACL, NODE, SERVICE, Access
 from discovery.daemon.control import Control
 from discovery.dns.addresses import format_address, select_named_port
@@ -175,7 +175,8 @@ async def examine(context: RequestContext, text: str) -> DnsStatus:
         name = () if "." in lookup.service else _parse(text)
     elif context.params.get("dc") not in ("", _get_datacenter(lookup) or agent.datacenter):
         raise InvalidRequest(f"The name {text} is not in the datacenter {context.datacenter}. Put the datacenter into the name")
-    return await _Examination(context, identity.authorizer, name, lookup).run(text)
+    authorizer = authorize_imports(identity.authorizer) if getattr(lookup, "peer", "") else identity.authorizer
+    return await _Examination(context, authorizer, name, lookup).run(text)
 
 
 def _get_dns(context: RequestContext) -> DnsServer:
@@ -207,6 +208,7 @@ class _Examination:
         self._lookup = lookup
         self._datacenter = _get_datacenter(lookup) or context.api.agent.datacenter
         """Datacenter whose instances are examined. The failover of a prepared query changes it."""
+        self._peer: str = getattr(lookup, "peer", "")
         self._has_leader = True
         self._is_stale = False
         self._is_partial = False
@@ -216,7 +218,7 @@ class _Examination:
 
     @property
     def _is_local(self) -> bool:
-        return self._datacenter == self._api.agent.datacenter
+        return self._datacenter == self._api.agent.datacenter and not self._peer
 
     async def run(self, dns_name: str) -> DnsStatus:
         results = await self._look_up()
@@ -312,7 +314,8 @@ class _Examination:
     def _may_read(self, instance: CheckServiceNode) -> bool:
         needs = [(NODE, instance.node.node), (SERVICE, instance.service.service)]
         needs += [(SERVICE, self._lookup.service)] if isinstance(self._lookup, ServiceLookup) else []
-        return all(self._authorizer.allows(resource, Access.READ, name) for resource, name in needs)
+        authorizer = authorize_imports(self._authorizer) if instance.node.peer_name else self._authorizer
+        return all(authorizer.allows(resource, Access.READ, name) for resource, name in needs)
 
     async def _examine_service(self, lookup: ServiceLookup, served: dict[tuple[str, str], Endpoint]) -> _Findings:
         self._is_partial = self._may_hide(lookup)
@@ -349,19 +352,20 @@ class _Examination:
             return _Findings([Obstacle(Cause.DNS_TOKEN, reason, "update the query with another Token, or with none")])
         if not own.service:
             return _Findings([Obstacle(Cause.QUERY, "its template gives an empty service name", "correct the template")])
-        service = ServiceLookup(own.service, connect=query is not None and query.service.connect)
+        self._peer = own.peer_name
+        service = ServiceLookup(own.service, connect=query is not None and query.service.connect, peer=self._peer)
         # With its own token, DNS may fail over to another datacenter than the caller does.
         for datacenter in dict.fromkeys(filter(None, (served_from, own.datacenter or self._datacenter))):
             self._datacenter, self._is_partial = datacenter, self._may_hide(service)
-            known = served if datacenter == served_from else {}
-            visible = {_identify(each): each for each in own.nodes or () if datacenter == own.datacenter}
+            known = served if datacenter == served_from or self._peer else {}
+            visible = {_identify(each): each for each in own.nodes or () if datacenter == own.datacenter or self._peer}
             if self._authorizer.allows(SERVICE, Access.READ, own.service):
                 async for batch in in_batches(await self._read_instances(service, token)):
                     matching = query_selection.filter_matching(batch, query.service) if query else ()
                     visible |= {_identify(each): each for each in (*matching, *(e for e in batch if _identify(e) in known))}
             found = await self._compare(service, list(visible.values()), known, query)
             if found.hosts:
-                return found._replace(source=f"{own.service} in {datacenter}")
+                return found._replace(source=f"{own.service} in {f'the peer {self._peer}' if self._peer else datacenter}")
         if found.obstacles:
             return found
         reason = f"the prepared query finds no {'' if query else 'healthy '}instance of {own.service}{_describe_filters(query)}"

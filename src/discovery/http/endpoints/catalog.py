@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.http.openapi.operation import COMMON, CONSISTENCY, INSTANCES, READ, documented
+from discovery.http.openapi.operation import CATALOG, COMMON, CONSISTENCY, INSTANCES, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import CATALOG_RULES, Decoder
@@ -113,7 +113,7 @@ async def list_datacenters(context: RequestContext) -> Reply:
     return context.json_reply(await context.call(methods.CATALOG_LIST_DATACENTERS, request))
 
 
-@documented("Lists the nodes.", params=(*READ, "filter", "near", "node-meta"), reply=list[Node])
+@documented("Lists the nodes.", params=(*CATALOG, "filter", "near", "node-meta"), reply=list[Node])
 async def list_nodes(context: RequestContext) -> Reply:
     reply: IndexedNodes
     reply, cache_policy = await context.read(methods.CATALOG_LIST_NODES, _build_datacenter_request(context))
@@ -124,7 +124,7 @@ async def list_nodes(context: RequestContext) -> Reply:
 
 @documented(
     "Lists the names of the services with the tags of their instances.",
-    params=(*READ, "cached", "node-meta", "filter"),
+    params=(*CATALOG, "cached", "node-meta", "filter"),
     reply=dict[str, list[str]],
 )
 async def list_services(context: RequestContext) -> Reply:
@@ -136,7 +136,7 @@ async def list_services(context: RequestContext) -> Reply:
 
 async def _list_filtered_services(context: RequestContext) -> Reply:
     """List the services that have instances matching the filter, with the tags of these instances."""
-    result = await read_cached(context, methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**context.query_options()))
+    result = await read_cached(context, methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**context.catalog_options()))
     meta = parse_key_value_pairs(context.params.get_all("node-meta"))
     return await result.to_reply(await list_matching_services(context.params.get("filter"), meta, result.reply.nodes))
 
@@ -164,7 +164,10 @@ async def _query_instances(context: RequestContext, *, connect: bool) -> Reply:
 
 
 @documented(
-    "Reads a node with its services, keyed by service ID.", subpath="{node}", params=(*READ, "filter"), reply=NodeServices | None
+    "Reads a node with its services, keyed by service ID.",
+    subpath="{node}",
+    params=(*CATALOG, "filter"),
+    reply=NodeServices | None,
 )
 async def read_node(context: RequestContext) -> Reply:
     request = await _prepare_node_request(context)
@@ -174,7 +177,9 @@ async def read_node(context: RequestContext) -> Reply:
     return await context.query_reply(node_services, reply, consistency=True, cache_policy=cache_policy)
 
 
-@documented("Reads a node with its services as a list.", subpath="{node}", params=(*READ, "filter", MERGE), reply=NodeServiceList)
+@documented(
+    "Reads a node with its services as a list.", subpath="{node}", params=(*CATALOG, "filter", MERGE), reply=NodeServiceList
+)
 async def read_node_services(context: RequestContext) -> Reply:
     request = msgspec.structs.replace(await _prepare_node_request(context), merge_central_config=MERGE in context.params)
     reply: IndexedNodeServiceList
@@ -200,16 +205,17 @@ async def _prepare_node_request(context: RequestContext) -> NodeSpecificRequest:
 
     Otherwise a program that starts together with the agent could find the node missing or without services.
     """
-    request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.query_options())
+    request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.catalog_options())
     agent = context.api.agent
-    if request.datacenter == agent.datacenter and fold(request.node) in (fold(agent.node_name), fold(agent.node_id)):
+    is_local = request.datacenter == agent.datacenter and not request.peer_name
+    if is_local and fold(request.node) in (fold(agent.node_name), fold(agent.node_id)):
         await context.wait_for_servers(agent.wait_for_first_sync())
     return request
 
 
 def _build_datacenter_request(context: RequestContext) -> DCSpecificRequest:
     filters = parse_key_value_pairs(context.params.get_all("node-meta"))
-    return DCSpecificRequest(node_meta_filters=filters, **context.query_options())
+    return DCSpecificRequest(node_meta_filters=filters, **context.catalog_options())
 
 
 def build_service_request(context: RequestContext, *, connect: bool = False, ingress: bool = False) -> ServiceSpecificRequest:
@@ -223,7 +229,7 @@ def build_service_request(context: RequestContext, *, connect: bool = False, ing
         ingress=ingress,
         merge_central_config=MERGE in context.params,
         node_meta_filters=parse_key_value_pairs(context.params.get_all("node-meta")),
-        **context.query_options(),
+        **context.catalog_options(),
     )
 
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.http.openapi.operation import CHECKS, INSTANCES, READ, documented
+from discovery.http.openapi.operation import CATALOG, CHECKS, INSTANCES, documented
 from discovery.http.request.cached_reads import ReadResult, read_cached
 from discovery.http.request.context import QueryT, RequestContext
 from discovery.http.request.query_string import parse_key_value_pairs
@@ -33,10 +33,10 @@ from .catalog import MERGE, build_service_request
 from .results import sort_by_distance
 
 
-@documented("Lists the checks of a node.", subpath="{node}", params=(*READ, "filter", "status-times"), reply=list[HealthCheck])
+@documented("Lists the checks of a node.", subpath="{node}", params=(*CATALOG, "filter", "status-times"), reply=list[HealthCheck])
 async def list_node_checks(context: RequestContext) -> Reply:
     node = context.require_subpath("Missing node name")
-    request = NodeSpecificRequest(node=node, with_times="status-times" in context.params, **context.query_options())
+    request = NodeSpecificRequest(node=node, with_times="status-times" in context.params, **context.catalog_options())
     return await _query_checks(context, methods.HEALTH_NODE_CHECKS, request)
 
 
@@ -55,7 +55,7 @@ async def list_checks_in_state(context: RequestContext) -> Reply:
         state=context.require_subpath("Missing check state"),
         with_times="status-times" in context.params,
         node_meta_filters=parse_key_value_pairs(context.params.get_all("node-meta")),
-        **context.query_options(),
+        **context.catalog_options(),
     )
     return await _query_checks(context, methods.HEALTH_CHECKS_IN_STATE, request)
 
@@ -160,7 +160,7 @@ async def read_services(
     filters = parse_key_value_pairs(context.params.get_all("node-meta"))
     tags = context.params.get_all("tag")
     only_passing = "passing" in context.params
-    request = ServiceDumpRequest(with_times=True, **context.query_options())
+    request = ServiceDumpRequest(with_times=True, **context.catalog_options())
     result = await read_cached(context, methods.INTERNAL_SERVICE_DUMP, request)
     reply: IndexedCheckServiceNodes = result.reply
     try:

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.http.openapi.operation import READ, documented
+from discovery.http.openapi.operation import CATALOG, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import Reply
@@ -33,18 +33,18 @@ from .catalog import read_gateway_services
 from .results import nullify_check_lists, nullify_service_lists
 
 
-@documented("Lists the nodes with their services and checks.", params=(*READ, "filter"), reply=list[NodeInfo])
+@documented("Lists the nodes with their services and checks.", params=(*CATALOG, "filter"), reply=list[NodeInfo])
 async def list_nodes(context: RequestContext) -> Reply:
     reply: IndexedNodeDump
-    reply, cache_policy = await context.read(methods.INTERNAL_NODE_DUMP, DCSpecificRequest(**context.query_options()))
+    reply, cache_policy = await context.read(methods.INTERNAL_NODE_DUMP, DCSpecificRequest(**context.catalog_options()))
     nodes = await apply_filter(context.params.get("filter"), NodeInfo, reply.dump)
     nodes = await join_in_steps([_nullify_node_lists(node)] for node in nodes)
     return await context.query_reply(nodes, reply, cache_policy=cache_policy)
 
 
-@documented("Reads a node with its services and checks.", subpath="{node}", params=READ, reply=NodeInfo)
+@documented("Reads a node with its services and checks.", subpath="{node}", params=CATALOG, reply=NodeInfo)
 async def read_node(context: RequestContext) -> Reply:
-    request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.query_options())
+    request = NodeSpecificRequest(node=context.require_subpath("Missing node name"), **context.catalog_options())
     reply: IndexedNodeDump
     reply, cache_policy = await context.read(methods.INTERNAL_NODE_INFO, request)
     if not reply.dump:
@@ -57,14 +57,14 @@ def _nullify_node_lists(node: NodeInfo) -> NodeInfo:
     return replace(node, services=services, checks=[nullify_check_lists(check) for check in node.checks or ()])
 
 
-@documented("Lists summaries of the services.", params=(*READ, "filter"), reply=list[ServiceSummary])
+@documented("Lists summaries of the services.", params=(*CATALOG, "filter"), reply=list[ServiceSummary])
 async def list_services(context: RequestContext) -> Reply:
     expression = context.params.get("filter")
-    if not expression:
+    if not expression and not context.params.get("peer"):
         summaries, meta, cache_policy = await _read_summaries(context, context.query_options())
         return await context.query_reply(summaries, meta, cache_policy=cache_policy)
     reply: IndexedCheckServiceNodes
-    reply, cache_policy = await context.read(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**context.query_options()))
+    reply, cache_policy = await context.read(methods.INTERNAL_SERVICE_DUMP, ServiceDumpRequest(**context.catalog_options()))
     instances = await apply_filter(expression, CheckServiceNode, reply.nodes)
     return await context.query_reply(await summarize_services(instances), reply, cache_policy=cache_policy)
 

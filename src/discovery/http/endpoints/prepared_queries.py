@@ -141,12 +141,14 @@ async def execute(context: RequestContext) -> Reply:
         reply, cache_headers = cached.reply, cached.headers()
     else:
         reply, cache_headers = await context.call(methods.PREPARED_QUERY_EXECUTE, request), b""
+    # As in Consul, the instances of a cluster peer count as remote ones.
+    origin = f"{reply.peer_name}.peer" if reply.peer_name else reply.datacenter
     body = QueryExecuteReply(
         service=reply.service,
-        nodes=[nullify_instance_lists(item) for item in await context.translate(reply.nodes, reply.datacenter) or ()],
+        nodes=[nullify_instance_lists(item) for item in await context.translate(reply.nodes, origin) or ()],
         dns=reply.dns,
         datacenter=reply.datacenter,
-        peer_name="",
+        peer_name=reply.peer_name,
         failovers=reply.failovers,
         **list_meta_fields(reply),
     )

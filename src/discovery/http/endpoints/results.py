@@ -24,6 +24,9 @@ async def sort_by_distance(context: RequestContext, items: list[T], node_of: Cal
     """Sort `items` by their distance from the node in `?near`. Return them unchanged without this parameter."""
     if not context.near or not items:
         return items
+    if context.params.get("peer"):
+        context.warn(["The parameter ?near has no effect, because the nodes of a cluster peer have no network coordinates."])
+        return items
     request = DCSpecificRequest(datacenter=context.datacenter, token=context.token)
     reply = await context.call(methods.COORDINATE_LIST_NODES, request)
     distance_to = measure_from(context.near, reply.coordinates)

@@ -15,7 +15,8 @@ CONSISTENCY: Final = ("stale", "consistent", "leader", "max_stale")
 BLOCKING: Final = ("index", "wait")
 READ: Final = (*COMMON, *CONSISTENCY, *BLOCKING)
 """Parameters of each query that servers process."""
-CHECKS: Final = (*READ, "filter", "near", "node-meta")
+CATALOG: Final = (*READ, "peer")
+CHECKS: Final = (*CATALOG, "filter", "near", "node-meta")
 INSTANCES: Final = (*CHECKS, "cached", "tag")
 
 

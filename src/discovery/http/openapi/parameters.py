@@ -77,6 +77,7 @@ PARAMETERS: Final[dict[str, dict[str, Any]]] = {
     "note": _parameter(_TEXT, "Output of the check."),
     "optional": _flag("Reply with an empty page instead of an error if no history is available."),
     "passing": _flag("Return only instances whose checks are all passing."),
+    "peer": _parameter(_TEXT, "Name of a cluster peer. Reads of the catalog then return what was imported from it."),
     "pem": _flag("Return the certificates as text in PEM.", needs_value=True),
     "policy": _parameter(_TEXT, "ID of a policy."),
     "prefix": _parameter(_TEXT, "Prefix of the keys."),

@@ -44,6 +44,6 @@ async def read_cached(context: RequestContext, method: Method[QueryT, MetaT], re
     """Call a read method, through the agent's cache if the request allows it."""
     if request.use_cache:
         cached = await context.wait_for_servers(context.api.cache.get_refreshed(method, request))
-        return ReadResult(context, context.apply_peer_filter(cached.reply), cached.headers())
+        return ReadResult(context, cached.reply, cached.headers())
     reply, cache_policy = await context.read(method, request)
     return ReadResult(context, reply, b"", cache_policy)

@@ -204,6 +204,10 @@ class RequestContext:
             fields["max_query_time"] = self.api.options.limit_wait(fields.get("max_query_time", 0))
         return fields
 
+    def catalog_options(self) -> dict[str, Any]:
+        """Return the fields of `query_options`, and the cluster peer of `?peer`, for a method of `PEER_READS`."""
+        return self.query_options() | {"peer_name": self.params.get("peer")} if self.params else self.query_options()
+
     def consistency_options(self) -> dict[str, Any]:
         """Return the fields of `QueryOptions` that set the consistency mode and the use of the agent's cache."""
         options = self.api.options
@@ -377,7 +381,7 @@ class RequestContext:
         Raises `DiscoveryError`.
         """
         watched = await self._call(method, request)
-        reply, watch = self.apply_peer_filter(watched.reply) if self.params else watched.reply, watched.watch
+        reply, watch = watched.reply, watched.watch
         if watch is None or "near" in self.params or not is_decided_locally(method, request, self.api.agent.datacenter):
             return reply, None
         self.shared = watched.shared
@@ -393,12 +397,6 @@ class RequestContext:
         if find_long_lists(watched.reply):
             self.long_replies.append(watched.reply)
         return watched
-
-    def apply_peer_filter(self, reply: T) -> T:
-        """Return `reply`, but without its data if the request has `?peer=`, because cluster peering is not supported."""
-        if not self.params.get("peer") or not self.path.startswith(_CATALOG_PATHS):
-            return reply
-        return type(reply)(**{name: getattr(reply, name) for name in QueryMeta.__struct_fields__})
 
     # --- Replies -----------------------------------------------------------------------------------------------------
 

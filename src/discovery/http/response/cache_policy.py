@@ -58,6 +58,8 @@ def index_headers(meta: QueryMeta, *, consistency: bool = False) -> bytes:
         lines += b"X-Consul-Effective-Consistency: %s\r\n" % meta.consistency_level.encode()
     if meta.results_filtered_by_acls:
         lines += RESULTS_FILTERED
+    if meta.peer_last_contact:
+        lines += b"X-Discovery-Peer-Last-Contact: %s\r\n" % meta.peer_last_contact.encode()
     return lines
 
 

@@ -125,7 +125,7 @@ class QueryServiceView(QueryService, frozen=True):
     peer: str = always(str)
 
 
-ADDED_FIELDS: Final[dict[type, tuple[str, ...]]] = {QueryService: ("SamenessGroup", "Peer")}
+ADDED_FIELDS: Final[dict[type, tuple[str, ...]]] = {QueryService: ("SamenessGroup",)}
 """Names of string fields that the HTTP API adds to a stored record. The OpenAPI document needs them."""
 
 

@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
+from discovery.acl.instances import authorize_imports
 from discovery.acl.permissions import OPERATOR, Access, Permission
 from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.model.server_members import Member
@@ -51,6 +52,10 @@ class Call(msgspec.Struct, frozen=True):
     requires_key_list: bool = False
     members: Callable[[], Iterable[Member]] = tuple
     """Returns the members of the LAN pool."""
+
+    def for_imports(self) -> "Call":
+        """Return this call with the permissions that its token has for the data of cluster peers."""
+        return replace(self, identity=replace(self.identity, authorizer=authorize_imports(self.identity.authorizer)))
 
     def allows(self, resource: str, access: Access, name: str = "") -> bool:
         return self.identity.authorizer.allows(resource, access, name)

@@ -44,7 +44,7 @@ def check_instances(call: Call) -> None:
     Returning an empty list instead would look like an outage.
     """
     if call.request.connect or call.request.ingress:
-        call.require(SERVICE, READ, call.request.service_name)
+        call.require(SERVICE, READ, "" if call.request.peer_name else call.request.service_name)
 
 
 async def filter_instances(call: Call, reply: r.IndexedCheckServiceNodes) -> r.IndexedCheckServiceNodes:

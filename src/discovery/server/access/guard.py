@@ -12,7 +12,7 @@ from discovery.acl.permissions import Access
 from discovery.acl.resolver import Identities
 from discovery.model.delegate import ROW_BYTES, SharedResult, WatchedReply
 from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.methods import Method
+from discovery.model.methods import PEER_READS, Method
 from discovery.model.records import CheckServiceNode, DirEntry
 from discovery.model.requests import IndexedCheckServiceNodes, QueryOptions, ServiceSpecificRequest
 from discovery.model.server_members import Member
@@ -70,7 +70,7 @@ class Guard:
             refuse_caller(method)
         if rule.is_open or rule.servers_only or rule.checks_itself:
             return await run(method, request, *details)
-        call = await self._check(rule, request)
+        call = await self._check(rule, method, request)
         if method.write:
             authors.set_token(call.identity.known_accessor, call.identity.description)
         if rule.find_refusals is not None and (refusals := await rule.find_refusals(call)) is not None:
@@ -85,7 +85,7 @@ class Guard:
                     prepared = await _translate_index(run, method, prepared, lowest_index, *details)
                 watched = await run(method, prepared, *details)
             # The token may have lost permissions while the query waited.
-            call = await self._check(rule, request)
+            call = await self._check(rule, method, request)
             if watched is None or self._find_lowest_index(rule, call) != lowest_index:
                 # With other permissions the same data gives another result. A wait of 0 would be the default time.
                 await release_in_steps(watched and watched.reply)
@@ -151,8 +151,10 @@ class Guard:
             return None
         return Call(identity, request, self._store, self._finish_entry, self._requires_key_list, self._members)
 
-    async def _check(self, rule: Rule, request: Any) -> Call:
+    async def _check(self, rule: Rule, method: Method[Any, Any], request: Any) -> Call:
         call = await self._identify(getattr(request, "token", ""), request)
+        if method in PEER_READS and request.peer_name:
+            call = call.for_imports()
         rule.check(call)
         return call
 
@@ -173,6 +175,8 @@ class Guard:
     ) -> IndexedCheckServiceNodes:
         """Return the instances of a prepared query that the token may see. `request` states how they were selected."""
         call = await self._identify(request.token, request)
+        if request.peer_name:
+            call = call.for_imports()
         visible, may_hide = await select(call, instances, sees_instance), may_hide_instances(call)
         is_filtered = len(visible) < len(instances) if may_hide is None else may_hide
         return call.report_filtering(IndexedCheckServiceNodes(nodes=visible), is_filtered)

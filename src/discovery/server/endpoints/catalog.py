@@ -32,6 +32,7 @@ from discovery.model.records import (
     is_maintenance,
     is_registered_by_agent,
     misuses_reserved_id,
+    refuse_imported,
 )
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.model.retired_nodes import name_retirement_policy
@@ -344,6 +345,7 @@ def _validate_register(store: StateStore, request: r.RegisterRequest, *, is_sync
     if not request.address and not request.skip_node_update:
         raise InvalidRequest("Must provide address if SkipNodeUpdate is not set")
     validate_node_id(request.id)
+    refuse_imported(request.service, request.check, *request.checks or ())
     service = None
     # The test of the name only saves time.
     if (given := request.service) and (given.service or not is_empty(given)):

@@ -26,7 +26,7 @@ from discovery.model.authors import Author
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
-from discovery.model.records import DirEntry
+from discovery.model.records import DirEntry, refuse_imported
 from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import keys, transactions
 from discovery.server.access.call import Rule
@@ -196,6 +196,8 @@ def _validate_operations(store: StateStore, request: r.TxnRequest | r.TxnReadReq
     for number, op in enumerate(request.ops):
         if op.kv is None and op.node is None and op.service is None and op.check is None:
             raise InvalidRequest(f"operation {number} of the transaction is not supported, expected KV, Node, Service or Check")
+        if op.node or op.service or op.check:
+            refuse_imported(op.node and op.node.node, op.service and op.service.service, op.check and op.check.check)
 
 
 async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:

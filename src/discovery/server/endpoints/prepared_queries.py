@@ -1,12 +1,13 @@
 """Endpoints for prepared queries.
 
-A prepared query returns the healthy instances of a service in this datacenter or, if there are none, in the next datacenter of
-its failover list. Source: Consul documentation (prepared queries: `Failover`, `Near`, `Tags`), and replies of Consul 1.8.7.
+A prepared query returns the healthy instances of a service in this datacenter, or those imported from its `Peer`. If there are
+none, it tries the datacenters and cluster peers of its failover list.
+Source: Consul documentation (prepared queries: `Failover`, `Near`, `Tags`), and replies of Consul 1.8.7 and 1.16.4.
 """
 
 import logging
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -22,11 +23,12 @@ from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.panic_threshold import Selection, apply_panic_threshold
-from discovery.model.records import CheckServiceNode, PreparedQuery, QueryService
+from discovery.model.records import CheckServiceNode, FailoverTarget, PreparedQuery, QueryService
 from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
 from discovery.server.context import ServerContext
 from discovery.server.execution.datacenters import ForwardToDatacenter
+from discovery.server.leader.rollback import can_roll_back, end_rollback
 from discovery.state.chunks import join_result
 from discovery.state.lookup import require_uuid
 from discovery.state.query_selection import filter_healthy, filter_matching
@@ -53,6 +55,7 @@ class PreparedQueryExecutor:
 
     `forward_to_datacenter` calls another datacenter. `reachable_datacenters` returns the other datacenters that can be called,
     nearest first. `guard` removes the instances that the token may not see. It is None if ACLs are disabled.
+    `finish_entry` waits until no log entry is half applied.
     """
 
     def __init__(
@@ -63,8 +66,10 @@ class PreparedQueryExecutor:
         rng: random.Random,
         forward_to_datacenter: ForwardToDatacenter,
         reachable_datacenters: Callable[[], Sequence[str]],
+        finish_entry: Callable[[], Awaitable[None]],
         guard: Guard | None = None,
     ) -> None:
+        self._finish_entry = finish_entry
         self._store = store
         self._datacenter = datacenter
         self._rng = rng
@@ -80,12 +85,13 @@ class PreparedQueryExecutor:
         matching, is_filtered = await self._find_instances(query, request)
         healthy = filter_healthy(matching, query.service)
         nodes, is_panic = apply_panic_threshold(matching, healthy)
-        selection = Selection(self._sort(nodes, query.service.near, request), is_panic)
+        # The nodes of a peer have no coordinates.
+        selection = Selection(nodes if query.service.peer else self._sort(nodes, query.service.near, request), is_panic)
         local = self._response(query, selection, request.limit, is_filtered=is_filtered)
         return local if healthy else await self._fail_over(query, request, local)
 
     async def execute_remote(self, request: r.PreparedQueryExecuteRemoteRequest) -> r.PreparedQueryExecuteResponse:
-        """Execute a query that another datacenter has sent for failover.
+        """Execute a query for failover: one that another datacenter has sent, or one for a cluster peer.
 
         Return the instances in random order, without further failover.
         """
@@ -97,11 +103,14 @@ class PreparedQueryExecutor:
     def _response(
         self, query: PreparedQuery, selection: Selection, limit: int, *, is_filtered: bool
     ) -> r.PreparedQueryExecuteResponse:
+        peer = query.service.peer
         return r.PreparedQueryExecuteResponse(
             service=query.service.service,
             nodes=selection.instances[:limit] if limit > 0 else selection.instances,
             dns=query.dns,
-            datacenter=self._datacenter,
+            datacenter="" if peer else self._datacenter,
+            peer_name=peer,
+            peer_last_contact=self._store.find_last_contact(peer) if peer else "",
             is_panic=selection.is_panic,
             results_filtered_by_acls=is_filtered,
         )
@@ -120,9 +129,11 @@ class PreparedQueryExecutor:
             # The template of the query has produced an empty name.
             return [], False
         connect = wanted.connect or request.connect
-        nodes = self._store.catalog_reads.check_service_nodes(
-            wanted.service, tags=[], connect=connect, ingress=False, meta=wanted.node_meta
-        ).value
+        nodes = (
+            self._store.reads_of(wanted.peer)
+            .check_service_nodes(wanted.service, tags=[], connect=connect, ingress=False, meta=wanted.node_meta)
+            .value
+        )
         matching, is_filtered = filter_matching(nodes, wanted), False
         if self._guard is not None:
             # Templates and remote queries let the caller choose these, so they are guesses like those of a direct query.
@@ -130,6 +141,7 @@ class PreparedQueryExecutor:
                 token=query.token or request.token,
                 service_name=wanted.service,
                 connect=connect,
+                peer_name=wanted.peer,
                 tag_filter=bool(wanted.tags or wanted.service_meta or wanted.node_meta),
             )
             visible = await self._guard.filter_instances(matching, selector)
@@ -173,24 +185,22 @@ class PreparedQueryExecutor:
     async def _fail_over(
         self, query: PreparedQuery, request: r.PreparedQueryExecuteRequest, local: r.PreparedQueryExecuteResponse
     ) -> r.PreparedQueryExecuteResponse:
-        """Try the failover datacenters in order, and return the first response with a healthy instance.
+        """Try the failover targets in order, and return the first response with a healthy instance.
 
         If there is none, return the first response of a service in panic, which lists unhealthy instances because too few are
         healthy.
         """
         fallback, is_filtered = local, local.results_filtered_by_acls
         tried = 0
-        for datacenter in self._failover_datacenters(query.service):
+        for target in self._list_targets(query.service):
             tried += 1
             try:
-                response = await self._forward_to_datacenter(
-                    datacenter, methods.PREPARED_QUERY_EXECUTE_REMOTE, _remote_request(query, request, datacenter)
-                )
+                response = await self._try_target(target, _remote_request(query, request, target))
             except DiscoveryError as error:
                 _log.warning(
                     "prepared query failed in datacenter, trying the next one",
                     service=query.service.service,
-                    datacenter=datacenter,
+                    datacenter=target.datacenter or self._datacenter,
                     error=error,
                 )
                 continue
@@ -201,26 +211,33 @@ class PreparedQueryExecutor:
                 fallback = response
         return replace(fallback, failovers=tried, results_filtered_by_acls=is_filtered)
 
-    def _failover_datacenters(self, wanted: QueryService) -> list[str]:
+    async def _try_target(
+        self, target: FailoverTarget, request: r.PreparedQueryExecuteRemoteRequest
+    ) -> r.PreparedQueryExecuteResponse:
+        if not target.peer:
+            return await self._forward_to_datacenter(target.datacenter, methods.PREPARED_QUERY_EXECUTE_REMOTE, request)
+        await self._finish_entry()
+        return await self.execute_remote(request)
+
+    def _list_targets(self, wanted: QueryService) -> list[FailoverTarget]:
+        """Return the peers and the reachable datacenters to try, each once. A target that names both stands for its peer."""
         failover = wanted.failover
-        # There are no cluster peers, so their targets are skipped like unknown datacenters.
-        named = failover.datacenters or [target.datacenter for target in failover.targets or () if not target.peer]
+        named = [FailoverTarget(datacenter=name) for name in failover.datacenters or ()] or failover.targets or []
         if not failover.nearest_n and not named:
             return []
         reachable = self._reachable_datacenters()
-        chosen = list(reachable[: max(failover.nearest_n, 0)])
-        for datacenter in named:
-            if datacenter in reachable and datacenter not in chosen:
-                chosen.append(datacenter)
-        return chosen
+        nearest = [FailoverTarget(datacenter=name) for name in reachable[: max(failover.nearest_n, 0)]]
+        known = (FailoverTarget(each.peer) if each.peer else each for each in named if each.peer or each.datacenter in reachable)
+        return list(dict.fromkeys((*nearest, *known)))
 
 
 def _remote_request(
-    query: PreparedQuery, request: r.PreparedQueryExecuteRequest, datacenter: str
+    query: PreparedQuery, request: r.PreparedQueryExecuteRequest, target: FailoverTarget
 ) -> r.PreparedQueryExecuteRemoteRequest:
     options = {name: getattr(request, name) for name in r.QueryOptions.__struct_fields__}
+    query = replace(query, service=replace(query.service, peer=target.peer))
     return r.PreparedQueryExecuteRemoteRequest(
-        query=query, limit=request.limit, connect=request.connect, **options | {"datacenter": datacenter}
+        query=query, limit=request.limit, connect=request.connect, **options | {"datacenter": target.datacenter}
     )
 
 
@@ -234,6 +251,7 @@ def install(server: ServerContext, guard: Guard | None) -> None:
         rng=server.rng,
         forward_to_datacenter=partial(server.datacenters.call, max_silence_seconds=_MAX_SILENCE_SECONDS),
         reachable_datacenters=server.datacenters.list_reachable_by_distance,
+        finish_entry=server.replica.finish_entry,
         guard=guard,
     )
     server.add_write(
@@ -326,7 +344,11 @@ def _validate_change(server: ServerContext, request: r.PreparedQueryRequest) -> 
         query = PreparedQuery(id=query.id)
     else:
         raise InvalidRequest(f"Unknown prepared query operation: {request.op}")
-    return c.PreparedQueryChange(replace(request, token="", query=query))
+    command = c.PreparedQueryChange(replace(request, token="", query=query))
+    if query.service.peer and can_roll_back(server.store):
+        # A server of 0.4.0 would drop the field, and return the local instances.
+        end_rollback(server.replica, command)
+    return command
 
 
 def _require_existing_query(server: ServerContext, query_id: str) -> None:

@@ -537,7 +537,7 @@ class Dispatcher:
         else:
             return self._read_store(read, method, request, consistency_level)
         reading = reading.copy()
-        return WatchedReply(self._reply(read, method, reading.result, consistency_level), reading.watch, reading.shared)
+        return WatchedReply(self._reply(read, method, request, reading.result, consistency_level), reading.watch, reading.shared)
 
     async def _read_blocking(
         self, read: StoreRead, request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery
@@ -559,7 +559,7 @@ class Dispatcher:
         if method in self._lookups:
             self._count_lookup(method, request.service_name, found=bool(result.value))
         watch = self._store.watches.watch(result.topics) if watched else None
-        return WatchedReply(self._reply(read, method, result, consistency_level), watch)
+        return WatchedReply(self._reply(read, method, request, result, consistency_level), watch)
 
     async def _read_long(
         self, read: LongRead, request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery | None
@@ -615,13 +615,17 @@ class Dispatcher:
         if not found:
             not_found.of(service).inc()
 
-    def _reply(self, read: StoreRead, method: Method[Any, Any], result: QueryResult[Any], consistency_level: Consistency) -> Any:
+    def _reply(
+        self, read: StoreRead, method: Method[Any, Any], request: Any, result: QueryResult[Any], consistency_level: Consistency
+    ) -> Any:
         replica, is_confirmed = self._replica, consistency_level == "consistent"
+        is_imported = method in methods.PEER_READS and request.peer_name
         return method.reply_type(
             index=result.index or 1,
             last_contact=int(replica.last_contact() * 1e9) if consistency_level == "stale" else 0,
             known_leader=is_confirmed or replica.known_leader,
             consistency_level=consistency_level,
+            peer_last_contact=self._store.find_last_contact(request.peer_name) if is_imported else "",
             **{read.field: result.value},
         )
 

@@ -18,14 +18,17 @@ from discovery.model.delegate import WatchedReply
 from discovery.model.distance import measure_from
 from discovery.model.errors import InvalidRequest
 from discovery.model.methods import Method
-from discovery.model.records import CRITICAL, PASSING, CheckServiceNode
+from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, CheckServiceNode
 from discovery.model.requests import IndexedCheckServiceNodes, QueryOptions, QuerySource, SourcedQuery
 from discovery.state.coordinate import Coordinates
 from discovery.tasks import in_batches, release_in_steps, sort_in_steps
 from discovery.transport.filtering import apply_filter
 
 _NO_FILTER: Final = {"filter": "", "health_filter_type": 0}
-_HEALTH_FILTERS: Final = {1: f"not Checks.Status == {CRITICAL}", 2: f"not Checks.Status != {PASSING}"}
+_HEALTH_FILTERS: Final = {
+    1: f"not Checks.Status == {CRITICAL} and not Checks.Status == {MAINTENANCE}",
+    2: f"not Checks.Status != {PASSING}",
+}
 """Expression for each value of `ServiceSpecificRequest.health_filter_type`."""
 
 
@@ -71,7 +74,8 @@ def _has_filter(request: QueryOptions) -> bool:
 
 
 def _find_origin(request: QueryOptions, datacenter: str) -> str:
-    if not isinstance(request, SourcedQuery) or not request.source.node:
+    if not isinstance(request, SourcedQuery) or not request.source.node or request.peer_name:
+        # The nodes of a cluster peer have no coordinates, even if local nodes have the same names.
         return ""
     return request.source.node if {request.datacenter, request.source.datacenter} <= {"", datacenter} else ""
 

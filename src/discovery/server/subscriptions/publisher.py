@@ -40,10 +40,10 @@ _MAX_TEXT_LENGTH: Final = 16 * 1024
 """Maximum length of each text in a request. A subscription keeps several copies of it, and hashes the name for each change."""
 _CUT_OFF: Final = "this server does not follow a leader, so its data may be old; use another server"
 
-_TopicKey = tuple[str, bool, str, str]
-"""Key of a topic: service name, `connect`, datacenter and token.
+_TopicKey = tuple[str, bool, str, str, str]
+"""Key of a topic: service name, `connect`, datacenter, token and cluster peer.
 
-The last two are set only for another datacenter, whose servers filter the instances by the token.
+The datacenter and the token are set only for another datacenter, whose servers filter the instances by the token.
 """
 
 
@@ -233,21 +233,21 @@ class Publisher:
 
     @asynccontextmanager
     async def subscribe(self, request: ServiceSpecificRequest, cursor: str | None = None) -> AsyncIterator[Subscription]:
-        """Subscribe to the instances that `Health.ServiceNodes` returns for a datacenter, name, token and `connect`.
+        """Subscribe to the instances that `Health.ServiceNodes` returns for a datacenter, peer, name, token and `connect`.
 
         The subscription resumes at `min_query_index` if it can. Otherwise its first update is a snapshot. `cursor` is the cursor
         that the subscriber received with that index, or None if its protocol has no cursors. Raises `InvalidRequest`, `NoLeader`,
         `TokenUnknown` and the errors of another datacenter.
         """
         texts = {"ServiceName": request.service_name, "Token": request.token, "Datacenter": request.datacenter, "Cursor": cursor}
-        for field, text in texts.items():
+        for field, text in (*texts.items(), ("PeerName", request.peer_name)):
             if text and len(text) > _MAX_TEXT_LENGTH:
                 raise InvalidRequest(f"{field} of a subscription has {len(text)} characters, expected at most {_MAX_TEXT_LENGTH}")
         with ExitStack() as stack:
             if request.datacenter in ("", self._server.options.datacenter):
                 yield await self._subscribe_locally(request, cursor, stack)
             else:
-                key = (request.service_name, request.connect, request.datacenter, request.token)
+                key = (request.service_name, request.connect, request.datacenter, request.token, request.peer_name)
                 yield self._add(key, request, None, stack)
 
     async def _subscribe_locally(self, request: ServiceSpecificRequest, cursor: str | None, stack: ExitStack) -> Subscription:
@@ -255,7 +255,8 @@ class Publisher:
         await self._require_state(index)
         identity = await server.identities.resolve(request.token)
         call = Call(identity, request, server.store, server.replica.finish_entry)
-        subscription = self._add((fold(request.service_name), request.connect, "", ""), request, call, stack)
+        key = (fold(request.service_name), request.connect, "", "", request.peer_name)
+        subscription = self._add(key, request, call.for_imports() if request.peer_name else call, stack)
         topic, can_resume = subscription._topic, index > 1
         if server.identities.enabled:
             stack.callback(server.identities.on_change(request.token, subscription._invalidate))
@@ -340,7 +341,7 @@ class Publisher:
     async def _follow(self, topic: Topic, request: ServiceSpecificRequest, *, is_local: bool) -> None:
         try:
             if is_local:
-                await follow_store(self._server, topic, request.service_name, connect=request.connect)
+                await follow_store(self._server, topic, request)
             else:
                 await follow_datacenter(self._server, topic, request)
         except DiscoveryError as error:
@@ -357,7 +358,7 @@ class Publisher:
         while True:
             await asyncio.sleep(CONTACT_SECONDS)
             is_cut_off = self._is_cut_off()
-            for (_, _, datacenter, _), (topic, _) in self._topics.items():
+            for (_, _, datacenter, _, _), (topic, _) in self._topics.items():
                 topic.drop_expired_changes()
                 if was_cut_off and is_cut_off and not datacenter:
                     topic.fail(NoLeader(_CUT_OFF))

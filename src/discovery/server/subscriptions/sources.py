@@ -32,10 +32,10 @@ _RESTORED: Final = "the state of the servers was replaced, subscribe again"
 _Changes = dict[Key, Entry | None]
 
 
-async def follow_store(server: ServerContext, topic: Topic, name: str, *, connect: bool) -> None:
+async def follow_store(server: ServerContext, topic: Topic, request: ServiceSpecificRequest) -> None:
     """Publish the instances of a service in the own store. Raises `ViewInvalid` after a restore."""
     await server.replica.finish_entry()
-    reader, changed = _StoreReader(server.store, topic, name, connect), asyncio.Event()
+    reader, changed = _StoreReader(server.store, topic, request), asyncio.Event()
 
     def notice_change() -> None:
         topic.is_current = False
@@ -62,14 +62,13 @@ async def follow_store(server: ServerContext, topic: Topic, name: str, *, connec
 class _StoreReader:
     """Finds the differences between a service's instances in the store and its published instances.
 
-    The store's change feed shows which instances must be read again.
+    The store's change feed shows which instances must be read again. It lacks those of cluster peers, so all of them are read.
     """
 
-    def __init__(self, store: StateStore, topic: Topic, name: str, connect: bool) -> None:
+    def __init__(self, store: StateStore, topic: Topic, request: ServiceSpecificRequest) -> None:
         self._store = store
         self._topic = topic
-        self._name = name
-        self._connect = connect
+        self._request = request
         self._restores = store.watches.restores
         self._store_index = store.index
         self._selected: set[Key] = set()
@@ -81,20 +80,24 @@ class _StoreReader:
 
         The store may change between calls. Raises `ViewInvalid` after a restore.
         """
-        store, unread = self._store, self._unread
+        store, unread, request = self._store, self._unread, self._request
         if store.watches.restores != self._restores:
             raise ViewInvalid(_RESTORED)
-        selection = store.catalog_reads.instance_keys(self._name, connect=self._connect)
+        reads = store.reads_of(request.peer_name)
+        selection = reads.instance_keys(request.service_name, connect=request.connect)
         selected = selection.value
         unread |= selected ^ self._selected
         # Comparing a few instances is faster than searching a long part of the feed.
         uses_feed = store.index - self._store_index < len(selected) and store.feed.is_complete_after(self._store_index)
         uses_feed = uses_feed and not store.catalog.virtual_ips.has_changed_tags(self._store_index)
-        unread |= selected.intersection(_list_touched(store, self._store_index)) if uses_feed else selected
+        if request.peer_name:
+            unread |= selected if selection.index > self._store_index else set()
+        else:
+            unread |= selected.intersection(_list_touched(store, self._store_index)) if uses_feed else selected
         self._selected, self._store_index = selected, store.index
         for _ in range(min(len(unread), INSTANCES_PER_STEP)):
             key = unread.pop()
-            instance = store.catalog_reads.build_instance(key) if key in selected else None
+            instance = reads.build_instance(key) if key in selected else None
             if self._topic.has_changed(key, instance):
                 self._changes[key] = create_entry(instance)
             else:

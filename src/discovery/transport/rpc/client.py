@@ -15,16 +15,24 @@ import ssl
 from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Generic
+from typing import Any, Final, Generic, cast
 
 import msgspec
 
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.error_texts import is_from_consul, read_kind
 from discovery.model.errors import RequestFailed, is_client_status
-from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
+from discovery.model.methods import (
+    INTERNAL_SERVICE_DUMP,
+    OPERATOR_TRANSFER_LEADER,
+    PEER_READS,
+    PREPARED_QUERY_APPLY,
+    Method,
+    Reply,
+    Request,
+)
 from discovery.model.query import is_blocking
-from discovery.model.requests import QueryMeta, QueryOptions
+from discovery.model.requests import PreparedQueryRequest, QueryMeta, QueryOptions
 from discovery.tasks import BackgroundTasks, cancel_task, load_module, start_task
 from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
 from discovery.telemetry import fields
@@ -50,6 +58,7 @@ _OWN_METHOD: Final = "Internal.Batch"
 
 Our servers refuse an empty request for it without asking the leader.
 """
+_NAMING_PEERS: Final = PEER_READS | {PREPARED_QUERY_APPLY}
 _MAX_IDLE_STREAMS: Final = 32
 _REFUSAL_HINT: Final = " (the server never replied; see its log, and if it requires TLS, check verify_outgoing and cert_file)"
 _MAX_IDLE_SECONDS: Final = 120.0
@@ -151,7 +160,11 @@ class RpcPool:
         Raises `RpcError` if the server returns an error, and `NoReply` if there is no reply within `timeout` seconds. If the call
         times out or is cancelled, the server cancels it too.
         """
-        if isinstance(request, QueryOptions) and not method.write:
+        asks_consul = method in _NAMING_PEERS and _names_peer(request) and await self._check_peering(address, request, timeout)
+        if asks_consul and method == INTERNAL_SERVICE_DUMP and isinstance(request, QueryOptions):
+            dump = await self._query(address, consul_servers.IMPORTED_DUMP, request, timeout)
+            reply = cast(Reply, msgspec.structs.replace(dump, nodes=dump.imported_nodes or [], imported_nodes=None))
+        elif isinstance(request, QueryOptions) and not method.write:
             reply = await self._query(address, method, request, timeout)
         else:
             reply = await self.call_encoded(address, method, go_msgpack.encode(request), timeout)
@@ -162,6 +175,27 @@ class RpcPool:
         if isinstance(request, QueryOptions) and (request.allow_stale or reply.known_leader or not reply.index):
             msgspec.structs.force_setattr(reply, "consistency_level", request.name_consistency())
         return reply
+
+    async def _check_peering(self, address: str, request: Any, timeout: float | None) -> bool:
+        """Return whether the server is Consul. Raises `NoReply`, and `RpcError` if it would ignore the request's cluster peer.
+
+        Our servers need no test, because those of release 0.4.0 refuse such a request.
+        """
+        test = QueryOptions(datacenter=request.datacenter, token=request.token, allow_stale=True)
+        try:
+            async with asyncio.timeout(timeout):
+                if not await self.is_consul(address):
+                    return False
+                await self.call(address, consul_servers.PEERING_TEST, test)
+        except TimeoutError as error:
+            raise NoReply(address, sent=False, reason=f"no reply within {timeout:g} s") from error
+        except RpcError as error:
+            if error.kind is ErrorKind.UNKNOWN_METHOD:
+                raise RpcError("the request names a cluster peer, but Consul's servers have peering only since 1.13") from None
+            # Only a server that knows the method checks its permission.
+            if error.kind is not ErrorKind.PERMISSION_DENIED:
+                raise
+        return True
 
     async def _query(self, address: str, method: Method[Any, Reply], request: QueryOptions, timeout: float | None) -> Reply:
         """Send a read. If the agent has no memory for its large reply, cancel the call, and repeat it when there is memory.
@@ -365,6 +399,12 @@ class RpcPool:
         """Stop using a connection that is closed or accepts no more streams. The next call opens a new one."""
         if self._connections.get(connection.address) is connection:
             del self._connections[connection.address]
+
+
+def _names_peer(request: Any) -> bool:
+    if isinstance(request, PreparedQueryRequest):
+        return request.query is not None and bool(request.query.service.peer)
+    return bool(getattr(request, "peer_name", ""))
 
 
 class _Stream:

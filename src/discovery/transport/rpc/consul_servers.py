@@ -13,7 +13,9 @@ from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.error_texts import find_kind
 from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.requests import QueryMeta
+from discovery.model.methods import INTERNAL_SERVICE_DUMP, Method
+from discovery.model.records import CheckServiceNode
+from discovery.model.requests import IndexedCheckServiceNodes, QueryMeta, QueryOptions, ServiceDumpRequest
 from discovery.model.service_rules import format_errors
 from discovery.tasks import start_task
 from discovery.wire import consul_forms as forms
@@ -225,6 +227,19 @@ async def _require_full_view(send: Send, query: Document, *replies: Document) ->
 async def _refuse(name: str, _send: Send, _request: Document) -> NoReturn:
     """Raise Consul's error for an unknown method without calling the server, which would log each such call."""
     raise RequestFailed(f"rpc: can't find method {name}", kind=ErrorKind.UNKNOWN_METHOD)
+
+
+# --- Cluster peers ---
+
+
+class _ImportedInstances(IndexedCheckServiceNodes, frozen=True, kw_only=True):
+    imported_nodes: list[CheckServiceNode] | None = None
+
+
+PEERING_TEST: Final = Method("Internal.PeeredUpstreams", QueryOptions, QueryMeta)
+"""Method that Consul has had since it has cluster peering. Earlier releases ignore a peer's name, and return local data."""
+IMPORTED_DUMP: Final = Method(str(INTERNAL_SERVICE_DUMP), ServiceDumpRequest, _ImportedInstances)
+"""Consul's form of `Internal.ServiceDump` for a peer, whose instances are in a field of their own."""
 
 
 # --- Kinds that a server lacks ---

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, RequestFailed, get_client_status, get_kind
-from discovery.model.methods import Method
+from discovery.model.methods import PEER_READS, Method
 from discovery.tasks import OrderedSet, cancel_task, charge, client_address, get_scheduler, run_in_steps, start_task
 from discovery.tasks.response_memory import Share, response_share
 from discovery.telemetry import fields
@@ -290,7 +290,7 @@ class RpcServer:
             async with self._decoding:
                 request = await run_in_steps(bounded_decode.decode_in_steps(body, method.request_type, limits))
         # Only our agents call bulk methods, whose requests are too long to be decoded at once.
-        if not method.bulk and consul_forms.may_be_unsupported(body):
+        if not method.bulk and consul_forms.may_be_unsupported(body, reads_peers=method in PEER_READS):
             async with self._decoding:
                 await asyncio.to_thread(lambda: consul_forms.refuse_unsupported(go_msgpack.unpack(body), method.request_type))
         return request

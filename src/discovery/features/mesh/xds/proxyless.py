@@ -126,7 +126,7 @@ def parse_lookup(name: str, domain: str, alt_domain: str = "") -> ServiceLookup:
             return ServiceLookup(labels[0])
         full = tuple(label.encode() for label in labels)
         lookup = classify(full if zones.find(full) else (*full, *zones.primary), zones)
-        if isinstance(lookup, ServiceLookup) and not (lookup.connect or lookup.ingress):
+        if isinstance(lookup, ServiceLookup) and not (lookup.connect or lookup.ingress or lookup.peer):
             # DNS disregards the letter case, but the rules of a token do not.
             spelling = next((label for label in reversed(labels) if label.lower() == lookup.service), lookup.service)
             return replace(lookup, service=spelling)

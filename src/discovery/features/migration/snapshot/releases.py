@@ -52,7 +52,7 @@ FIELDS: Final = {
     "ServiceCheckRef": "ID Namespace",
     "PreparedQuery": f"ID Name Session Token Template Service DNS {_INDEXES}",
     "QueryTemplate": "Type Regexp RemoveEmptyTags",
-    "QueryService": "Service Failover OnlyPassing IgnoreCheckIDs Near Tags NodeMeta ServiceMeta Connect",
+    "QueryService": "Service Failover OnlyPassing IgnoreCheckIDs Near Tags NodeMeta ServiceMeta Connect | Peer",
     "QueryFailover": "NearestN Datacenters | Targets",
     "QueryDNS": "TTL",
     # Access control
