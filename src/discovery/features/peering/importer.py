@@ -72,7 +72,7 @@ class Importer:
         """Apply a response, and acknowledge it. Raises `DiscoveryError` if the log does not take a valid change."""
         name, size = response.resource_id, len(response.content or b"") + len(response.resource_id) + len(response.nonce) + 1024
         is_early = response.type_url == wire.SERVICE and name.endswith(s.SIDECAR_SUFFIX) and fold(name) not in self._allowed
-        if is_early and response.content and self._early_bytes + size <= _MAX_EARLY_BYTES:
+        if is_early and (response.content or self._early) and self._early_bytes + size <= _MAX_EARLY_BYTES:
             self._early.append(response)
             self._early_bytes += size
             self._status.set_problem("import", fold(name), f"the peer has sent {name!r:.100}, which is not in its list")
@@ -97,7 +97,7 @@ class Importer:
             self._status.set_problem(type_url, "", text)
         elif type_url == wire.SERVICE and fold(name) in self._allowed:
             self._status.set_problem("import", fold(name), text)
-        else:
+        elif text:
             self._status.set_problem("unexpected", "", text, _PASSING_PROBLEM_SECONDS)
         # Consul ends a stream after a request for a type that it does not know.
         if type_url in wire.TYPE_URLS:

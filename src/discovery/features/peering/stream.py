@@ -121,8 +121,12 @@ class Session:
             self._exporter.retry_refused()
 
     async def _wait_for_deletion(self) -> None:
+        restores = self._server.store.watches.restores
         while True:
             await self._server.replica.finish_entry()
+            # A peering that a backup lacks was not deleted, and the peer must keep its data.
+            if self._server.store.watches.restores != restores:
+                raise GrpcError(Status.UNAVAILABLE, "a backup was restored")
             if self._peering.id not in self._server.store.feature(State).peerings.rows:
                 return
             await wait_for_peerings(self._server)

@@ -28,7 +28,7 @@ _MAX_DIGITS: Final = 19
 _NOT_SELECTABLE: Final = frozenset(
     {
         "CreateIndex", "ModifyIndex", "Definition", "Config", "Expose", "LocallyRegisteredAsSidecar", "ContentHash",
-        "SidecarService", "DefaultAddr", "DefaultPort", "CreatedAt", "UpdatedAt", "Hash", "StatusChangedAt",
+        "SidecarService", "DefaultAddr", "DefaultPort", "CreatedAt", "UpdatedAt", "Hash", "StatusChangedAt", "PeerMeta",
     }
 )  # fmt: skip
 

@@ -61,7 +61,13 @@ def join(path: str, rest: str) -> str:
 
 
 _ROOTS: Final = {f"{kind}/": record for kind, record in KINDS.items()} | {"service/Proxy": Proxy, "service/Connect": Connect}
-_PARTS: Final = [part for path, record in _ROOTS.items() for part in _walk(path, inspect.type_info(record))]
+_PARTS: Final = [
+    part
+    for path, record in _ROOTS.items()
+    for part in _walk(path, inspect.type_info(record))
+    # Only imported instances have this field.
+    if not part[0].startswith("service/Connect.PeerMeta")
+]
 _CONTAINERS: Final = {path: container for path, container, _ in _PARTS}
 FIELDS: Final = [path for path, _, is_last in _PARTS if is_last]
 
