@@ -63,6 +63,8 @@ def refuse_imported(*rows: "Node | NodeService | HealthCheck | None") -> None:
             raise InvalidRequest(
                 "cannot register requests with PeerName in them: only the peer changes its imported data. Remove the field."
             )
+        if isinstance(row, NodeService) and row.connect.peer_meta is not None:
+            raise InvalidRequest("cannot register a service with Connect.PeerMeta: only imported ones have it. Remove the field.")
 
 
 def misuses_reserved_id(check_id: str, service_id: str) -> bool:

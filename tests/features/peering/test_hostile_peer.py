@@ -180,6 +180,12 @@ def test_invalid_instances_are_left_out_and_the_others_stay_current(side: Side, 
     assert list(side.http("GET", f"catalog/services?peer={NAME}")) == ["api"]
 
 
+def test_local_service_cannot_have_the_fields_of_an_imported_sidecar(side: Side) -> None:
+    service = {"Service": "local", "Connect": {"PeerMeta": {"SNI": ["api.external"]}}}
+    code, _, text = side.agent.status_of("PUT", "/v1/catalog/register", {"Node": "n1", "Address": "10.0.0.1", "Service": service})
+    assert (code, b"Connect.PeerMeta" in text) == (400, True)
+
+
 def test_sidecar_waits_for_the_list_that_names_it(side: Side, peer: Peer) -> None:
     for names, expected in ((["db"], {}), (["api"], {"n1": "passing"})):
         assert peer.offer_list() == ""
