@@ -9,6 +9,7 @@ LISTED: Final = {
     "tests/consul_clients/test_consul_k8s.py": "set CONSUL_K8S_",
     "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
     "tests/features/mesh/xds/test_real_dataplane.py": "set CONSUL_DATAPLANE_PROGRAM",
+    "tests/features/peering/test_real_consul.py": "set CONSUL_PEERING_PROGRAM",
     "tests/release/test_consul_chart.py": "set CONSUL_K8S_CHART",
 }
 """Part of the accepted reason, by test file."""
