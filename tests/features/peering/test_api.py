@@ -20,9 +20,8 @@ from tests.support.schema import SCHEMA
 
 from .clusters import GRPC_TLS_PORT, Pair, Side, create_token, establish, run_sides
 
-SETTINGS = (
-    '-hcl=audit { enabled = true } log_level = "TRACE" telemetry { prometheus_retention_time = "1m" disable_hostname = true }'
-)
+SETTINGS = """-hcl=audit { enabled = true } history { retention = "1d" } log_level = "TRACE"
+telemetry { prometheus_retention_time = "1m" disable_hostname = true }"""
 FOREIGN = Token(ca=["x"], server_addresses=["127.0.0.1:1"], server_name="server", peer_id="1", establishment_secret="hidden")
 
 
@@ -164,7 +163,7 @@ def test_secrets_appear_only_in_the_token_and_the_backup(pair: Pair) -> None:
         side.wait_for_state(peer, "ACTIVE")
         for agent in side.cluster.agents:
             paths = ("peerings", "agent/self", "agent/metrics", "history/catalog", "history/objects", "internal/ui/changes")
-            texts += (agent.status_of("GET", side.with_token(path))[2].decode() for path in paths)
+            texts += (agent.exchange("GET", side.with_token(path))[2].decode() for path in paths)
             files = [file for file in agent.data_dir.rglob("*") if file.is_file() and "raft" not in file.parts]
             texts += (agent.log(), *(file.read_bytes().decode(errors="replace") for file in files))
     assert any('"/v1/peering/establish"' in text for text in texts), "the audit log"

@@ -170,9 +170,7 @@ class State(FeatureState):
         if existing is None or existing.is_dialer == is_dialer:
             return existing
         role = "was established with a token of the other cluster" if existing.is_dialer else "has generated a token"
-        raise InvalidRequest(
-            f'cannot create peering with name: "{name}"; a peering with this name {role}. Delete it first', status=500
-        )
+        raise InvalidRequest(f'cannot create peering with name: "{name}"; a peering with this name {role}. Delete it first')
 
     def _put(self, peering: s.Peering) -> None:
         old, index = self.peerings.rows.get(peering.id), self.changes.index
