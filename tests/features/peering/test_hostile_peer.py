@@ -6,10 +6,10 @@ from contextlib import closing, suppress
 from typing import Any, Final
 
 import pytest
-from discovery.features.peering.token import decode_token
 from msgspec.structs import replace
 
 from discovery.features.peering import exporter, importer, status, wire
+from discovery.features.peering.token import decode_token
 from discovery.model import records
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from discovery.wire.health_events import encode_instance
