@@ -6,7 +6,7 @@ The threshold is part of the metadata of the instances, which servers of every r
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from .records import MAINTENANCE, NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX, CheckServiceNode
+from .records import CheckServiceNode, shows_maintenance
 
 META_KEY: Final = "panic_threshold"
 
@@ -36,7 +36,7 @@ def apply_panic_threshold(matching: Sequence[CheckServiceNode], healthy: list[Ch
         return Selection(healthy)
     # A prepared query can ignore the maintenance check, and then considers such an instance healthy.
     accepted = set(map(id, healthy))
-    eligible = [item for item in matching if id(item) in accepted or not _is_in_maintenance(item)]
+    eligible = [item for item in matching if id(item) in accepted or not any(map(shows_maintenance, item.checks))]
     if eligible and len(healthy) / len(eligible) < threshold:
         return Selection(eligible, is_panic=True)
     return Selection(healthy)
@@ -49,12 +49,3 @@ def _parse_threshold(text: str) -> float:
     except ValueError:
         return 0.0
     return threshold if is_valid_threshold(threshold) else 0.0
-
-
-def _is_in_maintenance(instance: CheckServiceNode) -> bool:
-    prefixes = (NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX)
-    # A cluster peer sends one check for the whole instance. Consul marks maintenance in its status, and we do in its notes.
-    return any(
-        check.check_id.startswith(prefixes) or check.status == MAINTENANCE or (check.peer_name and check.notes == MAINTENANCE)
-        for check in instance.checks
-    )

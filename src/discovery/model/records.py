@@ -33,6 +33,8 @@ The leader never adds it, so the key shows that the node's own agent has registe
 """
 NODE_MAINTENANCE = "_node_maintenance"
 SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
+OVERALL_CHECK = "overall-check"
+"""Name of the only check of an instance that a cluster peer has exported."""
 LOST_CHECK_PREFIX = "_lost_check:"
 """ID prefix of a placeholder check. An agent creates this critical check when the file of a saved check is damaged."""
 PING_CHECK_ID = "externalNodeHealth"
@@ -420,6 +422,15 @@ class HealthCheck(Record, frozen=True):
     interval: str = ""
     timeout: str = ""
     peer_name: str = ""
+
+
+def shows_maintenance(check: HealthCheck) -> bool:
+    """Return whether a check shows that its instance is in maintenance, here or at a cluster peer.
+
+    A peer sends one check for the whole instance. Consul marks maintenance in its status, and we do in its notes.
+    """
+    is_noted = check.name == OVERALL_CHECK and check.notes == MAINTENANCE
+    return is_noted or check.status == MAINTENANCE or check.check_id.startswith((NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX))
 
 
 def is_same_check(check: HealthCheck, other: HealthCheck) -> bool:

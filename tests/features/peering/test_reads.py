@@ -266,7 +266,7 @@ def test_maintenance_counts_as_critical_and_is_left_out_in_panic(rig: Rig) -> No
     assert resolve(rig.client, "plain.query.consul") == ["10.1.0.1"]
     instances = build_instances("east", "panic", ["critical", "maintenance", "critical"], meta={"panic_threshold": "0.5"})
     # This is how our own clusters export an instance in maintenance.
-    instances[2].checks[0] = replace(instances[2].checks[0], notes="maintenance")
+    instances[2].checks[0] = replace(instances[2].checks[0], name="overall-check", notes="maintenance")
     rig.store("east", instances)
     assert resolve(rig.client, "panic.service.east.peer.consul") == ["10.1.0.1"]
     assert len(rig.client.http("GET", "/v1/health/service/panic?passing&peer=east")) == 1

@@ -114,6 +114,8 @@ def test_peer_gets_only_plain_instances_with_one_check_and_the_gateways_as_sidec
         before, sent = sent, west.read_peering("east")["StreamStatus"]["LastSend"]
         assert sent != before
         west.http("PUT", "agent/service/maintenance/api?enable=true")
+        until(lambda: east.http("GET", "health/checks/api?peer=west")[0]["Notes"] == "maintenance", "the note of maintenance")
+        sent = west.read_peering("east")["StreamStatus"]["LastSend"]
         west.http("PUT", "agent/check/pass/service:api?note=other")
         back_end.sleep(3)
         assert west.read_peering("east")["StreamStatus"]["LastSend"] == sent

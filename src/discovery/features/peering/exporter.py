@@ -58,8 +58,10 @@ def summarize_checks(node: records.Node, service: records.NodeService, checks: S
     overall = records.HealthCheck(
         node=node.node,
         check_id=f"{service.id}:overall-check",
-        name="overall-check",
+        name=records.OVERALL_CHECK,
         status=status if statuses <= {records.PASSING, records.WARNING} else records.CRITICAL,
+        # The importer's panic threshold must not return an instance in maintenance.
+        notes=records.MAINTENANCE if any(map(records.shows_maintenance, checks)) else "",
         service_id=service.id,
         service_name=service.service,
     )

@@ -242,6 +242,7 @@ def _decode_check(check: Message) -> records.HealthCheck:
         check_id=check.get_text(2),
         name=check.get_text(3),
         status=check.get_text(4),
+        notes=check.get_text(5),
         service_id=check.get_text(7),
         service_name=check.get_text(8),
     )
