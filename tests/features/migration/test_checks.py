@@ -16,7 +16,7 @@ from discovery.model.agent import MemberInfo
 from tests.support.schema import SCHEMA
 
 from .snapshot.archives import build_archive, encode_record
-from .snapshot.test_conversion import encode_entry
+from .snapshot.test_conversion import PEERING, encode_entry
 
 SERVER = 'server = true data_dir = "data" bind_addr = "127.0.0.1"'
 OLD = {"ConnectEnabled": False, "EnableCentralServiceConfig": False}
@@ -147,7 +147,7 @@ def test_dataplane_needs_the_same_address_and_port(ports: Ports, keeps_addresses
 
 @pytest.mark.parametrize(
     ("meta", "records", "problem"),
-    [({"consul-wan-federation": "1"}, [], "servers of other"), ({}, [encode_record(RecordType.PEERING, {})], "no peering")],
+    [({"consul-wan-federation": "1"}, [], "servers of other"), ({}, [PEERING], "established again")],
 )
 def test_mesh_gateway_for_servers_or_peers_is_named(meta: dict[str, str], records: list[bytes], problem: str) -> None:
     gateway = {"Node": "a", "Service": {"ID": "p", "Kind": "mesh-gateway", "Meta": meta}}

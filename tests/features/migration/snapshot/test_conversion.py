@@ -22,6 +22,9 @@ from tests.support.schema import SCHEMA
 
 from .archives import MESH, build_archive, encode_record, pack, read_records
 
+PEERING = encode_record(RecordType.PEERING, b"\n$415ca51d-bcdf-054a-c265-64be4c976dde\x12\x04east0\x01X\x0c`\x10")
+"""Record from a snapshot of Consul 1.16.4."""
+
 
 def encode_entry(kind: str, **entry: Any) -> bytes:
     return encode_record(RecordType.CONFIG_ENTRY, pack(kind) + pack({"Entry": {"CreateIndex": 1, "ModifyIndex": 1, **entry}}))
@@ -70,11 +73,10 @@ def test_damaged_state_is_refused(rest: bytes) -> None:
 @pytest.mark.parametrize(
     ("record", "loss"),
     [
-        (encode_record(35, {}), "record of type 35 (peering)"),
+        (PEERING, "peering that must be established again, with a new token and the same name: 'east'"),
         (encode_record(200, {}), "record of type 200 (unknown)"),
         (encode_record(2, {"Key": "a", "Future": "secret", "Unset": {"A": 0}}), "field DirEntry.Future"),
         (encode_record(2, {"Key": "a", "Namespace": "team"}), "object with Namespace 'team'"),
-        (encode_record(0, {"Node": "a", "PeerName": "east"}), "object with PeerName 'east'"),
         (encode_record(3, [1]), "record of type 3 (session) that cannot be read: unexpected structure"),
         (encode_entry("future", Name="a"), "configuration entry 'a' of the unknown kind 'future'"),
         (
@@ -93,6 +95,20 @@ def test_damaged_state_is_refused(rest: bytes) -> None:
 )
 def test_data_of_newer_releases_is_named(record: bytes, loss: str) -> None:
     assert Conversion(build_archive([record])).describe_losses() == [loss]
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        {"PeerName": "east"},
+        {"Service": {"ID": "api", "Service": "api", "PeerName": "east"}},
+        {"Check": {"Node": "a", "CheckID": "api:overall-check", "PeerName": "east"}},
+    ],
+)
+def test_imported_data_never_becomes_local(parts: dict[str, object]) -> None:
+    conversion = Conversion(build_archive([encode_record(0, {"Node": "a", **parts})]))
+    assert not conversion.count_rows()
+    assert conversion.describe_losses() == ["data that was imported from the peer 'east', which a new peering imports again"]
 
 
 def test_derived_data_of_newer_release_is_not_a_loss() -> None:

@@ -16,6 +16,7 @@ from discovery.features.migration.snapshot.export import CLUSTER_INTERNAL, EXPOR
 from discovery.features.migration.snapshot.records import RecordType, split_records
 from discovery.features.migration.snapshot.releases import FIELDS, Release
 from discovery.features.migration.snapshot.rows import _open_leniently
+from discovery.features.peering.schema import Peering, Secrets
 from discovery.model.acl import AclPolicy, AclToken, AuthMethod, BindingRule, TemplatedPolicy, TokenRow
 from discovery.model.feature import Feature, Schema
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, ServicePort, Session
@@ -272,6 +273,9 @@ def test_secondary_authority_is_exported_without_its_intermediate_key() -> None:
 
 NEWER_DATA: Sections = {
     "etcd": [b"row"],
+    "peerings": [Peering(id="1", name="east"), Peering(id="2", name="west")],
+    "peering_secrets": [Secrets("1", active="SECRET4")],
+    "peer_nodes": [Node(node="imported", peer_name="east")],
     "nodes": [Node(node="n")],
     "services": [ServiceRow("n", NodeService(id="gw", service="gw", kind="api-gateway", ports=[ServicePort("http", 80)]))],
     "acl_policies": [AclPolicy(id="p", name="p", rules='service_match "*-db" { policy = "deny" }\nmesh = "read"')],
@@ -297,6 +301,7 @@ ALWAYS_LOST = {
     "effect of service_match in policies, so their tokens may get less or MORE access: p",
     "field Ports of services: gw",
     "field TemplatedPolicies of tokens: templated",
+    "peering that must be established again, with a new token and the same name: east, west",
 }
 LOST_BEFORE_NEW = {
     "configuration entries of the kind mesh: mesh",
@@ -315,7 +320,9 @@ def test_data_that_the_release_lacks_is_listed_and_not_written(release: Release,
     file, losses = export(release, encode_state(NEWER_DATA))
     assert set(losses) == ALWAYS_LOST | further
     state = b"".join(archive.read_state(file))
-    assert not any(word in state for word in (b"rate-limit", b"Ports", b"TemplatedPolicies", b"BindType"))
+    assert not any(
+        word in state for word in (b"rate-limit", b"Ports", b"TemplatedPolicies", b"BindType", b"imported", b"SECRET4")
+    )
     assert (b"RequestTimeout" in state) == (b"intention-format" in state) == (release == NEW)
 
 

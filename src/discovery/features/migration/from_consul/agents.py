@@ -8,7 +8,7 @@ from typing import Any, Final
 from discovery.cli.errors import CommandError
 from discovery.config.options import Ports
 from discovery.features.migration.snapshot.conversion import Conversion
-from discovery.features.migration.snapshot.records import RecordType, describe_type
+from discovery.features.migration.snapshot.records import PEERING_LOSS
 from discovery.model.agent import MemberInfo
 from discovery.model.agentless import is_synthetic
 from discovery.model.identifiers import fold
@@ -23,6 +23,7 @@ _OLDEST, _NEWEST = (1, 8), (1, 16)
 _SHOWN_NAMES: Final = 10
 _DEFAULT_PORTS: Final = Ports()
 _REPLACE: Final = 'Replace them by "discovery agent" first, which works with Consul\'s servers'
+_UNTIL_PEERED: Final = 'until the peering is established again, and "discovery agent" has replaced their agents'
 _NEEDS_OUR_AGENT: Final = (
     "Mesh gateways, API gateways and transparent proxies would get no configuration from Consul's agents. "
     'Replace these by "discovery agent" together with the servers'
@@ -123,7 +124,7 @@ def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterato
     entries = {(entry["Kind"], fold(entry["Name"])): entry for entry in sections["config_entries"]}
     # For gateways and transparent proxies, Consul's agents call methods that our servers lack.
     with_consul = {fold(member.name) for member in members if member.status == ALIVE and CAPABILITIES_TAG not in member.tags}
-    has_peers = describe_type(RecordType.PEERING) in conversion.losses
+    has_peers = any(loss.startswith(PEERING_LOSS) for loss in conversion.losses)
     for row in sections["services"]:
         kind, proxy, name = row.service.kind, row.service.proxy, f"{row.service.id} on {row.node}"
         defaults = ("service-defaults", fold(proxy.destination_service_name)), ("proxy-defaults", "global")
@@ -134,9 +135,9 @@ def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterato
         if kind == "mesh-gateway" and (row.service.meta or {}).get(WAN_FEDERATION_KEY) == "1":
             yield "Mesh gateways would not connect the servers of other datacenters. Connect them directly", name
         if kind == "mesh-gateway" and has_peers:
-            yield "Mesh gateways would not carry the traffic of peered clusters, because there is no peering", name
+            yield f"Mesh gateways would carry no traffic of peered clusters {_UNTIL_PEERED}", name
         if any(upstream.destination_peer for upstream in proxy.upstreams or ()):
-            yield "Proxies have upstreams in a peered cluster, and there is no peering", name
+            yield f"Proxies would not reach their upstreams in a peered cluster {_UNTIL_PEERED}", name
 
 
 def describe_protections(conversion: Conversion) -> Iterator[str]:

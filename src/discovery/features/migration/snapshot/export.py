@@ -49,7 +49,7 @@ from discovery.wire.consul_intentions import derive_id
 from . import releases
 from .conversion import INDEX_MARGIN, format_report, label_counts, remove_membership
 from .fields import GoStruct, to_go_struct
-from .records import RecordType
+from .records import PEERING_LOSS, RecordType
 from .rows import BOOTSTRAP_INDEX, CA_SETTINGS, PLAIN_RECORDS
 
 _VIEWED: Final = (
@@ -67,12 +67,14 @@ CLUSTER_INTERNAL: Final = frozenset(
         "key_tombstones", "tree_tombstones", "autopilot", "restore", "scope", "origin", "replication_source",
         "range_table", "range_group", "range_changed_keys", "range_loaded_rows", "range_move_sessions",
         "history_erasures", "history_recorders",
+        "peering_secrets", "peer_trust_bundles", "peer_service_names", "peer_nodes", "peer_services", "peer_checks",
     }
 )  # fmt: skip
-"""Sections about our servers and their bookkeeping. Consul's servers have their own."""
+"""Sections about our servers and their bookkeeping. Consul's servers have their own, and so has a new peering."""
 LOST: Final = {
     **dict.fromkeys(("etcd", "etcd_versions"), "all data of etcd's API"),
     "agent_commands": "commands that agents have not executed yet",
+    "peerings": PEERING_LOSS,
 }
 """Description of the sections that Consul cannot hold. Those that are in none of the three tables are reported by name."""
 
@@ -194,7 +196,8 @@ class Export:
         elif not is_range and section in EXPORTED:
             self._sections[section] += rows
         else:
-            self._lose(LOST.get(section, f"table {section}"))
+            for name in [row.name for row in rows] if section == "peerings" else [""]:
+                self._lose(LOST.get(section, f"table {section}"), name)
 
     def _load_views(self) -> Database:
         loader = SnapshotLoader(self._schema, Changes())

@@ -9,6 +9,8 @@ import msgspec
 
 from discovery.state.snapshot import InvalidSnapshot
 
+PEERING_LOSS: Final = "peering that must be established again, with a new token and the same name"
+"""Text in the reports of both directions, which the names of the peers follow."""
 _MAX_RECORD_BYTES: Final = 64 << 20
 
 

@@ -20,9 +20,10 @@ from discovery.model.snapshot_rows import IndexRow, ServiceRow
 from discovery.model.virtual_ips import VirtualIp, without_virtual_ips
 from discovery.state.acl import BOOTSTRAP
 from discovery.wire.go_msgpack import DecodeError, unpack
+from discovery.wire.protobuf import Message
 
 from .fields import GoStruct, convert_struct, quote
-from .records import RecordType, describe_type
+from .records import PEERING_LOSS, RecordType, describe_type
 
 Row = tuple[str, Any]
 """Name of a section of our snapshots, and a row of it."""
@@ -110,8 +111,10 @@ def _open_leniently(data: bytes) -> msgpack.Unpacker:
 
 def _require_default_scope(value: GoStruct) -> None:
     """Refuse objects of other namespaces, partitions and clusters, which would replace local ones with the same name."""
-    for field in (b"Namespace", b"Partition", b"PeerName"):
-        if value.get(field) and (field == b"PeerName" or value[field] != b"default"):
+    if peer := value.get(b"PeerName"):
+        raise _Unsupported(f"data that was imported from the peer {quote(peer)}, which a new peering imports again")
+    for field in (b"Namespace", b"Partition"):
+        if value.get(field) and value[field] != b"default":
             raise _Unsupported(f"object with {field.decode()} {quote(value[field])}")
 
 
@@ -214,6 +217,11 @@ def _read_offset(value: GoStruct) -> int:
     return int.from_bytes(value[b"IP"][-4:])
 
 
+def _refuse_peering(encoded: bytes, _unknown: list[str]) -> Iterator[Row]:
+    """Name a peering as a loss. The record is a protobuf message, whose second field is the name."""
+    raise _Unsupported(f"{PEERING_LOSS}: {quote(Message(encoded).get_bytes(2))}")
+
+
 def _convert_config_entry(encoded: bytes, unknown: list[str]) -> Iterator[Row]:
     parts = msgpack.Unpacker(io.BytesIO(encoded), raw=True, strict_map_key=False)
     kind = parts.unpack()
@@ -255,9 +263,11 @@ _CLUSTER_INTERNAL: Final = frozenset(
         RecordType.UNFINISHED_WRITES,
         RecordType.FEDERATION_STATE,
         RecordType.SYSTEM_METADATA,
+        RecordType.PEERING_TRUST_BUNDLE,
+        RecordType.PEERING_SECRETS,
     }
 )
-"""Records about Consul's servers and their bookkeeping. The new servers have their own."""
+"""Records about Consul's servers and their bookkeeping. The new servers have their own, and so has a new peering."""
 
 _CONVERTERS: Final[Mapping[int, _Converter]] = {
     **{number: _make_converter(*row) for number, row in PLAIN_RECORDS.items()},
@@ -270,4 +280,5 @@ _CONVERTERS: Final[Mapping[int, _Converter]] = {
     RecordType.CONFIG_ENTRY: _convert_config_entry,
     RecordType.VIRTUAL_IP: _convert_virtual_ip,
     RecordType.FREE_VIRTUAL_IP: _convert_issued_ip,
+    RecordType.PEERING: _refuse_peering,
 }
