@@ -89,6 +89,7 @@ nav:
           - running-a-cluster.md
           - deployment-tools.md
           - datacenters.md
+          - peering.md
           - kubernetes.md
           - kubernetes-services.md
           - consul-k8s.md

@@ -18,6 +18,7 @@ DOCS = ROOT / "docs"
 CLUSTER_PAGE = DOCS / "running-a-cluster.md"
 CREDENTIALS_PAGE = DOCS / "credentials.md"
 DATACENTERS_PAGE = DOCS / "datacenters.md"
+PEERING_PAGE = DOCS / "peering.md"
 RECOVERY_SECTION = "Recover from expired certificates"
 """Section of `CREDENTIALS_PAGE` that needs expired certificates, so only `test_years.py` runs it."""
 CONTINUATIONS = {

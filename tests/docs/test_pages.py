@@ -11,6 +11,7 @@ from .pages import (
     CREDENTIALS_PAGE,
     DATACENTERS_PAGE,
     DOCS,
+    PEERING_PAGE,
     add_programs_to_path,
     needs_namespaces,
     read_commands,
@@ -20,7 +21,7 @@ from .pages import (
 
 pytestmark = needs_namespaces
 
-WITH_OWN_TEST = (CLUSTER_PAGE, CREDENTIALS_PAGE, DATACENTERS_PAGE)
+WITH_OWN_TEST = (CLUSTER_PAGE, CREDENTIALS_PAGE, DATACENTERS_PAGE, PEERING_PAGE)
 PAGES = [page for page in sorted(DOCS.rglob("*.md")) if page not in WITH_OWN_TEST and read_own_commands(page)]
 
 

@@ -7,6 +7,7 @@ import pytest
 LISTED: Final = {
     "tests/config/test_read.py": "root may read everything",
     "tests/consul_clients/test_consul_k8s.py": "set CONSUL_K8S_",
+    "tests/docs/test_peering.py": "set CONSUL_PEERING_PROGRAM",
     "tests/features/etcd/faults/test_nemesis.py": "part of the long run",
     "tests/features/mesh/xds/test_real_dataplane.py": "set CONSUL_DATAPLANE_PROGRAM",
     "tests/features/peering/test_real_consul.py": "set CONSUL_PEERING_PROGRAM",
