@@ -507,6 +507,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryBackupOverdue",instance="bad"}'
       value: 1
+- name: DiscoveryPeerSilent
+  interval: 1m
+  input_series:
+  - series: consul_peering_silence_seconds{job="discovery",instance="leader",datacenter="dc1",peer_name="bad"}
+    values: 0+60x30
+  - series: consul_peering_silence_seconds{job="discovery",instance="leader",datacenter="dc1",peer_name="good"}
+    values: 15+0x18 290 15+0x10
+  promql_expr_test:
+  - expr: count by (alertname, peer_name) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryPeerSilent",peer_name="bad"}'
+      value: 1
 - name: DiscoveryWatchdog
   interval: 1m
   input_series: []

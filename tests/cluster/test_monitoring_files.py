@@ -25,8 +25,8 @@ FOLDER = Path(__file__).parents[2] / "monitoring"
 RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
 OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers|health_service")
-OF_SECONDARY = re.compile("replication_(lag|primary)")
-"""Series that `test_replaced_primary.py` reads from a secondary datacenter."""
+OF_OTHER_CLUSTERS = re.compile("replication_(lag|primary)|peering_")
+"""Series that need a secondary datacenter or a peer. `test_replaced_primary.py` and `test_silence.py` read them."""
 
 
 @needs("promtool")
@@ -91,7 +91,7 @@ def query(address: str, expression: str) -> object:
 @needs("prometheus")
 def test_agents_provide_all_series_of_rules_and_panels(prometheus: str) -> None:
     for rule in RULES:
-        for selector in filterfalse(OF_SECONDARY.search, SELECTOR.findall(rule["expr"])):
+        for selector in filterfalse(OF_OTHER_CLUSTERS.search, SELECTOR.findall(rule["expr"])):
             count = 1 if OF_LEADER.search(selector) else 2
             until(partial(query, prometheus, f"count(count by (instance) ({selector})) == {count}"), f"{count} of {selector}")
         query(prometheus, rule["expr"])

@@ -209,3 +209,15 @@ def test_charts_combine_servers_show_gaps_and_follow_keyboard(tab: Tab, shop: Ag
 def test_features_that_are_off_have_one_line(tab: Tab, shop: Agent) -> None:
     tab.open(shop, "dc1/overview/server-status")
     tab.expect_text("The servers have no zones.", "No server makes backups.", "Root of the mesh has", "The servers use no TLS.")
+
+
+def test_peers_show_their_last_contact_and_their_services(tab: Tab, cluster: Cluster) -> None:
+    tab.expected_failures = ["500"]
+    names = {"ImportedServices": ["<b>api", "db"], "ExportedServices": None}
+    silent = {"Name": "west", "State": "FAILING", "LastContact": "2020-01-31T08:00:00Z", "Error": "no response"}
+    peerings = [{"Name": "north", "State": "ACTIVE", "StreamStatus": names}, silent | {"StreamStatus": names}]
+    tab.page.route("**/v1/peerings*", lambda route: route.fulfill(json=peerings))
+    tab.open(cluster.clients[0], "dc1/overview/server-status")
+    peers = find_section(tab, "Peers")
+    expect(peers.locator("p:not(.critical)")).to_have_text("north is connected. Imported: <b>api and db. Exported: none.")
+    expect(peers.locator("p.critical")).to_have_text(re.compile(r"west is not connected.* Last contact on .* ago. No response."))

@@ -262,6 +262,15 @@ groups:
     annotations:
       summary: A range uses more than 90% of its size limit
       description: Delete keys, or raise the limit with "discovery range update".
+  # Only the leader reports peers. The alert omits its labels, so that it continues with the next leader.
+  - alert: DiscoveryPeerSilent
+    expr: max by (job, datacenter, peer_name) (consul_peering_silence_seconds{job="discovery"}) > 60
+    for: 2m
+    labels:
+      severity: warning
+    annotations:
+      summary: The last contact of {{ $labels.datacenter }} with the peer {{ $labels.peer_name }} was {{ $value | humanizeDuration }} ago
+      description: Its instances keep their last health. Run "discovery doctor" in both clusters, which says what to do.
   # Only the leader reports services. These alerts omit its labels, so that they continue with the next leader.
   # While no leader reports, the last values apply.
   - alert: DiscoveryServiceDown

@@ -21,13 +21,14 @@ from . import schema
 _LABELS: Final = ("peer_name", "peer_id")
 HEALTHY: Final = Metric("peering.healthy", "leader_gauge", "1 if the peering has a stream, else 0", labels=_LABELS)
 EXPORTED_SERVICES: Final = Metric("peering.exported_services", "leader_gauge", "Services exported to the peer", labels=_LABELS)
+SILENCE: Final = Metric("peering.silence_seconds", "leader_gauge", "Seconds since the peer's last message", labels=_LABELS)
 
 FEATURE: Final = Feature(
     package=__name__,
     requires=("mesh",),
     is_enabled=lambda o: o.server and o.peering.enabled and (o.ports.grpc > 0 or o.ports.grpc_tls > 0),
     paths=("/v1/peering", "/v1/internal/ui/exported-services"),
-    metrics=(HEALTHY, EXPORTED_SERVICES),
+    metrics=(HEALTHY, EXPORTED_SERVICES, SILENCE),
     cli={
         "peering": "Connects this cluster with others, so that they can share services",
         "services export": "Shares a service with peered clusters",

@@ -22,7 +22,7 @@ from discovery.tasks import runtime
 from discovery.wire.grpc import GrpcError, Status
 from discovery.wire.protobuf import InvalidMessage
 
-from . import EXPORTED_SERVICES, HEALTHY, wire
+from . import EXPORTED_SERVICES, HEALTHY, SILENCE, wire
 from . import schema as s
 from .leader import Streams
 from .state import State, is_same_secret
@@ -63,6 +63,7 @@ def install(server: ServerContext) -> Streams:
     add(s.PEERING_SIGN_SERVER, peerings.sign_server, SERVERS_ONLY)
     server.metrics.set_reader(HEALTHY, lambda: peerings.measure(lambda peering: peering.state == s.ACTIVE))
     server.metrics.set_reader(EXPORTED_SERVICES, lambda: peerings.measure(lambda peering: len(peerings.list_sent(peering))))
+    server.metrics.set_reader(SILENCE, lambda: peerings.measure(peerings.find_silence_seconds))
     return streams
 
 
@@ -179,6 +180,11 @@ class Peerings:
         )
         times = filter(None, (peering.last_contact, status.last_heartbeat, status.last_receive))
         return replace(peering, stream_status=status, last_contact=max(times, default=None))
+
+    def find_silence_seconds(self, peering: s.Peering) -> float:
+        """Return the time since the last message, or 0 if there has been none."""
+        last_contact = self._show(peering).last_contact
+        return max(0, runtime.time_ns() - last_contact) / 1e9 if last_contact else 0
 
     def list_sent(self, peering: s.Peering) -> list[str]:
         """Return the exported names, unless the peering has not had a stream yet."""

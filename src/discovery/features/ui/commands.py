@@ -122,6 +122,7 @@ def _read_report(client: Client) -> _Json:
     cluster: _Json | None = None
     health: _Json = {}
     closed: list[_Json] = []
+    peers: list[_Json] = []
     try:
         leader = client.get("/v1/status/leader").json()
         if not leader:
@@ -131,6 +132,7 @@ def _read_report(client: Client) -> _Json:
         health = client.get("/v1/internal/ui/service-health", params).json()
         cluster = _read_cluster(client, leader) if leader else None
         closed = _read_closed_proxies(client)
+        peers = _read_failing_peers(client)
     except RequestError as error:
         unknown.append(_describe_failure(error))
     if health.get("IsPartial"):
@@ -141,7 +143,7 @@ def _read_report(client: Client) -> _Json:
     services = sorted((_describe_service(row) for row in rows if "Problem" in row), key=_rank_service)
     nodes = _describe_nodes(health.get("FailedNodes", []), services)
     found = {service["Status"] for service in services}
-    is_degraded = DEGRADED in found or nodes or (cluster and cluster["UnhealthyServers"])
+    is_degraded = DEGRADED in found or nodes or peers or (cluster and cluster["UnhealthyServers"])
     return {
         "Status": _UNKNOWN if unknown else DOWN if DOWN in found or closed else DEGRADED if is_degraded else _WELL,
         "Unknown": unknown,
@@ -150,6 +152,7 @@ def _read_report(client: Client) -> _Json:
         "Services": services,
         "FailedNodes": nodes,
         "ClosedProxies": closed,
+        "FailingPeers": peers,
     }
 
 
@@ -162,6 +165,21 @@ def _read_closed_proxies(client: Client) -> list[_Json]:
             return []
         raise
     return proxies
+
+
+def _read_failing_peers(client: Client) -> list[_Json]:
+    """Return the peerings that do not exchange all data. There are none if peering is off, or without `peering:read`."""
+    try:
+        peerings = client.get("/v1/peerings", {"stale": True}).json()
+    except StatusError as error:
+        if error.status in (403, 404) or error.kind in UNAVAILABLE_KINDS or "peering must be enabled" in error.text:
+            return []
+        raise
+    return [
+        {"Name": each["Name"], "State": each["State"], "Since": each.get("LastContact", ""), "Reason": each.get("Error", "")}
+        for each in peerings
+        if each["State"] == "FAILING" or each.get("Error")
+    ]
 
 
 def _describe_failure(error: RequestError) -> str:
@@ -241,6 +259,8 @@ def _format_report(report: _Json) -> str:
         parts.append(_format_rows(("Node", "Since", "Affects", "Reason"), *nodes))
     if proxies := [(each["Name"], str(each["Instances"]), each["Reason"]) for each in report["ClosedProxies"]]:
         parts.append(_format_rows(("Closed proxy", "Instances", "Reason"), *proxies))
+    if peers := [(each["Name"], each["State"], _format_since(each), each["Reason"] or "-") for each in report["FailingPeers"]]:
+        parts.append(_format_rows(("Peer", "State", "Last contact", "Reason"), *peers))
     return "\n\n".join(parts)
 
 
@@ -263,6 +283,8 @@ def _list_sentences(report: _Json) -> Iterator[str]:
         yield f"{_count(failed, 'node has', 'nodes have')} failed."
     if others := len(report["FailedNodes"]) - failed:
         yield f"{_count(others, 'node has', 'nodes have')} a critical check."
+    if peers := [each["Name"] for each in report["FailingPeers"]]:
+        yield f"Services that are shared with {_format_names(peers)} may be out of date."
     if not (report["Unknown"] or down or degraded or closed):
         yield f"No service is down or degraded ({report['TotalServices']} registered)."
 
@@ -323,8 +345,8 @@ STATUS: Final = Action(
         Flag("watch", FlagType.BOOL, "Whether to continue, and print the state whenever it changes. JSON has one line for each."),
     ),
     "A service is down if it has no healthy instance, and degraded if some are critical. The exit code is 2 if a service is "
-    "down or a proxy refuses all traffic, 3 if a service is degraded or a node or server is unhealthy, and otherwise 0. It is 1 "
-    "if the state is unknown: after an error, without a leader, or if the token may not read all services and nodes. "
+    "down or a proxy refuses all traffic, 3 if a service is degraded or a node, server or peering is unhealthy, and otherwise 0. "
+    "It is 1 if the state is unknown: after an error, without a leader, or if the token may not read all services and nodes. "
     "NAME is a service or any DNS name. The command then says why it is not in the DNS of the agent, and what to do. The exit "
     "code is then 0 if it is in DNS, 2 if it is not, and 1 if that is unknown.",
     examples=("", "web", "green.web.service.consul"),

@@ -9,6 +9,7 @@ from discovery.model.records import PASSING
 
 from .dataplanes import check_dataplanes
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
+from .peerings import check_peerings
 from .target import Target
 
 _SYNC_SECONDS: Final = 1.0
@@ -21,6 +22,7 @@ def check_services(target: Target) -> Findings:
     yield from _check_registrations(target)
     yield from _check_proxies(target)
     yield from check_dataplanes(target)
+    yield from check_peerings(target)
 
 
 def _check_proxies(target: Target) -> Findings:

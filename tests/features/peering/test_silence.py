@@ -1,0 +1,57 @@
+"""A silent peer is visible in `status`, in `doctor`, and in the metric of the shipped alert."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.cli.programs import run
+from tests.cluster.agents import HTTP_PORT, Agent
+
+from .clusters import run_peered, run_sides
+
+
+def read_status(agent: Agent) -> tuple[int, Any]:
+    result = run("status", "-format=json", f"-http-addr={agent.address}:{HTTP_PORT}")
+    return result.code, json.loads(result.out)["FailingPeers"]
+
+
+def read_silence_seconds(agent: Agent) -> float:
+    (gauge,) = (each for each in agent.http("GET", "/v1/agent/metrics")["Gauges"] if each["Name"].endswith("silence_seconds"))
+    return float(gauge["Value"])
+
+
+def test_status_and_metric_tell_the_last_contact(tmp_path: Path) -> None:
+    with run_peered(tmp_path) as (west, east):
+        assert read_status(east.agent) == (0, [])
+        assert read_silence_seconds(east.agent) < 10
+        west.agent.kill()
+        peering = east.wait_for_state("west", "FAILING")
+        code, (peer,) = read_status(east.agent)
+        assert (code, peer["Name"], peer["Since"]) == (3, "west", peering["LastContact"])
+        assert read_silence_seconds(east.agent) >= 10
+        text = run("status", f"-http-addr={east.agent.address}:{HTTP_PORT}").out
+        assert "shared with west may be out of date" in text
+        assert "cannot be reached" in text
+
+
+def test_status_works_while_peering_is_off(tmp_path: Path) -> None:
+    with run_sides(tmp_path, "west", flags=["-hcl=peering { enabled = false }"]) as (west,):
+        assert read_status(west.agent) == (0, [])
+
+
+@pytest.mark.long
+@pytest.mark.processes("real clock")  # `doctor` runs its checks in threads.
+def test_doctor_tells_the_last_contact_and_the_next_step(tmp_path: Path) -> None:
+    with run_peered(tmp_path) as (west, east):
+        west.register("api-proxy", Kind="connect-proxy", Proxy={"DestinationServiceName": "api"})
+        west.export("east", "api")
+        report = " ".join(run("doctor", f"-http-addr={west.agent.address}:{HTTP_PORT}").out.split())
+        assert "Connected peers: east." in report
+        assert "no mesh gateway is visible: api." in report
+        west.agent.kill()
+        contact = east.wait_for_state("west", "FAILING")["LastContact"]
+        findings = json.loads(run("doctor", "-format=json", f"-http-addr={east.agent.address}:{HTTP_PORT}").out)
+        (finding,) = (each for each in findings if "peer west" in each["Text"])
+        assert (finding["Level"], contact[:19] in finding["Text"], "ports.grpc_tls" in finding["Action"]) == ("error", True, True)
