@@ -15,6 +15,7 @@ from .history import (
     FIRST_HALF_APPLIED_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
+    FIRST_PEERING_SEED,
     FIRST_RECOVERY_SEED,
     FIRST_REVOCATION_SEED,
     FIRST_UNAPPLIED_SEED,
@@ -25,7 +26,7 @@ from .history import (
     reduce,
     simulate,
 )
-from .planted import BUGS, FEDERATION_BUGS, plant
+from .planted import ALL_BUGS, plant
 
 
 def main() -> int:
@@ -37,6 +38,7 @@ def main() -> int:
     profiles += f"; from {FIRST_RECOVERY_SEED} on, a lost majority"
     profiles += f"; from {FIRST_DISK_SEED} on, only faults of disks"
     profiles += f"; from {FIRST_HALF_APPLIED_SEED} on, reads of a half-applied state"
+    profiles += f"; from {FIRST_PEERING_SEED} on, two peered clusters"
     parser.add_argument("--seed", type=int, default=0, help=f"first seed; {profiles}")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes")
@@ -44,7 +46,7 @@ def main() -> int:
     parser.add_argument("--reduce", type=float, default=120, metavar="SECONDS", help="time for the reduction of each failure")
     parser.add_argument("--replay", type=parse_steps, metavar="STEPS", help="steps to run instead of generated ones")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="new folder for the logs and data of each seed")
-    parser.add_argument("--plant", choices=BUGS | FEDERATION_BUGS, help="bug to plant")
+    parser.add_argument("--plant", choices=ALL_BUGS, help="bug to plant")
     arguments = parser.parse_args()
     started, seeds = time.monotonic(), range(arguments.seed, arguments.seed + arguments.seeds)
     results: list[Result] = []

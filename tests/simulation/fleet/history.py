@@ -36,6 +36,7 @@ from .long_work import LongWork
 from .management import Management
 from .operators import Operators
 from .options import Options
+from .peers import PeeredFleet, PeerOperators, Peers
 from .power import Power
 from .ranges import Ranges
 from .recorders import Recorders
@@ -80,7 +81,10 @@ FIRST_DISK_SEED: Final = 7_000_000
 Some checks apply only while a bad disk is the only fault, which is rare in the other fleets.
 """
 FIRST_HALF_APPLIED_SEED: Final = 8_000_000
-"""The fleets of this seed and all later ones have all `PARTS`, and pause after every step of a log entry."""
+"""The fleets from this seed to `FIRST_PEERING_SEED` have all `PARTS`, and pause after every step of a log entry."""
+PEERING_PARTS: Final = (PeerOperators, Faults, Peers)
+FIRST_PEERING_SEED: Final = 9_000_000
+"""The fleets of this seed and all later ones are two peered clusters."""
 CI_SEEDS: Final = (8814, 15428, 17282, 4798)
 """Seeds that each run of the suite has. `test_answers.py` adds short histories for the `situations` that these miss."""
 _CALM_OPERATIONS: Final = 6
@@ -160,6 +164,8 @@ def is_short(seed: int) -> bool:
 
 
 def find_length(seed: int) -> Length:
+    if seed >= FIRST_PEERING_SEED:
+        return Length(40, 8)
     if not is_short(seed):
         return Length(100, 5)
     # `Services` has no clients in the background, and its checks need several steps on one instance.
@@ -171,6 +177,8 @@ def list_parts(seed: int) -> tuple[type[Part], ...]:
 
 
 def _choose_parts(seed: int) -> tuple[type[Part], ...]:
+    if seed >= FIRST_PEERING_SEED:
+        return PEERING_PARTS
     if seed >= FIRST_HALF_APPLIED_SEED:
         return (*_choose_parts(seed % 3 * _FULL_SEED_DISTANCE), HalfApplied)
     if seed >= FIRST_DISK_SEED:
@@ -292,13 +300,14 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
             tempfile.TemporaryDirectory(dir=_MEMORY_FOLDER) as temporary,
             run_virtual_agents(seed) as back_end,
         ):
-            create_fleet = Federation if FIRST_FEDERATION_SEED <= seed < FIRST_MESH_SEED else Fleet
+            parts = list_parts(seed)
+            create_fleet = Federation if Datacenters in parts else PeeredFleet if Peers in parts else Fleet
             fleet = create_fleet(folder or Path(temporary), back_end, _create_fleet_rng(seed))
             # Only with four servers can the three replicas of a range move.
-            fleet.has_range = Ranges in list_parts(seed) and (is_short(seed) or seed % 2 == 0 or fleet.sizes["dc1"] == 4)
+            fleet.has_range = Ranges in parts and (is_short(seed) or seed % 2 == 0 or fleet.sizes["dc1"] == 4)
             result.trace, result.checked = fleet.trace, fleet.checked
             fleet.style = _STYLES[seed % len(_STYLES)]
-            fleet.parts = [part(fleet) for part in list_parts(seed)]
+            fleet.parts = [part(fleet) for part in parts]
             with fleet.running():
                 try:
                     _run(fleet, _generate(seed, result.counts) if steps is None else steps, result)

@@ -12,6 +12,8 @@ from discovery.dns import cache as dns_cache
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state.keyspace import Keyspace
 from discovery.features.etcd.state.pairs import Pair
+from discovery.features.peering.imports import Imports
+from discovery.features.peering.state import State as PeeringState
 from discovery.features.ranges.logic.freshness import Freshness
 from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.request import read_cache
@@ -58,6 +60,11 @@ _READ_ROWS: Final = Snapshot.rows
 _ON_CHANGE: Final = Syncer._on_change
 _WAIT_FOR_UPDATE: Final = Subscription.wait
 _MARK_FAILED: Final = Reconciler._mark_failed
+_LIST_EXPORTS: Final = PeeringState.list_exports
+
+
+def _export_as_to_first_peer(state: PeeringState, peer_name: str) -> Any:
+    return _LIST_EXPORTS(state, min((each.name for each in state.peerings.rows.values()), default=peer_name))
 
 
 def _sync_only_at_checkpoints(log: LogStore) -> None:
@@ -197,6 +204,12 @@ FEDERATION_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "empty-primary-copied": {(Primary, "_is_same_origin"): _agree},
 }
 """The same for bugs that need several datacenters."""
+PEERING_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
+    "removed-export-stays": {(Imports, "keep_only"): lambda imports, names: iter(())},
+    "exports-ignore-consumer": {(PeeringState, "list_exports"): _export_as_to_first_peer},
+}
+"""The same for peered clusters."""
+ALL_BUGS: Final = BUGS | FEDERATION_BUGS | PEERING_BUGS
 DISK_BUGS: Final = ("bad-disk-keeps-leading", "slow-disk-keeps-leading")
 """Names in `BUGS` that show only while a bad disk is the only fault."""
 NEEDS: Final = {
@@ -226,6 +239,8 @@ NEEDS: Final = {
     "restore-not-replicated": "revoke_rights restore_datacenter settle",
     "replication-stops": "write_token revoke_rights separate_datacenters",
     "empty-primary-copied": "rebuild_datacenter",
+    "removed-export-stays": "change_exports",
+    "exports-ignore-consumer": "attack_as_peer",
 }
 """Parts and steps without which a bug hardly shows, for `rank_seeds`. Any seed can find the other bugs.
 
@@ -236,6 +251,6 @@ A bug may need a `long` seed. In a short one, the next fault often repairs the d
 @contextlib.contextmanager
 def plant(name: str | None) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
-        for (owner, attribute), replacement in (BUGS | FEDERATION_BUGS)[name].items() if name else ():
+        for (owner, attribute), replacement in ALL_BUGS[name].items() if name else ():
             stack.enter_context(mock.patch.object(owner, attribute, replacement))
         yield

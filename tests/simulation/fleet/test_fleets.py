@@ -13,6 +13,7 @@ from .history import (
     FIRST_HALF_APPLIED_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
+    FIRST_PEERING_SEED,
     FIRST_RECOVERY_SEED,
     FIRST_REVOCATION_SEED,
     FIRST_UNAPPLIED_SEED,
@@ -22,7 +23,8 @@ from .history import (
     rank_seeds,
     simulate,
 )
-from .planted import BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, plant
+from .peers import Peers
+from .planted import ALL_BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, PEERING_BUGS, plant
 
 
 def list_seeds(first: int, short: int, long: int) -> list[object]:
@@ -43,6 +45,7 @@ def list_seeds(first: int, short: int, long: int) -> list[object]:
         *list_seeds(FIRST_RECOVERY_SEED, 0, 2),
         *list_seeds(FIRST_DISK_SEED, 0, 2),
         *list_seeds(FIRST_HALF_APPLIED_SEED + 1, 0, 1),
+        *list_seeds(FIRST_PEERING_SEED, 0, 6),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
@@ -58,6 +61,15 @@ def test_hostile_members_change_nothing_in_a_healthy_fleet() -> None:
     names += ["send_hostile_messages"] * 4
     result = simulate(FIRST_HOSTILE_SEED, [Step(name, number) for number, name in enumerate(names)])
     assert not result.failure, result.describe()
+
+
+@pytest.mark.timeout(600)
+def test_peered_clusters_agree_through_a_short_history() -> None:
+    names = ["change_shared_instance", "change_exports", "attack_as_peer", "flood_as_peer", "restore_peered_cluster", "settle"]
+    names += ["rotate_root_of_peer", "lose_leader_of_peer", "delete_peering"]
+    result = simulate(FIRST_PEERING_SEED + 1, [Step(name, number) for number, name in enumerate(names)])
+    assert not result.failure, result.describe()
+    assert [situation for situation in Peers.situations if not result.checked[situation]] == []
 
 
 @pytest.mark.long
@@ -106,9 +118,10 @@ def test_seeds_of_ci_find_the_planted_delay(bug: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("bug", [bug for bug in BUGS | FEDERATION_BUGS if bug not in LATE_BUGS])
+@pytest.mark.parametrize("bug", [bug for bug in ALL_BUGS if bug not in LATE_BUGS])
 def test_generated_histories_find_the_planted_bug(bug: str) -> None:
     first = FIRST_FEDERATION_SEED if bug in FEDERATION_BUGS else FIRST_DISK_SEED if bug in DISK_BUGS else 0
+    first = FIRST_PEERING_SEED if bug in PEERING_BUGS else first
     seeds = rank_seeds(range(first, first + 1000), NEEDS.get(bug, ""))[:100]
     with plant(bug):
         failed = next((result for result in map(simulate, seeds) if result.failure), None)
