@@ -49,7 +49,7 @@ from discovery.model.capabilities import is_unavailable
 from discovery.model.delegate import Watch
 from discovery.model.dns_name import Name
 from discovery.model.duration import InvalidDuration
-from discovery.model.errors import DiscoveryError, NotFound, lacks_path
+from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.panic_threshold import apply_panic_threshold
@@ -317,16 +317,21 @@ class Resolver:
 
     async def _resolve_virtual_ip(self, query: Query, lookup: VirtualLookup) -> LookupResult:
         """Return the virtual IP of a service. As in Consul, an unknown service gets an empty response instead of NXDOMAIN."""
-        if lookup.peer or lookup.datacenter not in ("", self._datacenter):
-            # In this datacenter, the same address belongs to another service.
+        # The addresses of another datacenter belong to other services here. So its name can only be that of a cluster peer.
+        other = "" if lookup.datacenter == self._datacenter else lookup.datacenter
+        if other and lookup.peer:
             return LookupResult(NOT_FOUND)
-        request = ServiceSpecificRequest(service_name=lookup.service, **self._query_options(lookup.datacenter))
+        peer = lookup.peer or other
+        request = ServiceSpecificRequest(service_name=lookup.service, peer_name=peer, **self._query_options(""))
         try:
             reply, watch, valid_seconds = await self._read(INTERNAL_VIRTUAL_IP, request)
         except DiscoveryError as error:
-            if not is_unavailable(error):
+            # Servers of release 0.4.0 refuse a request with a peer as invalid.
+            if not (is_unavailable(error) or (peer and error.status == InvalidRequest.status)):
                 raise
-            return LookupResult(NO_DATA)
+            return LookupResult(NOT_FOUND if peer else NO_DATA)
+        if peer and not reply.services:
+            return LookupResult(NOT_FOUND, watch, valid_seconds)
         addresses = [pack_address(each.address) for each in reply.services] if query.type in (A, ANY) else []
         records = [address_record(query.name, address, to_ttl(self._options.node_ttl)) for address in addresses]
         return LookupResult(RecordSet(groups=[RecordGroup((record,)) for record in records]), watch, valid_seconds)

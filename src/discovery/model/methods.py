@@ -173,7 +173,7 @@ ACL_PERMISSIONS: Final = Method("Internal.Permissions", a.PermissionsRequest, a.
 PEER_READS: Final = frozenset({
     CATALOG_LIST_NODES, CATALOG_LIST_SERVICES, CATALOG_SERVICE_NODES, CATALOG_NODE_SERVICES, CATALOG_NODE_SERVICE_LIST,
     HEALTH_CHECKS_IN_STATE, HEALTH_NODE_CHECKS, HEALTH_SERVICE_CHECKS, HEALTH_SERVICE_NODES,
-    INTERNAL_NODE_INFO, INTERNAL_NODE_DUMP, INTERNAL_SERVICE_DUMP,
+    INTERNAL_NODE_INFO, INTERNAL_NODE_DUMP, INTERNAL_SERVICE_DUMP, "Internal.VirtualIP", "Internal.VirtualIPs",
 })  # fmt: skip
 """Methods that read the catalog of a cluster peer if their request has a `peer_name`."""
 

@@ -51,6 +51,7 @@ class Effect(Enum):
     CLOSES_PORT = "the port stays closed"
     REFUSES_REQUESTS = "the requests that it applies to are refused"
     LIMITS_NOTHING = "no request is limited"
+    AVOIDS_GATEWAYS = "the servers of peers still connect directly"
 
 
 class Gap(NamedTuple):
@@ -131,7 +132,7 @@ _REMOVE: Final = "Remove it."
 _CHECK_TOKENS: Final = "Remove it, and check the tokens in the service."
 _USE_CERTIFICATE: Final = "Remove it, and use an inline-certificate with an API gateway."
 _USE_LIMITS: Final = "Use limits.request_limits in the configuration of the servers."
-_NO_PEERS: Final = "cluster peering is not available"
+_USE_ADDRESSES: Final = "Remove it, and give the peer addresses of the servers that it can reach."
 _NO_GROUPS: Final = "sameness groups are not available"
 _NO_LOCALITY: Final = "instances are not preferred by their locality"
 _ONE_NAMESPACE: Final = "only the default namespace and partition exist, and the service is looked up there"
@@ -205,7 +206,6 @@ GAPS: Final = (
     _build_unread_keys(REGISTRATIONS, "Proxy.Upstreams.Config", (*_UPSTREAM_KEYS, *RAW_OVERRIDES), "upstream"),
     _build_unread_keys(REGISTRATIONS, "Proxy.Upstreams.Config.limits", _LIMIT_KEYS, "upstream"),
     _build_unread_keys(REGISTRATIONS, "Proxy.Upstreams.Config.passive_health_check", _PASSIVE_CHECK_KEYS, "upstream"),
-    Gap(REGISTRATIONS, "Proxy.Upstreams.DestinationPeer", f"{_NO_PEERS}, and the port of the upstream stays closed"),
     Gap(REGISTRATIONS, "Proxy.Upstreams.DestinationPort", "the mesh has no named ports, and the upstream stays closed"),
     Gap(REGISTRATIONS, "Proxy.LocalServicePorts", "a sidecar forwards only to LocalServicePort"),
     *(_build_scope_gap(REGISTRATIONS, f"Proxy.Upstreams.Destination{scope}") for scope in ("Namespace", "Partition")),
@@ -237,18 +237,16 @@ GAPS: Final = (
         for part in ("Defaults", "Overrides")
         for field in ("EnvoyListenerJSON", "EnvoyClusterJSON")
     ),
-    *(Gap(("service-defaults",), f"UpstreamConfig.{part}.Peer", _NO_PEERS) for part in ("Defaults", "Overrides")),
+    Gap(("service-defaults",), "UpstreamConfig.Defaults.Peer", "the defaults apply to all upstreams; name a peer in Overrides"),
     # Routers and splitters
     _build_scope_gap(("service-router",), "Routes.Destination.Namespace"),
     _build_scope_gap(("service-splitter",), "Splits.Namespace"),
     # Resolvers
     Gap(("service-resolver",), "Failover.*.Policy", _IN_ORDER),
-    *(Gap(("service-resolver",), f"{path}.Peer", _NO_PEERS) for path in ("Redirect", "Failover.*.Targets")),
     *(Gap(("service-resolver",), f"{path}.SamenessGroup", _NO_GROUPS) for path in ("Redirect", "Failover.*")),
     # Intentions
     Gap(("service-intentions",), "JWT", _CHECK_TOKENS, Effect.REFUSES_REQUESTS),
     Gap(("service-intentions",), "Sources.Permissions.JWT", _CHECK_TOKENS, Effect.REFUSES_REQUESTS),
-    Gap(("service-intentions",), "Sources.Peer", _NO_PEERS),
     Gap(("service-intentions",), "Sources.SamenessGroup", _NO_GROUPS),
     # Gateways and their routes
     _build_scope_gap(("ingress-gateway",), "Listeners.Services.Namespace"),
@@ -265,7 +263,7 @@ GAPS: Final = (
     Gap(("http-route",), "Rules.Services.TLS.SDS", _USE_CERTIFICATE, Effect.REFUSES_REQUESTS),
     Gap(("tcp-route",), "Services.TLS.SDS", _USE_CERTIFICATE, Effect.REFUSES_REQUESTS),
     # The whole cluster
-    Gap(("mesh",), "Peering", _NO_PEERS),
+    Gap(("mesh",), "Peering.PeerThroughMeshGateways", _USE_ADDRESSES, Effect.AVOIDS_GATEWAYS),
     Gap(("mesh",), "ValidateClusters", "Envoy does not check that the clusters of its routes exist"),
     _build_scope_gap(("exported-services",), "Services.Namespace"),
     Gap(("exported-services",), "Services.Consumers.Partition", "there are no partitions to export to"),

@@ -5,6 +5,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from .identifiers import fold
 from .methods import Method
 from .naming import always, new_list
 from .records import NodeService, Record
@@ -17,8 +18,13 @@ A terminating gateway has one tagged address `consul-virtual:SERVICE` for each o
 """
 
 
+def virtual_ip_key(name: str, peer: str = "") -> str:
+    """Return the key of a service's row. That of an imported service has a capital letter, which no folded name has."""
+    return f"{fold(name)}/Peer/{peer}" if peer else fold(name)
+
+
 class VirtualIp(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Virtual IP addresses of the service `name`.
+    """Virtual IP addresses of the service `name`, which is local unless it is imported from the cluster peer `peer`.
 
     `gateways` has the lower-case names of the terminating gateways that expose the service.
     """
@@ -27,6 +33,11 @@ class VirtualIp(msgspec.Struct, frozen=True, omit_defaults=True):
     address: str
     manual: tuple[str, ...] = ()
     gateways: tuple[str, ...] = ()
+    peer: str = ""
+
+    @property
+    def key(self) -> str:
+        return virtual_ip_key(self.name, self.peer)
 
 
 class ServiceVirtualIps(Record, frozen=True, kw_only=True):

@@ -18,6 +18,7 @@ from discovery.model.delegate import ArchiveSink
 from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.feature import Schema
 from discovery.model.identifiers import Address, ServerId, join_host_port, split_child_address
+from discovery.model.mesh_peers import INTERNAL_MESH_PEERS, IndexedMeshPeers, MeshPeersRequest
 from discovery.model.release import UPGRADE_ADVICE
 from discovery.model.requests import (
     BootstrapReply,
@@ -490,8 +491,13 @@ class Server:
             await self._admit_call(methods.OPERATOR_TRANSFER_LEADER, "")
             return await self._group.execute(methods.OPERATOR_TRANSFER_LEADER, request)
 
+        async def read_peers(request: MeshPeersRequest) -> IndexedMeshPeers:
+            await self._admit_subscription()
+            await self._admit_call(INTERNAL_MESH_PEERS, "")
+            return await self._group.execute(INTERNAL_MESH_PEERS, request)
+
         router = create_router(self.publisher, self._admit_subscription)
-        consul_grpc.add_routes(router, admit_read=self._admit_subscription, transfer=transfer)
+        consul_grpc.add_routes(router, read_peers=read_peers, transfer=transfer)
         return router
 
     def _create_listener(self, tls: Tls | None) -> Listener:

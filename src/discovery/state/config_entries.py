@@ -113,6 +113,10 @@ class ConfigEntries:
         entry = self.find(kind, name)
         return self._topics.read(entry and hide_private_key(entry), entry_topic(kind, fold(name)))
 
+    def watch_kinds(self, *kinds: str) -> QueryResult[None]:
+        """Return a result without a value, which changes with each entry of these kinds."""
+        return self._topics.read(None, *map(kind_topic, kinds))
+
     def list_kind(self, kind: str) -> QueryResult[list[ConfigEntry]]:
         """Return all entries of a kind. An empty `kind` selects all entries."""
         found = [

@@ -5,6 +5,8 @@ from importlib import import_module
 from typing import Any, NamedTuple, Self
 
 from discovery.model.feature import Feature
+from discovery.model.mesh_peers import MeshPeer
+from discovery.model.query import QueryResult
 
 from .catalog import Catalog
 from .config_entries import ConfigEntries
@@ -83,6 +85,14 @@ class FeatureState:
     def find_catalog(self, peer_name: str) -> Catalog | None:
         """Return the catalog of a cluster peer, if this feature has one (`peer_catalogs.py`)."""
         return None
+
+    def list_mesh_peers(self, *, with_exports: bool) -> QueryResult[list[MeshPeer]] | None:
+        """Return the cluster peers that have sent their roots, if this feature has them. Changes touch `TRUST_BUNDLES`."""
+        return None
+
+    def list_imported_names(self) -> Mapping[str, list[str]]:
+        """Return the services that each cluster peer exports to us. Changes touch `IMPORTED_NAMES`."""
+        return {}
 
     def find_last_contact(self, peer_name: str) -> str:
         """Return the time (RFC 3339) of the last contact with a cluster peer that is now silent, or else an empty text."""

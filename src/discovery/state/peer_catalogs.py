@@ -14,6 +14,10 @@ T = TypeVar("T")
 
 PEER_STATUS: Final = ("status",)
 """Topic of every read of a peer's catalog. Touch it when the peer falls silent or returns, and when its catalog is dropped."""
+TRUST_BUNDLES: Final = ("peer-trust-bundles",)
+"""Topic of the trust domains and roots of all peers."""
+IMPORTED_NAMES: Final = ("peer-service-names",)
+"""Topic of the lists of the services that peers export to us."""
 
 
 def peer_topic(peer_name: str, topic: Topic) -> Topic:

@@ -47,6 +47,7 @@ from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema
 from discovery.model.identifiers import fold
+from discovery.model.mesh_peers import MeshPeer
 from discovery.model.query import QueryResult, Topic
 from discovery.model.requests import (
     ChangesRequest,
@@ -65,6 +66,7 @@ from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, Restore, 
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler, import_state
 from .old_rules import registrations as old_rules
+from .peer_catalogs import TRUST_BUNDLES
 from .services import ServiceChecks
 from .snapshot import InvalidSnapshot, Snapshot, limit_frames, split_snapshots
 from .tables import START, Changes, Steps, Table
@@ -484,6 +486,15 @@ class StateStore:
     def reads_of(self, peer_name: str) -> CatalogReads:
         """Return the reads of a cluster peer's catalog, or of the local one for an empty name. Do not keep the object."""
         return self._database.read_peer(fold(peer_name)) if peer_name else self.catalog_reads
+
+    def list_mesh_peers(self, *, with_exports: bool) -> QueryResult[list[MeshPeer]]:
+        """Return the cluster peers that have sent their roots. With `with_exports`, each has the mesh services that it gets."""
+        results = (state.list_mesh_peers(with_exports=with_exports) for state in self._database.features.values())
+        return next(filter(None, results), None) or self._database.topics.read([], TRUST_BUNDLES)
+
+    def list_imported_names(self) -> dict[str, list[str]]:
+        """Return the services that each cluster peer exports to us."""
+        return {peer: names for state in self._database.features.values() for peer, names in state.list_imported_names().items()}
 
     def find_last_contact(self, peer_name: str) -> str:
         """Return the time (RFC 3339) of the last contact with a cluster peer that is now silent, or else an empty text."""

@@ -12,7 +12,7 @@ from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import NodeService, ServiceAddress
 from discovery.model.service_rules import TERMINATING_GATEWAY
-from discovery.model.virtual_ips import VIRTUAL_TAG, VirtualIp, without_virtual_ips
+from discovery.model.virtual_ips import VIRTUAL_TAG, VirtualIp, virtual_ip_key, without_virtual_ips
 
 from .services import connect_name
 from .tables import Changes, Index, Table, Topics
@@ -32,7 +32,7 @@ def may_have_virtual_ips(service: NodeService) -> bool:
 
 
 class VirtualIpTable(Table[str, VirtualIp]):
-    """Table of virtual IPs. The key is the service name in lower case."""
+    """Table of virtual IPs. The key is that of `virtual_ip_key`."""
 
     def __init__(self, changes: Changes, topics: Topics) -> None:
         self.by_address: Index[str, str, VirtualIp] = Index(lambda _name, row: (row.address, *row.manual))
@@ -40,8 +40,9 @@ class VirtualIpTable(Table[str, VirtualIp]):
         self._topics = topics
         super().__init__(changes, self.by_address, self._by_gateway)
 
-    def get(self, name: str) -> QueryResult[VirtualIp | None]:
-        return self._topics.read(self.rows.get(fold(name)), virtual_ip_topic(fold(name)))
+    def get(self, name: str, peer: str = "") -> QueryResult[VirtualIp | None]:
+        key = virtual_ip_key(name, peer)
+        return self._topics.read(self.rows.get(key), virtual_ip_topic(key))
 
     def has_changed_tags(self, index: int) -> bool:
         """Return whether the virtual IPs that reads add to instances may have changed after the state index `index`."""

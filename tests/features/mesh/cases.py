@@ -9,6 +9,7 @@ from discovery.features.mesh.ca.certificates import create_intermediate_request,
 from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named
+from discovery.model.mesh_peers import INTERNAL_MESH_PEERS, MeshPeersRequest
 from discovery.model.records import NodeService, Proxy
 from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP, VirtualIp
 from tests.features.cases import CLUSTER_ID, Case, Filter, FixedLog
@@ -40,6 +41,7 @@ ACCESS_CASES: Final = (
     Case(mesh.INTERNAL_API_GATEWAY, r.ConfigEntryQuery(name="edge"), ("service:write:edge", "operator:read")),
     Case(mesh.INTERNAL_TOPOLOGY, mesh.TopologyRequest(name="web"), ("service:read:web",)),
     Case(mesh.INTERNAL_CLOSED_PROXIES, r.DCSpecificRequest(), ("service:read:closed",), "proxies"),
+    Case(INTERNAL_MESH_PEERS, MeshPeersRequest(service_name="web"), ("service:write:web",)),
     Case(mesh.DISCOVERY_CHAIN_GET, mesh.DiscoveryChainRequest(name="web"), ("service:read:web",)),
     Case(mesh.INTERNAL_VIRTUAL_IPS, r.DCSpecificRequest(), ("service:read:web",), "services"),
     Case(INTERNAL_VIRTUAL_IP, r.ServiceSpecificRequest(service_name="web"), ("service:read:web",), "services"),
@@ -50,6 +52,11 @@ ACCESS_CASES: Final = (
         mesh.INTENTION_MATCH,
         mesh.IntentionQueryRequest(match=mesh.IntentionQueryMatch("destination", [mesh.IntentionMatchEntry(name="db")])),
         ("intention:read:db",),
+    ),
+    Case(
+        mesh.INTENTION_MATCH,
+        mesh.IntentionQueryRequest(match=mesh.IntentionQueryMatch("destination"), peers_for="db"),
+        ("service:write:db",),
     ),
     Case(
         mesh.INTENTION_CHECK,
@@ -87,7 +94,7 @@ FILTERS: Final = (
         ("intention",),
     ),
 )
-WHOLE_FILTERS: Final = (mesh.INTERNAL_API_GATEWAY,)
+WHOLE_FILTERS: Final = (mesh.INTERNAL_API_GATEWAY, INTERNAL_MESH_PEERS)
 COMMAND_TAGS: Final = (
     ("ConfigEntryChange", 7),
     ("IntentionChange", 8),

@@ -17,6 +17,7 @@ from typing import Final
 
 from discovery.model.feature import Feature, Metric
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES
+from discovery.model.mesh_peers import INTERNAL_MESH_PEERS
 
 from . import schema
 
@@ -74,6 +75,7 @@ FEATURE: Final = Feature(
         schema.INTERNAL_API_GATEWAY,
         schema.INTERNAL_TOPOLOGY,
         schema.INTERNAL_CLOSED_PROXIES,
+        INTERNAL_MESH_PEERS,
         *schema.VIRTUAL_IP_METHODS,
         schema.INTENTION_APPLY,
         schema.INTENTION_GET,
@@ -93,6 +95,7 @@ FEATURE: Final = Feature(
         schema.PROXY_READS,
         schema.API_GATEWAYS,
         schema.CLOSED_PROXIES,
+        schema.PEER_TRUST,
         schema.ENTRY_EDITING,
         schema.ENTRY_REPLICATION,
         schema.VIRTUAL_IPS,

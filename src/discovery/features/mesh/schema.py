@@ -14,6 +14,7 @@ from discovery.features.mesh.chain_records import Chain
 from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named
+from discovery.model.mesh_peers import INTERNAL_MESH_PEERS, MeshPeer
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_dict, new_list, null
 from discovery.model.records import (
@@ -180,7 +181,11 @@ class Intention(Record, frozen=True):
     @property
     def has_local_source(self) -> bool:
         """Whether the source is a service of this cluster."""
-        return not (self.source_peer or self.source_sameness_group)
+        return self.has_source_in("")
+
+    def has_source_in(self, peer: str) -> bool:
+        """Return whether the source is a service of this cluster peer, or for an empty name a local one."""
+        return self.source_peer == peer and not self.source_sameness_group
 
 
 _DEFAULT_NAMESPACE: Final = "default"
@@ -397,6 +402,8 @@ class IntentionQueryRequest(QueryOptions, frozen=True, kw_only=True):
     intention_id: str = always(str)
     match: IntentionQueryMatch | None = always(null)
     check: IntentionQueryCheck | None = always(null)
+    peers_for: str = ""
+    """Service for which a match also returns the result of `Internal.MeshPeers`, so that its proxy needs no further query."""
 
 
 class IndexedIntentions(QueryMeta, frozen=True, kw_only=True):
@@ -407,6 +414,7 @@ class IndexedIntentionMatches(QueryMeta, frozen=True, kw_only=True):
     matches: list[list[Intention]] = always(new_list)
     denies_by_default: bool = False
     """Whether the server denies connections without an intention. Consul does not say."""
+    peers: list[MeshPeer] | None = None
 
 
 class IntentionCheckResponse(QueryMeta, frozen=True, kw_only=True):
@@ -445,7 +453,7 @@ class VirtualIpCursor(msgspec.Struct, frozen=True):
 
 
 class VirtualIpChange(msgspec.Struct, array_like=True, tag=133, frozen=True):
-    """Log command that stores `rows`, and removes the virtual IPs of the services in `released`, whose names are in lower case.
+    """Log command that stores `rows`, and removes the virtual IPs of the services in `released`, which are keys of the table.
 
     It applies only if the table still has `version`. With version 0, `rows` replaces the whole table, whatever its version is.
     """
@@ -537,6 +545,7 @@ PROXY_READS: Final = Capability(
 )
 API_GATEWAYS: Final = Capability("apigw", methods=(INTERNAL_API_GATEWAY,), disposable=True)
 CLOSED_PROXIES: Final = Capability("closed", methods=(INTERNAL_CLOSED_PROXIES,), disposable=True)
+PEER_TRUST: Final = Capability("trust", methods=(INTERNAL_MESH_PEERS,), disposable=True)
 ENTRY_EDITING: Final = Capability("edit", methods=(CONFIG_ENTRY_NAMES, CONFIG_ENTRY_VALIDATE), disposable=True)
 ENTRY_REPLICATION: Final = Capability(
     "entries",

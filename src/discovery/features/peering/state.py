@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from discovery.model.config_entries import WILDCARD
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold, join_host_port
+from discovery.model.mesh_peers import MeshPeer, list_exported_names
 from discovery.model.query import QueryResult
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, PASSING, WARNING
 from discovery.model.service_rules import TERMINATING_GATEWAY
@@ -20,7 +21,7 @@ from discovery.state.catalog import CHECKS, NODES, SERVICES, Catalog, service_to
 from discovery.state.catalog_reads import CatalogReads
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
-from discovery.state.peer_catalogs import PEER_STATUS
+from discovery.state.peer_catalogs import IMPORTED_NAMES, PEER_STATUS, TRUST_BUNDLES
 from discovery.state.snapshot import Releasable, Rows, iterate_sorted
 from discovery.state.tables import Index, Steps, Table
 
@@ -29,7 +30,6 @@ from .imports import Imports
 
 PEERINGS: Final = ("peerings",)
 """Topic of all peerings, with their secrets and their lists of imported names."""
-TRUST_BUNDLES: Final = ("peer-trust-bundles",)
 
 _CHAIN_KINDS: Final = frozenset({"service-router", "service-splitter", "service-resolver"})
 _CATALOG_SECTIONS: Final = ("peer_nodes", "peer_services", "peer_checks")
@@ -87,6 +87,22 @@ class State(FeatureState):
         rows = self.trust_bundles.rows
         return self._core.topics.read([rows[name] for name in sorted(rows)], TRUST_BUNDLES)
 
+    def list_mesh_peers(self, *, with_exports: bool) -> QueryResult[list[MeshPeer]]:
+        peers, topics = [], [TRUST_BUNDLES]
+        for bundle in self.list_trust_bundles().value:
+            services = []
+            if with_exports:
+                exports = self.list_exports(bundle.peer_name)
+                services = exports.value.mesh_services
+                topics += exports.topics
+            peers.append(
+                MeshPeer(name=bundle.peer_name, trust_domain=bundle.trust_domain, roots=bundle.root_pems, services=services)
+            )
+        return self._core.topics.read(peers, *dict.fromkeys(topics))
+
+    def list_imported_names(self) -> Mapping[str, list[str]]:
+        return {name: row.names for name, row in self.imported_names.rows.items()}
+
     def list_imported(self, peer_name: str) -> list[str]:
         """Return the sorted names that a peer has last listed as its exports."""
         row = self.imported_names.rows.get(peer_name)
@@ -117,12 +133,7 @@ class State(FeatureState):
         `consul` is never exported.
         """
         core, peering = self._core, self.find(peer_name)
-        entry = core.config_entries.find("exported-services", "default")
-        listed = [
-            service["Name"]
-            for service in (entry or {}).get("Services") or ()
-            if any(consumer.get("Peer") == peer_name for consumer in service.get("Consumers") or ())
-        ]
+        listed = list_exported_names(core.config_entries.find, peer_name)
         if peering is None or peering.state == s.TERMINATED or not listed:
             return core.topics.read(Exports([], []), PEERINGS, CONFIG_ENTRIES)
         entries, instances = core.config_entries.table.rows, core.catalog.services
@@ -231,6 +242,7 @@ class State(FeatureState):
         yield from imports.keep_only(())
         self.secrets.remove(peering.id)
         self.imported_names.remove(name)
+        self._core.topics.touch(IMPORTED_NAMES)
         if name in self.trust_bundles.rows:
             self.trust_bundles.remove(name)
             self._core.topics.touch(TRUST_BUNDLES)
@@ -253,7 +265,7 @@ class State(FeatureState):
             yield from self.imports.rows[peering.name].keep_only(command.names)
             if (names := sorted(set(command.names))) != self.list_imported(peering.name):
                 self.imported_names.put(peering.name, s.ImportedNames(peering.name, names))
-                self._core.topics.touch(PEERINGS)
+                self._core.topics.touch(PEERINGS, IMPORTED_NAMES)
 
     def _import_trust_bundle(self, command: s.TrustBundleImport) -> None:
         if not (peering := self.find_open(command.id)):

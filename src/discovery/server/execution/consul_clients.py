@@ -33,6 +33,7 @@ from discovery.wire.consul_forms import Document
 _NO_FILTER: Final[Document] = {"Filter": ""}
 """Empty filter expression that overwrites the one in a request, for methods whose filter Consul ignores but we would apply."""
 _GO_TIME: Final = re.compile(rb"CreatedAt(?:\xaf|\xc4\x0f|\xd9\x0f)\x01")
+_PEERING_RELEASE: Final = (1, 13)
 _NEWEST_KNOWN_RELEASE: Final = (1, 16, 4)
 """Version of Consul that a calling Consul agent is assumed to run if gossip lists no Consul agent in this datacenter."""
 
@@ -300,14 +301,16 @@ async def _match_intentions(members: Callable[[], Iterable[Member]], call: _Call
     """Return the intentions that a Consul agent uses to allow or deny connections.
 
     - The JWT requirement of a configuration entry is copied to each of its intentions, where Consul's agents expect it.
-    - Intentions whose source is in another cluster are left out. No such source can connect, and Consul before 1.13 would mistake
-      the source for a local service.
+    - Intentions whose source is in a cluster peer are left out for Consul before 1.13, which would mistake the source for a local
+      service. Those with a sameness group are always left out.
     - Intentions with newer conditions are adapted to the caller's version of Consul. The request does not contain that version,
       so it is taken from gossip.
     """
     request = await call.read()
     reply = await call.execute("Intention.Match", request)
-    matches = [[each for each in found if not consul_intentions.has_remote_source(each)] for found in reply["Matches"]]
+    matches = [[each for each in found if not each.get("SourceSamenessGroup")] for found in reply["Matches"]]
+    if any(each.get("SourcePeer") for found in matches for each in found) and (_find_release(members) or ()) < _PEERING_RELEASE:
+        matches = [[each for each in found if not each.get("SourcePeer")] for found in matches]
     if request["Match"].get("Type") == "destination":
         requirements = {}
         for name in {intention["DestinationName"] for found in matches for intention in found}:
@@ -316,11 +319,15 @@ async def _match_intentions(members: Callable[[], Iterable[Member]], call: _Call
                 requirements[name] = entry.get("JWT")
         matches = [[{**each, "JWT": requirements.get(each["DestinationName"])} for each in found] for found in matches]
     if consul_intentions.find_newer_fields(matches):
-        connection = caller.get()
-        release = find_consul_release(members(), connection.peer_host if connection else "")
+        release = _find_release(members)
         release = _NEWEST_KNOWN_RELEASE if release is None else release
         matches = [[consul_intentions.restrict_match(each, release) for each in found] for found in matches]
     return {**reply, "Matches": matches}
+
+
+def _find_release(members: Callable[[], Iterable[Member]]) -> tuple[int, ...] | None:
+    connection = caller.get()
+    return find_consul_release(members(), connection.peer_host if connection else "")
 
 
 # --- Catalog ---

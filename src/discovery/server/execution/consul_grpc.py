@@ -8,7 +8,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from discovery.model.capabilities import is_unavailable
 from discovery.model.duration import Duration, InvalidDuration
+from discovery.model.errors import DiscoveryError
+from discovery.model.mesh_peers import IndexedMeshPeers, MeshPeersRequest
 from discovery.model.requests import TransferLeaderRequest, TransferLeaderResponse
 from discovery.transport.grpc.calls import Call, Router
 from discovery.transport.grpc.server_port import report_errors
@@ -17,17 +20,17 @@ from discovery.wire.grpc import GrpcError, Status
 from discovery.wire.protobuf import Message, encode_message
 
 _TRUST_BUNDLES_PATH: Final = "/hashicorp.consul.internal.peering.PeeringService/TrustBundleListByService"
-_NO_BUNDLES: Final = encode_message({1: 1})
-"""Encoded reply that lists no trust bundles and has the index 1."""
 _MAX_WAIT_SECONDS: Final = 600.0
+_UPGRADE_SECONDS: Final = 30.0
+"""Time after which a blocking call returns while some servers are too old to have peers."""
 
 Transfer = Callable[[TransferLeaderRequest], Awaitable[TransferLeaderResponse]]
+ReadPeers = Callable[[MeshPeersRequest], Awaitable[IndexedMeshPeers]]
 
 
-def add_routes(router: Router, *, admit_read: Callable[[], Awaitable[None]], transfer: Transfer) -> None:
-    """Add the methods. `admit_read` delays a call, or refuses it with `DiscoveryError`."""
+def add_routes(router: Router, *, read_peers: ReadPeers, transfer: Transfer) -> None:
     router.add_unary(TRANSFER_LEADER_PATH, partial(_transfer_leader, transfer))
-    router.add_unary(_TRUST_BUNDLES_PATH, partial(_list_trust_bundles, admit_read))
+    router.add_unary(_TRUST_BUNDLES_PATH, partial(_list_trust_bundles, read_peers))
 
 
 async def _transfer_leader(transfer: Transfer, message: bytes, call: Call) -> bytes:
@@ -36,19 +39,34 @@ async def _transfer_leader(transfer: Transfer, message: bytes, call: Call) -> by
     return encode_message({1: reply.success})
 
 
-async def _list_trust_bundles(admit: Callable[[], Awaitable[None]], message: bytes, call: Call) -> bytes:
-    """Return an empty list of trust bundles, because cluster peering is not supported. The call needs no token.
+async def _list_trust_bundles(read: ReadPeers, message: bytes, call: Call) -> bytes:
+    """Return the trust bundles of the cluster peers that may call a service.
 
-    A blocking call returns only after its wait time. Consul's agents repeat the call for each sidecar as soon as it returns, so
-    an immediate reply would cause a busy loop.
+    Without the bundle of a peer, Consul's sidecars ignore its intentions, even those that deny the requests from a mesh gateway.
+    Consul's agents repeat the call for each sidecar as soon as it returns, so it must wait even if the servers are too old.
     """
     call.hold(len(message))
+    metadata = call.metadata
+    try:
+        seconds = Duration.parse(metadata.max_query_time.decode("latin-1") or "0") / 1e9
+    except InvalidDuration as error:
+        raise GrpcError(Status.INVALID_ARGUMENT, f"max-query-time: {error}") from None
+    seconds = seconds if 0 < seconds < _MAX_WAIT_SECONDS else _MAX_WAIT_SECONDS
+    index = int(metadata.min_query_index[:18]) if metadata.min_query_index.isdigit() else 0
     with report_errors():
-        await admit()
-    if call.metadata.min_query_index not in (b"", b"0"):
+        request = MeshPeersRequest(
+            service_name=Message(message).get_text(1),
+            token=metadata.token,
+            allow_stale=True,
+            min_query_index=index,
+            max_query_time=int(seconds * 1e9),
+        )
         try:
-            seconds = Duration.parse(call.metadata.max_query_time.decode("latin-1") or "0") / 1e9
-        except InvalidDuration as error:
-            raise GrpcError(Status.INVALID_ARGUMENT, f"max-query-time: {error}") from None
-        await asyncio.sleep(seconds if 0 < seconds < _MAX_WAIT_SECONDS else _MAX_WAIT_SECONDS)
-    return _NO_BUNDLES
+            reply = await read(request)
+        except DiscoveryError as error:
+            if not is_unavailable(error):
+                raise
+            await asyncio.sleep(min(seconds, _UPGRADE_SECONDS) if index else 0)
+            reply = IndexedMeshPeers()
+    bundles = [encode_message({1: each.trust_domain, 2: each.name, 4: each.roots}) for each in reply.peers if each.services]
+    return encode_message({1: reply.index or 1, 2: bundles})

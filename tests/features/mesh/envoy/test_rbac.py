@@ -7,10 +7,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.features.mesh.ca.identity import service_uri
+from discovery.features.mesh.ca.identity import gateway_uri, service_uri
 from discovery.features.mesh.entries.replies import ProxyIntention, convert_intention
-from discovery.features.mesh.envoy.rbac import build_rules, match_tcp_callers
+from discovery.features.mesh.envoy.rbac import (
+    CALLER_HEADER,
+    build_rules,
+    identify_by_header,
+    identify_requests,
+    match_tcp_callers,
+)
 from discovery.features.mesh.schema import Intention
+from discovery.model.mesh_peers import MeshPeer
 
 NAMES = ("web", "Web", "w.b", "my web", "a/svc/web")
 PRECEDENCE = {(False, False): 9, (True, False): 8, (False, True): 6, (True, True): 5}
@@ -32,7 +39,11 @@ actions = st.sampled_from(("allow", "deny"))
 permissions = st.lists(
     st.tuples(actions, st.sampled_from(CONDITIONS), st.sampled_from((False, False, True))), min_size=1, max_size=4
 )
-pairs = st.tuples(st.sampled_from(("*", *NAMES)), st.sampled_from(("db", "*")), st.sampled_from(("", "", "peer")))
+pairs = st.tuples(
+    st.sampled_from(("*", *NAMES)), st.sampled_from(("db", "*")), st.sampled_from(("", "", "east", "west", "unknown"))
+)
+PEERS = [MeshPeer(name=name, trust_domain=f"{name}.consul", roots=[]) for name in ("east", "west")]
+GATEWAY = gateway_uri("a.consul", "dc1")
 
 
 def to_intention(source: str, destination: str, peer: str, rule) -> ProxyIntention:
@@ -44,9 +55,9 @@ def to_intention(source: str, destination: str, peer: str, rule) -> ProxyIntenti
     return convert_intention(row)
 
 
-def decide_by_table(table: dict, source: str, request: dict | None, default: bool) -> bool:
+def decide_by_table(table: dict, source: str, request: dict | None, default: bool, peer: str = "") -> bool:
     for pair in ((source, "db"), ("*", "db"), (source, "*"), ("*", "*")):
-        if isinstance(rule := table.get((*pair, "")), str):
+        if isinstance(rule := table.get((*pair, peer)), str):
             return rule == "allow"
         if rule:
             decisions = (action == "allow" and not needs_jwt for action, (_, applies), needs_jwt in rule if applies(request))
@@ -57,21 +68,21 @@ def decide_by_table(table: dict, source: str, request: dict | None, default: boo
 def matches_text(matcher: dict, text: str) -> bool:
     if "safe_regex" in matcher:
         return bool(re.fullmatch(matcher["safe_regex"]["regex"], text))
-    tests: dict = {"exact": text.__eq__, "prefix": text.startswith, "suffix": text.endswith}
+    tests: dict = {"exact": text.__eq__, "prefix": text.startswith, "suffix": text.endswith, "contains": text.__contains__}
     return next(test(matcher[kind]) for kind, test in tests.items() if kind in matcher)
 
 
 def matches(rule: dict, subject) -> bool:
-    """Evaluate a principal for a URI, or a permission for a request."""
+    """Evaluate a principal or a permission for the headers of a request. `:uri` is that of the TLS handshake."""
     match rule:
         case {"not_id": inner} | {"not_rule": inner}:
             return not matches(inner, subject)
         case {"or_ids": {"ids": [_, *_] as parts}}:
             return any(matches(part, subject) for part in parts)
-        case {"and_rules": {"rules": [_, *_] as parts}}:
+        case {"and_rules": {"rules": [_, *_] as parts}} | {"and_ids": {"ids": [_, *_] as parts}}:
             return all(matches(part, subject) for part in parts)
         case {"authenticated": {"principal_name": matcher}}:
-            return matches_text(matcher, subject)
+            return matches_text(matcher, subject[":uri"])
         case {"url_path": {"path": matcher}}:
             return matches_text(matcher, subject[":path"])
         case {"header": {"name": name} as header}:
@@ -79,19 +90,53 @@ def matches(rule: dict, subject) -> bool:
     return rule["any"]
 
 
+def is_allowed(rules: dict, caller: dict, request: dict | None = None) -> bool:
+    policies = (each for each in rules["policies"].values() if any(matches(rule, caller) for rule in each["principals"]))
+    return any(matches(rule, request) for policy in policies for rule in policy["permissions"])
+
+
+def forward(uri: str, subject: str = "") -> str:
+    """Return the element of `CALLER_HEADER` that Envoy writes for a certificate."""
+    return f'By={GATEWAY};Hash=0a;Cert="a%20b";Chain="a%20b";Subject="{subject}";URI={uri}'
+
+
 @settings(max_examples=200, deadline=None)
 @given(st.dictionaries(pairs, actions | permissions, max_size=8), st.booleans(), st.booleans())
 def test_rules_decide_like_the_table_of_intentions(table: dict, default: bool, is_http: bool) -> None:
     intentions = [to_intention(source, destination, peer, rule) for (source, destination, peer), rule in table.items()]
-    rules = build_rules(intentions, allows_by_default=default, is_http=is_http)
+    rules = build_rules(intentions, identify_requests(PEERS), allows_by_default=default, is_http=is_http)
     assert rules["action"] == "ALLOW"
-    assert rules == build_rules(reversed(intentions), allows_by_default=default, is_http=is_http)
-    for source in (*NAMES, "other"):
-        uri = service_uri("a.consul", "dc2", source)
-        policies = [policy for policy in rules["policies"].values() if any(matches(rule, uri) for rule in policy["principals"])]
-        for request in REQUESTS if is_http else [None]:
-            is_allowed = any(matches(rule, request) for policy in policies for rule in policy["permissions"])
-            assert is_allowed == decide_by_table(table, source, request, default), (source, request)
+    assert rules == build_rules(intentions[::-1], identify_requests(PEERS), allows_by_default=default, is_http=is_http)
+    for source, peer in itertools.product((*NAMES, "other"), ("", "east")):
+        # A local service claims to be that of a peer.
+        header = forward(service_uri("east.consul", "dc2", source))
+        uri = GATEWAY if peer else service_uri("a.consul", "dc2", source)
+        for request in REQUESTS[:: 5 if peer else 1] if is_http else [None]:
+            found = is_allowed(rules, {":uri": uri, CALLER_HEADER: f"{header},{forward(uri)}"}, request)
+            assert found == decide_by_table(table, source, request, default, peer), (source, peer, request)
+
+
+def test_gateway_gets_no_access_without_a_caller_from_a_known_peer() -> None:
+    headers = [forward(GATEWAY), *(forward(service_uri(domain, "dc1", "web")) for domain in ("a.consul", "north.consul"))]
+    for peers, header in itertools.product((PEERS, []), headers):
+        rules = build_rules([], identify_requests(peers), allows_by_default=True, is_http=True)
+        assert not is_allowed(rules, {":uri": GATEWAY, CALLER_HEADER: header})
+
+
+def test_peer_cannot_name_a_caller_of_another_peer_in_its_certificate() -> None:
+    own, other = (service_uri(f"{name}.consul", "dc1", "web") for name in ("east", "west"))
+    rules = build_rules(
+        [to_intention("web", "db", "west", "allow")], identify_requests(PEERS), allows_by_default=False, is_http=True
+    )
+    at_gateway = build_rules([], [identify_by_header(PEERS[0], via_gateway=False)], allows_by_default=True, is_http=True)
+    assert is_allowed(rules, {":uri": GATEWAY, CALLER_HEADER: forward(other, "CN=a\\,b")})
+    assert is_allowed(at_gateway, {CALLER_HEADER: f"{forward(own)};DNS=web"})
+    subjects = (f"CN=;URI={other},", f'CN=\\";URI={other},')
+    uris = (f"{own};URI={other}", f"{own},{forward(other)}")
+    for header in (*(forward(own, each) for each in subjects), *map(forward, uris)):
+        assert not is_allowed(rules, {":uri": GATEWAY, CALLER_HEADER: header})
+    for uri in (*uris, f"{other};URI={own}"):
+        assert not is_allowed(at_gateway, {CALLER_HEADER: forward(uri)})
 
 
 similar_names = st.text("ab-.]^/%ä", min_size=1, max_size=3)

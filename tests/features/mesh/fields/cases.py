@@ -77,6 +77,7 @@ SIDECAR: Final = EMPTY.extend(
 HTTP_SIDECAR: Final = SIDECAR.extend("HTTP sidecar", service_defaults={"Name": "web", "Protocol": "http"})
 BOOTSTRAP: Final = SIDECAR._replace(name="bootstrap", observe=read_bootstrap)
 REMOTE: Final = SIDECAR.extend("remote upstream", service=_sidecar(Upstreams=[_UPSTREAM | {"Datacenter": "dc2"}]))
+PEERED: Final = SIDECAR.extend("upstream in a peer", service=_sidecar(Upstreams=[_UPSTREAM | {"DestinationPeer": "east"}]))
 CALLER: Final = SIDECAR.extend(
     "caller", service_defaults={"Name": "db"}, service=_sidecar(Upstreams=[_UPSTREAM | {"DestinationName": "db"}])
 )
@@ -288,7 +289,6 @@ _UPSTREAM_KEYS: Final = [
 ]
 _UPSTREAM_CONFIG: Final = [
     *_SCOPE,
-    Row("Peer", "east", WARNING),
     Row("EnvoyListenerJSON", _RAW, REFUSAL),
     Row("EnvoyClusterJSON", _RAW, REFUSAL),
     Row("Protocol", "http2", f"cluster: api. {_HTTP2}"),
@@ -309,7 +309,7 @@ _UPSTREAM_FIELDS: Final = [
     Row("DestinationName", "*", WARNING, {"CentrallyConfigured": True}),
     Row("DestinationNamespace", "team", WARNING),
     Row("DestinationPartition", "team", WARNING),
-    Row("DestinationPeer", "east", WARNING),
+    Row("DestinationPeer", "east", "listener:api?peer=east port_value=1234"),
     Row("DestinationPort", "admin", WARNING),
     Row("CentrallyConfigured", True, "!listener:api port_value=1234", {"LocalBindPort": 0}),
     *_below("Config", _UPSTREAM_KEYS),
@@ -369,9 +369,12 @@ def _list_defaults_cases() -> Iterator[tuple[Situation, list[Row]]]:
     for path, others in (("Defaults", {}), ("Overrides", {"Name": "api"})):
         yield SIDECAR, _below(f"service-defaults/UpstreamConfig.{path}", _UPSTREAM_CONFIG, **others)
         yield REMOTE, _below(f"service-defaults/UpstreamConfig.{path}", _GATEWAY_MODE, **others)
+    of_peer = Row("Peer", "east", "cluster: east.external connect_timeout=47s", {"Name": "api", "ConnectTimeoutMs": 47_000})
+    yield PEERED, _below("service-defaults/UpstreamConfig.Overrides", [of_peer])
     enforcing = "PassiveHealthCheck.EnforcingConsecutive5xx"
     rows = [
         Row("Defaults.Name", "api", REFUSAL),
+        Row("Defaults.Peer", "east", WARNING),
         Row("Overrides.Name", "api", "cluster: api. connect_timeout=47s", {"Overrides.ConnectTimeoutMs": 47_000}),
         Row(f"Overrides.{enforcing}", 0, "enforcing_consecutive_5xx=0", {"Overrides.Name": "api", f"Defaults.{enforcing}": 50}),
     ]
@@ -428,7 +431,7 @@ _TARGET: Final = [
     Row("Service", "other", "endpoints: other. address=10.0.3.1"),
     Row("ServiceSubset", "v1", "endpoints: v1.api. address=10.0.1.1", {"Service": "api"}),
     Row("Datacenter", "dc2", "endpoints: address=10.2.1.1"),
-    Row("Peer", "east", WARNING, {"Service": "other"}),
+    Row("Peer", "east", "cluster: .name= other.default.default.external.east", {"Service": "other"}),
     *_below("", _SCOPE, Service="other"),
 ]
 _FAILOVER: Final = [
@@ -516,7 +519,7 @@ _SOURCE: Final = [
     *_SCOPE,
     Row("Name", "b", "routes:public principal_name.suffix=/svc/b"),
     Row("Action", "deny", "!routes:public principals.authenticated.principal_name.suffix=/svc/a"),
-    Row("Peer", "east", WARNING),
+    Row("Peer", "east", "!routes:public principals.authenticated.principal_name.suffix=/svc/a"),
     Row("SamenessGroup", "group", WARNING),
     Row("LegacyMeta", {"a": "b"}, REFUSAL),
     Row("Permissions.Action", "deny", "routes:public not_rule url_path.path.exact=/a", _ONE_PATH),
@@ -546,7 +549,7 @@ def _list_security_cases() -> Iterator[tuple[Situation, list[Row]]]:
         yield situation, _below("mesh/TLS.Outgoing", _list_tls_rows(), "cluster:api.")
     yield API_GATEWAY, _NORMALIZATION
     yield TRANSPARENT, [Row("mesh/TransparentProxy.MeshDestinationsOnly", True, "!cluster: .name=original-destination")]
-    rows = [Row("ValidateClusters", True, WARNING), Row("Peering", {"PeerThroughMeshGateways": True}, WARNING)]
+    rows = [Row("ValidateClusters", True, WARNING), Row("Peering", {"PeerThroughMeshGateways": True}, REFUSAL)]
     yield SIDECAR, _below("mesh/", rows)
 
 

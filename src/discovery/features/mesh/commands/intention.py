@@ -17,13 +17,20 @@ from discovery.model.naming import match_names
 
 _PATH: Final = "/v1/connect/intentions"
 _NAMESPACE: Final = "default/"
+_PEER_PREFIX: Final = "peer:"
 _GAP: Final = 2
 _CHECK_FAILED_EXIT_CODE: Final = 2
 _NO_INTENTIONS_EXIT_CODE: Final = 2
 
 
 def _format_intention(intention: dict[str, Any]) -> str:
-    return f"{intention['SourceName']} => {intention['DestinationName']} ({_format_action(intention)})"
+    return f"{_format_source(intention)} => {intention['DestinationName']} ({_format_action(intention)})"
+
+
+def _format_source(intention: dict[str, Any]) -> str:
+    """Return the name of the source. That of a cluster peer's service has the form that `intention get` accepts."""
+    prefix = f"{_PEER_PREFIX}{intention['SourcePeer']}/" if intention.get("SourcePeer") else ""
+    return f"{prefix}{intention['SourceName']}"
 
 
 def _format_action(intention: dict[str, Any]) -> str:
@@ -54,8 +61,15 @@ def _find_id(client: Client, arguments: Sequence[str], error_text: str) -> str:
 def _find_by_names(client: Client, source: str, destination: str) -> str | None:
     with error_context("Error"):
         intentions: list[dict[str, Any]] = client.get(_PATH).json() or []
-    ids = [one.get("ID", "") for one in intentions if (one["SourceName"], one["DestinationName"]) == (source, destination)]
+    ids = [one.get("ID", "") for one in intentions if (_format_source(one), one["DestinationName"]) == (source, destination)]
     return ids[0] if ids else None
+
+
+def _refuse_peer(source: str) -> None:
+    if source.startswith(_PEER_PREFIX):
+        raise CommandError(
+            "Error: a source in a cluster peer can only be changed in a service-intentions entry; use config write"
+        )
 
 
 def _refuse_negated_default(args: Arguments, default: str, other: str) -> None:
@@ -98,6 +112,7 @@ def _parse_arguments(args: Arguments) -> dict[str, Any]:
     if len(args.positional) != 2:
         raise CommandError("Error: Must specify two arguments: source and destination")
     source, destination = (name.removeprefix(_NAMESPACE) for name in args.positional)
+    _refuse_peer(source)
     action = "deny" if args.flag("deny") else "allow"
     intention = {"SourceName": source, "DestinationName": destination, "SourceType": "consul", "Action": action}
     return {**intention, **({"Meta": args.pairs("meta")} if args.pairs("meta") else {})}
@@ -150,7 +165,7 @@ def _get(args: Arguments) -> None:
     with error_context("Error reading the intention"):
         intention: dict[str, Any] = client.get(*_locate(intention_id, args.positional)).json()
     rows = [
-        ("Source:", intention["SourceName"]),
+        ("Source:", _format_source(intention)),
         ("Destination:", intention["DestinationName"]),
         ("Action:", _format_action(intention)),
     ]
@@ -173,7 +188,8 @@ def _list(args: Arguments) -> int:
         print("There are no intentions.", file=sys.stderr)
         return _NO_INTENTIONS_EXIT_CODE
     columns = ("ID", "SourceName", "Action", "DestinationName", "Precedence")
-    rows = [[str(intention.get(name, "")) for name in columns] for intention in intentions]
+    shown = ({**intention, "SourceName": _format_source(intention)} for intention in intentions)
+    rows = [[str(intention.get(name, "")) for name in columns] for intention in shown]
     print_result(args, format_table([[name.removesuffix("Name") for name in columns], *rows]), intentions)
     return 0
 
@@ -181,6 +197,7 @@ def _list(args: Arguments) -> int:
 def _delete(args: Arguments) -> None:
     client = create_client(args)
     intention_id = _find_id(client, args.positional, "Error")
+    _refuse_peer(args.positional[0])
     with error_context("Error deleting the intention"):
         path, params = _locate(intention_id, args.positional)
         client.delete(path, params=params)

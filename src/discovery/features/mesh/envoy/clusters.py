@@ -14,7 +14,7 @@ from discovery.model.duration import Duration
 from discovery.model.records import CRITICAL, DEFAULT_WEIGHTS, WARNING, CheckServiceNode
 
 from .inputs import MESH_GATEWAY, SIDECAR, TERMINATING, Destination, Endpoint, Inputs, Resources
-from .tls import build_outbound_tls
+from .tls import build_outbound_tls, build_peer_secret, build_peer_tls
 from .values import (
     FROM_AGENT,
     HTTP2_PROTOCOLS,
@@ -70,10 +70,11 @@ def list_targets(chain: ProxyChain, node: ProxyNode) -> list[ChainTarget]:
     return [chain.targets[key] for key in (resolver.target, *(resolver.failover.targets if resolver.failover else ()))]
 
 
-def build_clusters(inputs: Inputs, destination: Destination, config: Json | None) -> Resources:
+def build_clusters(inputs: Inputs, destination: Destination, config: Json | None, *, has_tls: bool = True) -> Resources:
     """Return the clusters and endpoints of a chain. `config` is the upstream's `Config`. Raises `ValueError`.
 
-    Each target has a cluster, because gateways route by its server name. For failover, an aggregate cluster lists them.
+    Each target has a cluster, because gateways route by its server name. For failover, an aggregate cluster lists them. Without
+    `has_tls`, the clusters pass on the TLS connections of others.
     """
     chain, resources = destination.chain, Resources()
     if chain.error:
@@ -86,18 +87,25 @@ def build_clusters(inputs: Inputs, destination: Destination, config: Json | None
         # Failover targets have the settings of this resolver, and not those of their own.
         names += [_name_target(sha256(names[0].encode()).hexdigest()[:16], target) for target in targets[1:]]
         for name, target in zip(names, targets, strict=True):
-            endpoints = destination.endpoints[target.id]
+            endpoints, tls = destination.endpoints[target.id], build_outbound_tls(inputs, target) if has_tls else None
+            if imported := destination.imported.get(target.id):
+                tls = build_peer_tls(inputs, *imported)
+                resources.secrets |= build_peer_secret(imported[0])
             resources.add(
                 build_cluster(
                     name,
                     endpoints if name == names[0] else endpoints or [],
                     timeout=resolver.connect_timeout,
-                    tls=build_outbound_tls(inputs, target),
+                    tls=tls,
                     protocol=chain.protocol,
                     balancer=node.load_balancer,
                     config=config,
                 )
             )
+            if target.peer and name != names[-1]:
+                # The checks show only the health of the peer's gateways, so only failed requests can start the failover.
+                detection = resources.clusters[name]["outlier_detection"]
+                detection.setdefault("max_ejection_percent", 100)
         if len(names) > 1:
             name = get_cluster_name(chain, node)
             aggregate = build_extension(

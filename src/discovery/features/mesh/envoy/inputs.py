@@ -1,6 +1,6 @@
 """Data from which the resources of a proxy are built."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -12,6 +12,7 @@ from discovery.features.mesh.entries.gateways import LinkedService as Link
 from discovery.features.mesh.entries.replies import BoundGateway, ProxyChain, ProxyIntention
 from discovery.features.mesh.entries.routing import ServiceResolver
 from discovery.features.mesh.schema import CaRoots, IssuedCertificate
+from discovery.model.mesh_peers import MeshPeer
 from discovery.model.records import ExposePath, NodeService, Proxy, Upstream
 
 from .values import Json
@@ -39,11 +40,23 @@ class Endpoint(NamedTuple):
     """Whether a proxy uses this endpoint only while no failover target has a healthy instance."""
 
 
+class ImportedService(NamedTuple):
+    """Mesh service of a cluster peer. `endpoints` are the peer's gateways, and `uris` the identities that may answer there."""
+
+    name: str
+    server_name: str
+    uris: tuple[str, ...]
+    protocol: str
+    endpoints: list[Endpoint]
+
+
 class Destination(msgspec.Struct, frozen=True):
     """Discovery chain of a service, with the endpoints of each target by its ID. None means that they are not known yet."""
 
     chain: ProxyChain
     endpoints: dict[str, list[Endpoint] | None]
+    imported: Mapping[str, tuple[MeshPeer, ImportedService]] = {}
+    """Targets in cluster peers, by ID. One that its peer does not export is missing."""
 
 
 class Intentions(msgspec.Struct, frozen=True):
@@ -55,6 +68,10 @@ class Intentions(msgspec.Struct, frozen=True):
     """Whether the servers deny connections that match none of them."""
     problems: Sequence[str] = ()
     """Reasons why requests that the intentions allow are refused."""
+    peers: Sequence[MeshPeer] = ()
+    """Cluster peers to which the service is exported."""
+    has_peers: bool = False
+    """Whether this cluster has any peers, so that a transparent proxy must ask for their services."""
 
 
 class Inputs(msgspec.Struct, frozen=True, kw_only=True):
@@ -129,17 +146,26 @@ class TerminatingInputs(msgspec.Struct, frozen=True, kw_only=True):
     services: list[LinkedService]
 
 
+class ExportedService(NamedTuple):
+    """Service that a mesh gateway offers to cluster peers."""
+
+    name: str
+    destination: Destination
+    peers: list[MeshPeer]
+
+
 class MeshGatewayInputs(msgspec.Struct, frozen=True, kw_only=True):
     """Inputs of a mesh gateway.
 
     The keys of `endpoints` are server names (SNI). That of another datacenter begins with a wildcard. A value is None while the
-    endpoints are not known.
+    endpoints are not known. The services that are imported from cluster peers are among them.
     """
 
     common: Inputs
     endpoints: dict[str, list[Endpoint] | None]
     resolvers: dict[str, ServiceResolver]
     """Resolvers of the services in this datacenter, by server name."""
+    exports: Sequence[ExportedService] = ()
 
 
 class IngressInputs(msgspec.Struct, Generic[G], frozen=True, kw_only=True):

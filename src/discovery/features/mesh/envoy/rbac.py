@@ -9,43 +9,98 @@ one excludes the cases that an earlier intention or permission decides. For exam
 
 For TCP, the filter is not enough. It decides at the client's first byte, so a silent client would receive everything that the
 service sends first. The TLS handshake therefore accepts only the allowed services, by a regular expression for their URIs.
+
+The services of each cluster peer have rules of their own, and `*` stands only for the services of one cluster. Their TCP
+connections have a filter chain for each peer (`tls.py`). Their HTTP requests come from a mesh gateway of this cluster, which
+names the caller in the first element of the header `x-forwarded-client-cert`.
 """
 
 import re
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
 
-from discovery.features.mesh.ca.identity import service_uri_prefix, service_uri_suffix
+from discovery.features.mesh.ca.identity import GATEWAY_PATH, service_uri_prefix, service_uri_suffix
 from discovery.features.mesh.entries.intentions import PermissionHTTP
 from discovery.features.mesh.entries.replies import ProxyIntention
 from discovery.model.config_entries import WILDCARD
+from discovery.model.mesh_peers import MeshPeer
 
 from .matchers import match_header, match_methods, match_text
 from .values import Json
 
 DENY_ALL: Final[Json] = {"action": "ALLOW", "policies": {}}
+CALLER_HEADER: Final = "x-forwarded-client-cert"
 _ANY: Final[Json] = {"any": True}
+_GATEWAY: Final[Json] = {"authenticated": {"principal_name": {"contains": GATEWAY_PATH}}}
+_BEFORE_URI: Final = r"""(?:(?:By|Hash)=[^;,"]*;|(?:Cert|Chain|Subject)="(?:[^"\\]|\\.)*";)*URI="""
+"""Beginning of `CALLER_HEADER` up to its first URI. The caller chooses its subject, which may look like further fields."""
+_SEGMENT: Final = '[^/;,"]+'
 _MAX_ALLOWED_CHARACTERS: Final = 400_000
 _MAX_DENIED_CHARACTERS: Final = 40_000
 """Maximum total length of the names. Envoy rejects a listener with a much larger expression, and gateways share listeners."""
 
 
-def build_rules(intentions: Iterable[ProxyIntention], *, allows_by_default: bool, is_http: bool) -> Json:
+class Callers(NamedTuple):
+    """Principals for the services of the cluster peer `peer`, or for an empty name those of this cluster."""
+
+    peer: str
+    match_one: Callable[[str], Json]
+    all: Json = _ANY
+
+
+def identify_by_handshake(peer: str = "") -> Callers:
+    """Return the callers of a filter chain whose TLS handshake accepts only the services of one cluster."""
+    return Callers(peer, _match_source)
+
+
+def identify_requests(peers: Iterable[MeshPeer]) -> list[Callers]:
+    """Return the callers of a filter chain for the local roots: local services, and those of peers behind a mesh gateway.
+
+    A gateway never counts as a local service, because its connections may outlive a peering.
+    """
+    return [Callers("", _match_source, {"not_id": _GATEWAY}), *(identify_by_header(peer, via_gateway=True) for peer in peers)]
+
+
+def identify_by_header(peer: MeshPeer, *, via_gateway: bool) -> Callers:
+    """Return the services of a peer as `CALLER_HEADER` names them. Without `via_gateway`, this proxy must have replaced it.
+
+    A certificate with several URIs matches nothing, so that no program behind the proxy can mistake it for another caller.
+    """
+
+    def match(ending: str) -> Json:
+        uri = f"{re.escape(service_uri_prefix(peer.trust_domain))}{_SEGMENT}{ending}"
+        pattern = f"{_BEFORE_URI}{uri}(?:;DNS={_SEGMENT})*{'(?:,.*)?' if via_gateway else ''}"
+        header = {"header": {"name": CALLER_HEADER, "string_match": {"safe_regex": {"regex": pattern}}}}
+        return {"and_ids": {"ids": [_GATEWAY, header]}} if via_gateway else header
+
+    return Callers(peer.name, lambda service: match(re.escape(service_uri_suffix(service))), match(f"/svc/{_SEGMENT}"))
+
+
+def build_rules(
+    intentions: Sequence[ProxyIntention], groups: Iterable[Callers], *, allows_by_default: bool, is_http: bool
+) -> Json:
     """Return the rules for the intentions that match one destination. Without `is_http`, permissions count as a denial."""
-    exceptions, for_others = _decide(intentions, allows_by_default=allows_by_default, is_http=is_http)
-    grants = [(_match_source(source), permissions) for source, permissions in exceptions.items()]
-    others = {"not_id": {"or_ids": {"ids": [principal for principal, _ in grants]}}} if grants else _ANY
+    grants: list[tuple[Json, list[Json]]] = []
+    for callers in groups:
+        exceptions, for_others = _decide(intentions, callers.peer, allows_by_default=allows_by_default, is_http=is_http)
+        named = list(map(callers.match_one, exceptions))
+        others = {"not_id": {"or_ids": {"ids": named}}} if named else callers.all
+        if named and callers.all != _ANY:
+            others = {"and_ids": {"ids": [callers.all, others]}}
+        grants += [*zip(named, exceptions.values(), strict=True), (others, for_others)]
     policies: Json = {}
-    for number, (principal, permissions) in enumerate([*grants, (others, for_others)]):
+    for number, (principal, permissions) in enumerate(grants):
         if permissions:
             name = "consul-intentions-layer4" if permissions == [_ANY] else f"consul-intentions-layer7-{number}"
             policies.setdefault(name, {"principals": [], "permissions": permissions})["principals"].append(principal)
     return {"action": "ALLOW", "policies": policies}
 
 
-def match_tcp_callers(intentions: Iterable[ProxyIntention], trust_domain: str, *, allows_by_default: bool) -> Json:
+def match_tcp_callers(
+    intentions: Iterable[ProxyIntention], trust_domain: str, peer: str = "", *, allows_by_default: bool
+) -> Json:
     """Return a matcher for the URIs of the services that may open a TCP connection to one destination. Raises `ValueError`."""
-    exceptions, for_others = _decide(intentions, allows_by_default=allows_by_default, is_http=False)
+    exceptions, for_others = _decide(intentions, peer, allows_by_default=allows_by_default, is_http=False)
     if for_others and not exceptions:
         return match_services(trust_domain)
     endings = [service_uri_suffix(source).removeprefix("/") for source in exceptions]
@@ -90,24 +145,24 @@ def _build_complement(texts: Iterable[str]) -> str:
 
 
 def _decide(
-    intentions: Iterable[ProxyIntention], *, allows_by_default: bool, is_http: bool
+    intentions: Iterable[ProxyIntention], peer: str, *, allows_by_default: bool, is_http: bool
 ) -> tuple[dict[str, list[Json]], list[Json]]:
     """Return the allowed requests of each source that is an exception, and the allowed requests of all other sources."""
     allowed = {
         source: _list_allowed(intention, allows_by_default=allows_by_default, is_http=is_http)
-        for source, intention in sorted(_select_by_source(intentions).items())
+        for source, intention in sorted(_select_by_source(intentions, peer).items())
     }
     for_others = allowed.pop(WILDCARD, [_ANY] if allows_by_default else [])
     # An intention without effect must not change the rules, because a changed TCP listener drains its connections.
     return {source: permissions for source, permissions in allowed.items() if permissions != for_others}, for_others
 
 
-def _select_by_source(intentions: Iterable[ProxyIntention]) -> dict[str, ProxyIntention]:
-    """Return the intention that decides about each source."""
+def _select_by_source(intentions: Iterable[ProxyIntention], peer: str) -> dict[str, ProxyIntention]:
+    """Return the intention that decides about each source in one cluster."""
     selected: dict[str, ProxyIntention] = {}
     for intention in sorted(intentions, key=lambda intention: -intention.row.precedence):
         row = intention.row
-        if row.has_local_source and row.source_ns in ("", "default", WILDCARD) and WILDCARD not in selected:
+        if row.has_source_in(peer) and row.source_ns in ("", "default", WILDCARD) and WILDCARD not in selected:
             selected.setdefault(row.source_name, intention)
     return selected
 

@@ -2,15 +2,34 @@
 
 from typing import Final
 
+from discovery.features.mesh.ca.identity import gateway_uri, peer_host
 from discovery.features.mesh.entries.cluster import Mesh
+from discovery.model.mesh_peers import MeshPeer
 from discovery.model.records import ExposePath, Upstream
 
 from .clusters import build_circuit_breakers, build_clusters, build_static_cluster
 from .inputs import Destination, Inbound, Inputs, Resources, SidecarInputs
-from .listeners import build_chain, build_http_manager, build_listener, build_network_filter, build_normalization, build_tcp_proxy
-from .rbac import DENY_ALL, build_rules, match_services, match_tcp_callers
+from .listeners import (
+    TLS_INSPECTOR,
+    build_chain,
+    build_http_manager,
+    build_listener,
+    build_network_filter,
+    build_normalization,
+    build_tcp_proxy,
+)
+from .rbac import (
+    CALLER_HEADER,
+    DENY_ALL,
+    build_rules,
+    identify_by_handshake,
+    identify_by_header,
+    identify_requests,
+    match_services,
+    match_tcp_callers,
+)
 from .routes import ALL_PATHS, build_route_table, build_upstream_filter
-from .tls import LEAF, build_inbound_tls, build_secrets
+from .tls import LEAF, build_inbound_tls, build_peer_secret, build_secrets
 from .transparent import build_outbound
 from .values import (
     ALL_ADDRESSES,
@@ -36,7 +55,7 @@ def build_sidecar(inputs: SidecarInputs) -> Resources:
     """Return all resources. Raises `ValueError` for an invalid setting of the public listener."""
     common = inputs.common
     resources = _build_public_listener(inputs)
-    resources.secrets = build_secrets(common)
+    resources.secrets |= build_secrets(common)
     if common.refusals:
         return resources
     for upstream, destination in inputs.upstreams:
@@ -55,18 +74,37 @@ def build_sidecar(inputs: SidecarInputs) -> Resources:
 
 
 def build_inbound(
-    common: Inputs, inbound: Inbound, name: str, cluster: str, *, secret: str = LEAF, server_name: str = "", **action: object
+    common: Inputs,
+    inbound: Inbound,
+    name: str,
+    cluster: str,
+    *,
+    secret: str = LEAF,
+    server_name: str = "",
+    peer: MeshPeer | None = None,
+    **action: object,
 ) -> tuple[Json, Json]:
     """Return the filter chain that applies the intentions of a service, and its route table `name`. Raises `ValueError`.
 
-    `action` has further fields of the route. After a change of the protocol to TCP, open HTTP connections still use the table.
+    With `peer`, the chain is for the connections of that cluster peer, which a mesh gateway passes on. `action` has further
+    fields of the route. After a change of the protocol to TCP, open HTTP connections still use the table.
     """
-    config, protocol, domain = inbound.config, get_protocol(inbound.config), common.roots.trust_domain
+    config, protocol, peers = inbound.config, get_protocol(inbound.config), inbound.intentions.peers
+    source, domain = (peer.name, peer.trust_domain) if peer else ("", common.roots.trust_domain)
     is_http, is_open = protocol in HTTP_PROTOCOLS, not common.refusals and not inbound.intentions.requires_jwt
     matches, by_default = inbound.intentions.matches if is_open else [], is_open and inbound.allows_by_default
-    rules = build_rules(matches, allows_by_default=by_default, is_http=is_http)
-    callers = match_services(domain) if is_http else match_tcp_callers(matches, domain, allows_by_default=by_default)
-    filters = [_build_inbound_http(common.mesh, config, name)] if is_http else _build_inbound_tcp(rules, config, name, cluster)
+    is_sanitized = bool(common.mesh.http and common.mesh.http.sanitize_x_forwarded_client_cert)
+    if not is_http:
+        callers = [match_tcp_callers(matches, domain, source, allows_by_default=by_default)]
+        rules = build_rules(matches, [identify_by_handshake(source)], allows_by_default=by_default, is_http=False)
+        filters = _build_inbound_tcp(rules, config, name, cluster)
+    elif peer:
+        callers, filters = [match_services(domain)], [_build_inbound_http(common.mesh, config, name, "SANITIZE_SET")]
+    else:
+        callers = [match_services(domain), {"prefix": gateway_uri(domain, "")}] if peers else [match_services(domain)]
+        # The rules need the gateway's header. The route removes it afterwards.
+        forwarding = "SANITIZE" if is_sanitized and not peers else "APPEND_FORWARD"
+        filters = [_build_inbound_http(common.mesh, config, name, forwarding)]
     if limit := get_number(config, "max_inbound_connections"):
         filters.insert(
             0, build_network_filter("connection_limit", "ConnectionLimit", stat_prefix="inbound", max_connections=limit)
@@ -76,10 +114,13 @@ def build_inbound(
         timeout=get_timeout(config, "local_request_timeout_ms"),
         idle_timeout=get_timeout(config, "local_idle_timeout_ms"),
     )
+    groups = [identify_by_header(peer, via_gateway=False)] if peer else identify_requests(peers)
+    rules = build_rules(matches, groups, allows_by_default=by_default, is_http=is_http)
     # Unlike a new listener, a new route applies to open connections.
     rbac = {"envoy.filters.http.rbac": pack("extensions.filters.http.rbac.v3.RBACPerRoute", rbac={"rules": rules})}
-    chain = build_chain(filters, build_inbound_tls(common, protocol, secret, callers), server_name)
-    return chain, build_route_table(name, [{"match": ALL_PATHS, "route": route, "typed_per_filter_config": rbac}])
+    chain = build_chain(filters, build_inbound_tls(common, protocol, secret, callers, peer), server_name)
+    removal = {"request_headers_to_remove": [CALLER_HEADER]} if is_sanitized else {}
+    return chain, build_route_table(name, [{"match": ALL_PATHS, "route": route, "typed_per_filter_config": rbac, **removal}])
 
 
 def build_service_limits(config: Json | None) -> Json:
@@ -90,18 +131,26 @@ def build_service_limits(config: Json | None) -> Json:
 
 def _build_public_listener(inputs: SidecarInputs) -> Resources:
     common, config = inputs.common, inputs.common.proxy.config
-    protocol = get_protocol(config)
-    chain, routes = build_inbound(common, inputs.inbound, PUBLIC_LISTENER, _LOCAL_APP)
-    listener = build_listener(
+    protocol, resources = get_protocol(config), Resources()
+    chain, resources.routes[PUBLIC_LISTENER] = build_inbound(common, inputs.inbound, PUBLIC_LISTENER, _LOCAL_APP)
+    chains = [chain]
+    for peer in inputs.inbound.intentions.peers:
+        table, host = f"{PUBLIC_LISTENER}:{peer.name}:{peer.trust_domain}", f"*.{peer_host(common.roots.trust_domain, peer.name)}"
+        chain, resources.routes[table] = build_inbound(common, inputs.inbound, table, _LOCAL_APP, server_name=host, peer=peer)
+        chains.append(chain)
+        resources.secrets |= build_peer_secret(peer)
+    resources.listeners = build_listener(
         PUBLIC_LISTENER,
         build_address(_get_bind_address(common), get_number(config, "bind_port") or common.service.port),
-        [chain],
+        chains,
+        listener_filters=[TLS_INSPECTOR] if len(chains) > 1 else None,
         traffic_direction="INBOUND",
         connection_balance_config=_build_balancing(config, "balance_inbound_connections"),
     )
     cluster = _build_local_cluster(common, _LOCAL_APP, common.proxy.local_service_port, protocol)
     cluster["circuit_breakers"] = build_circuit_breakers(build_service_limits(config))
-    return Resources(clusters={_LOCAL_APP: cluster}, listeners=listener, routes={PUBLIC_LISTENER: routes})
+    resources.clusters[_LOCAL_APP] = cluster
+    return resources
 
 
 def _get_bind_address(inputs: Inputs) -> str:
@@ -127,14 +176,13 @@ def _build_inbound_tcp(rules: Json, config: Json | None, name: str, cluster: str
     ]
 
 
-def _build_inbound_http(mesh: Mesh, config: Json | None, name: str) -> Json:
-    is_sanitized = mesh.http and mesh.http.sanitize_x_forwarded_client_cert
+def _build_inbound_http(mesh: Mesh, config: Json | None, name: str, forwarding: str) -> Json:
     return build_http_manager(
         name,
         name,
         [build_extension("filters.http.rbac", "filters.http.rbac.v3.RBAC", rules=DENY_ALL)],
         is_grpc=get_protocol(config) == "grpc",
-        forward_client_cert_details="SANITIZE" if is_sanitized else "APPEND_FORWARD",
+        forward_client_cert_details=forwarding,
         set_current_client_cert_details=dict.fromkeys(("subject", "cert", "chain", "dns", "uri"), True),
         max_request_headers_kb=get_number(config, "max_request_headers_kb") or None,
         **build_normalization(mesh),
@@ -175,7 +223,7 @@ def _build_upstream(inputs: Inputs, upstream: Upstream, destination: Destination
     proxy = build_upstream_filter(resources, chain, f"{upstream.destination_name}:{path or host}:{upstream.local_bind_port}")
     balancing = _build_balancing(upstream.config, "balance_outbound_connections")
     resources.listeners = build_listener(
-        upstream.destination_name,
+        upstream.destination_name + (f"?peer={upstream.destination_peer}" if upstream.destination_peer else ""),
         address,
         [build_chain([proxy])],
         traffic_direction="OUTBOUND",

@@ -1,6 +1,11 @@
-"""TLS of listeners and clusters. They refer to the certificates as secrets, so that a renewal drains no connection."""
+"""TLS of listeners and clusters. They refer to the certificates as secrets, so that a renewal drains no connection.
 
-from collections.abc import Iterable
+Each transport socket trusts the roots of exactly one cluster, and a listener selects it by the server name. Envoy's SPIFFE
+validator would not be enough: it selects the roots by the first URI of a certificate, but the rules for callers match any of its
+names. So a cluster peer could add a local identity to its own.
+"""
+
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -11,8 +16,9 @@ from discovery.features.mesh.entries.stored import to_document
 from discovery.features.mesh.entries.tls import TLSParameters
 from discovery.features.mesh.proxy_values import HOST_NAME, check_cipher_suites
 from discovery.features.mesh.schema import IssuedCertificate
+from discovery.model.mesh_peers import MeshPeer
 
-from .inputs import Inputs
+from .inputs import ImportedService, Inputs
 from .values import FROM_AGENT, HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, build_extension, is_ip_address, omit_unset
 
 LEAF: Final = "leaf"
@@ -22,9 +28,20 @@ _CLIENT_MAX_VERSION: Final = "TLSv1_3"
 
 
 def build_secrets(inputs: Inputs) -> dict[str, Json]:
-    roots = "\n".join(sorted(root.root_cert for root in inputs.roots.roots or ()))
-    secrets = {ROOTS: {"name": ROOTS, "validation_context": {"trusted_ca": {"inline_string": roots}}}}
+    secrets = _build_roots_secret(ROOTS, (root.root_cert for root in inputs.roots.roots or ()))
     return secrets | build_leaf_secret(LEAF, inputs.leaf) if inputs.leaf else secrets
+
+
+def build_peer_secret(peer: MeshPeer) -> dict[str, Json]:
+    return _build_roots_secret(_name_roots(peer), peer.roots)
+
+
+def _name_roots(peer: MeshPeer | None) -> str:
+    return f"{ROOTS}:{peer.trust_domain}" if peer else ROOTS
+
+
+def _build_roots_secret(name: str, roots: Iterable[str]) -> dict[str, Json]:
+    return {name: {"name": name, "validation_context": {"trusted_ca": {"inline_string": "\n".join(sorted(roots))}}}}
 
 
 def build_leaf_secret(name: str, leaf: IssuedCertificate) -> dict[str, Json]:
@@ -32,19 +49,29 @@ def build_leaf_secret(name: str, leaf: IssuedCertificate) -> dict[str, Json]:
     return {name: {"name": name, "tls_certificate": pair}}
 
 
-def build_inbound_tls(inputs: Inputs, protocol: str, secret: str, callers: Json) -> Json:
-    """Return a transport socket that accepts only certificates whose URI matches `callers`."""
+def build_inbound_tls(inputs: Inputs, protocol: str, secret: str, callers: Sequence[Json], peer: MeshPeer | None) -> Json:
+    """Return a transport socket for certificates of `peer`, or else of this cluster, whose URI matches one of `callers`."""
     context = _build_context((inputs.mesh.tls and inputs.mesh.tls.incoming) or TLSParameters(), protocol, [secret])
-    context |= _require_uri(callers)
+    context |= _require_uri(callers, peer)
     return build_tls_socket("Downstream", common_tls_context=context, require_client_certificate=True)
 
 
 def build_outbound_tls(inputs: Inputs, target: ChainTarget) -> Json:
     """Return a transport socket that accepts only the service of `target`."""
+    uri = service_uri(inputs.roots.trust_domain, target.datacenter, target.service)
+    return _build_client_tls(inputs, target.sni, [uri], None)
+
+
+def build_peer_tls(inputs: Inputs, peer: MeshPeer, service: ImportedService) -> Json:
+    """Return a transport socket that accepts only a service of a cluster peer, or the gateway in front of it."""
+    return _build_client_tls(inputs, service.server_name, service.uris, peer)
+
+
+def _build_client_tls(inputs: Inputs, server_name: str, uris: Sequence[str], peer: MeshPeer | None) -> Json:
     parameters = (inputs.mesh.tls and inputs.mesh.tls.outgoing) or TLSParameters()
     context = _build_context(replace(parameters, tls_max_version=parameters.tls_max_version or _CLIENT_MAX_VERSION))
-    context |= _require_uri({"exact": service_uri(inputs.roots.trust_domain, target.datacenter, target.service)})
-    return build_tls_socket("Upstream", common_tls_context=context, sni=target.sni if HOST_NAME.fullmatch(target.sni) else None)
+    context |= _require_uri([{"exact": uri} for uri in uris], peer)
+    return build_tls_socket("Upstream", common_tls_context=context, sni=server_name if HOST_NAME.fullmatch(server_name) else None)
 
 
 def build_gateway_tls(parameters: TLSParameters, protocol: str, secrets: Iterable[str] = (LEAF,)) -> Json:
@@ -92,11 +119,11 @@ def _to_openssl_name(suite: str) -> str:
     return name.replace("AES_", "AES").replace("POLY1305_SHA256", "POLY1305").replace("_", "-")
 
 
-def _require_uri(matcher: Json) -> Json:
-    names = [{"san_type": "URI", "matcher": matcher}]
+def _require_uri(matchers: Sequence[Json], peer: MeshPeer | None) -> Json:
+    names = [{"san_type": "URI", "matcher": matcher} for matcher in matchers]
     return {
         "combined_validation_context": {
             "default_validation_context": {"match_typed_subject_alt_names": names},
-            "validation_context_sds_secret_config": {"name": ROOTS, "sds_config": FROM_AGENT},
+            "validation_context_sds_secret_config": {"name": _name_roots(peer), "sds_config": FROM_AGENT},
         }
     }

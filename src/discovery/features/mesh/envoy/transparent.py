@@ -96,7 +96,11 @@ class _Builder:
                 self._add_external(upstream, address, upstream.external.port)
             return
         common, chain, service = self._common, upstream.destination.chain, upstream.upstream.destination_name
-        resources, name = build_clusters(common, upstream.destination, upstream.upstream.config), f"service:{service}"
+        peer, resources = (
+            upstream.upstream.destination_peer,
+            build_clusters(common, upstream.destination, upstream.upstream.config),
+        )
+        name = f"peer:{peer}:{service}" if peer else f"service:{service}"
         self._chains[name] = [build_upstream_filter(resources, chain, name)]
         self.resources.add(resources)
         self._by_virtual_ip |= dict.fromkeys(upstream.addresses, name)

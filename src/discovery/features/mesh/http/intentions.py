@@ -32,6 +32,7 @@ from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.model.go_text import go_quote
+from discovery.model.identifiers import fold
 from discovery.model.naming import always
 from discovery.model.records import Record
 from discovery.model.requests import DCSpecificRequest
@@ -42,6 +43,7 @@ from .config_entries import decode_entry
 
 _NAMESPACE: Final = "default"
 _WILDCARD: Final = "*"
+_PEER_PREFIX: Final = "peer:"
 _body: Final = Decoder(Intention)
 
 
@@ -125,6 +127,8 @@ async def _apply(context: RequestContext, operation: str, intention: Intention) 
 
 def _parse_service(parameter: str, text: str) -> IntentionMatchEntry:
     """Parse the name of a service in a query parameter: `name` or `namespace/name`."""
+    if text.startswith(_PEER_PREFIX):
+        raise InvalidRequest(f"{parameter} {go_quote(text)} is invalid: cannot specify a peer here")
     namespace, separator, name = text.partition("/")
     if "/" in name:
         raise InvalidRequest(f"{parameter} {go_quote(text)} is invalid: input can contain at most one '/'")
@@ -182,10 +186,15 @@ def _missing_parameter_error(name: str) -> InvalidRequest:
 
 @documented("Reads the intention between two services.", params=(*READ, "source", "destination"), reply=Intention)
 async def read_exact(context: RequestContext) -> Reply:
-    wanted = _read_names(context)
+    peer, source = "", context.params.get("source")
+    if source.startswith(_PEER_PREFIX):
+        peer, _, source = source.removeprefix(_PEER_PREFIX).partition("/")
+        if not source:
+            raise InvalidRequest(f"source {go_quote(_PEER_PREFIX + peer)} is invalid: need to specify the service name as well")
+    wanted = _read_names(context, source)
     reply = await context.call(INTENTION_LIST, DCSpecificRequest(**context.query_options()))
     for intention in reply.intentions:
-        if intention.has_local_source and all(getattr(intention, field) == name for field, name in wanted.items()):
+        if intention.has_source_in(peer) and all(getattr(intention, field) == name for field, name in wanted.items()):
             return await context.query_reply(_to_api(intention), reply)
     raise NotFound("Intention not found")
 
@@ -213,12 +222,13 @@ async def delete_exact(context: RequestContext) -> Reply:
     return context.boolean_reply(True)
 
 
-def _read_names(context: RequestContext) -> dict[str, Any]:
-    """Return the fields of an intention that the parameters `source` and `destination` give."""
+def _read_names(context: RequestContext, source_text: str = "") -> dict[str, Any]:
+    """Return the fields of an intention that the parameters `source` and `destination` give. `source_text` replaces the first."""
     for name in ("source", "destination"):
         if not context.params.get(name):
             raise _missing_parameter_error(name)
-    source, destination = _read_service_parameter(context, "source"), _read_service_parameter(context, "destination")
+    source = _parse_service("source", source_text or _read_single_parameter(context, "source"))
+    destination = _read_service_parameter(context, "destination")
     return {
         "source_ns": source.namespace,
         "source_name": source.name,
@@ -246,11 +256,14 @@ async def authorize(context: RequestContext) -> Reply:
     identity = await context.identify()
     identity.require(SERVICE, Access.WRITE, body.target)
     query = IntentionQueryMatch(type="destination", entries=[IntentionMatchEntry(_NAMESPACE, body.target)])
-    cached = await context.wait_for_servers(
-        context.api.cache.get_refreshed(INTENTION_MATCH, IntentionQueryRequest(match=query, **context.request_fields()))
-    )
+    request = IntentionQueryRequest(match=query, peers_for=body.target, **context.request_fields())
+    cached = await context.wait_for_servers(context.api.cache.get_refreshed(INTENTION_MATCH, request))
     reply: IndexedIntentionMatches = cached.reply
-    decision = _find_decision(source, reply.matches[0] if reply.matches else [])
+    # As in Consul, any other trust domain counts as the local one. The caller has verified the certificate.
+    peer = next((each for each in reply.peers or () if fold(each.trust_domain) == fold(source.trust_domain)), None)
+    decision = _find_decision(source, peer.name if peer else "", reply.matches[0] if reply.matches else [])
+    if peer and not peer.services:
+        decision = AuthorizationReply(authorized=False, reason=f"Service is not exported to the peer {peer.name}")
     if decision is None:
         allowed = context.api.access.connects_by_default(identity.authorizer, is_denied_by_servers=reply.denies_by_default)
         decision = AuthorizationReply(authorized=allowed, reason=_describe_default(context))
@@ -263,11 +276,11 @@ def _describe_default(context: RequestContext) -> str:
     return "Default behavior configured by ACLs"
 
 
-def _find_decision(source: ServiceIdentity, matches: list[Intention]) -> AuthorizationReply | None:
+def _find_decision(source: ServiceIdentity, peer: str, matches: list[Intention]) -> AuthorizationReply | None:
     """Return the decision of the first intention that matches, or None."""
     for intention in matches:
         if (
-            intention.has_local_source
+            intention.has_source_in(peer)
             and intention.source_ns in (source.namespace, _WILDCARD)
             and intention.source_name in (source.service, _WILDCARD)
         ):
@@ -277,6 +290,7 @@ def _find_decision(source: ServiceIdentity, matches: list[Intention]) -> Authori
 
 def _format_reason(intention: Intention) -> str:
     source = f"{intention.source_ns or _NAMESPACE}/{intention.source_name}"
+    source = f"peer({intention.source_peer})/{source}" if intention.source_peer else source
     destination = f"{intention.destination_ns or _NAMESPACE}/{intention.destination_name}"
     details = (f"ID: {intention.id}, " if intention.id else "") + f"Precedence: {intention.precedence}"
     if intention.permissions:

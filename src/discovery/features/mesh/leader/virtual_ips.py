@@ -20,6 +20,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import fold
 from discovery.model.requests import Empty, Request
 from discovery.server.context import ServerContext
+from discovery.state.peer_catalogs import IMPORTED_NAMES
 from discovery.state.virtual_ips import VIRTUAL_IPS
 from discovery.tasks import Pauses, runtime
 from discovery.telemetry import fields
@@ -73,10 +74,12 @@ class VirtualIpAllocator:
     async def _wait_for_changes(self) -> None:
         self._is_due.clear()
         # The watch also fires when a snapshot is installed, which happens without applying log entries.
-        watch = self._server.store.watches.watch((VIRTUAL_IPS,))
+        watch = self._server.store.watches.watch((VIRTUAL_IPS, IMPORTED_NAMES))
         watch.on_fire(self._is_due.set)
         try:
-            await self._is_due.wait()
+            # Only this call notices changed imports, so that `notice_changes` stays cheap.
+            if not (await self._get_comparison()).has_work:
+                await self._is_due.wait()
         finally:
             watch.cancel()
 
@@ -115,6 +118,7 @@ class VirtualIpAllocator:
         mesh = self._server.store.feature(MeshState)
         if self._comparison is None or self._comparison.virtual_ips is not mesh.virtual_ips:
             self._comparison = mesh.virtual_ips.compare_with(mesh.intentions)
+        self._comparison.set_imports(self._server.store.list_imported_names())
         return self._comparison
 
     async def _update(self) -> None:
@@ -141,7 +145,7 @@ class VirtualIpAllocator:
         while command is None and self._has_work:
             await pauses.pause_if_due()
             command = (await self._get_comparison()).compare()
-        wrong = set() if command is None else {*command.released, *(fold(row.name) for row in command.rows)}
+        wrong = set() if command is None else {*command.released, *(row.key for row in command.rows)}
         if wrong.isdisjoint(wrong_before):
             return wrong
         await self._server.dispatcher.call(INTERNAL_REPEAT_VIRTUAL_IPS, Request(datacenter=self._server.options.datacenter))

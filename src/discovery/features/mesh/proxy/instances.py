@@ -78,7 +78,10 @@ class Instances:
         path = f"/v1/query/{self._upstream.name}/execute"
         try:
             result = (await run_in_thread(self._client.get, path, {**self._params, "connect": "true"})).json()
-            self._known = [self._parse_instance(entry, result["Service"]) for entry in result["Nodes"] or ()]
+            if result.get("PeerName"):
+                _log.warning("prepared query leads to a cluster peer, which only Envoy can call", upstream=self._upstream.name)
+            entries = () if result.get("PeerName") else result["Nodes"] or ()
+            self._known = [self._parse_instance(entry, result["Service"]) for entry in entries]
         except RequestError as error:
             _log.warning("prepared query failed", upstream=self._upstream.name, error=error)
             if isinstance(error, StatusError) and error.status == 404:

@@ -107,7 +107,7 @@ def _read_inbound(service: Mapping[str, Any]) -> Inbound:
 def _read_upstream(upstream: Mapping[str, Any]) -> Upstream:
     name = upstream["DestinationName"]
     if upstream.get("DestinationPeer"):
-        raise ValueError(f'upstream "{name}" has a destination_peer, but cluster peering is not available. Remove the upstream')
+        raise ValueError(f'upstream "{name}" has a destination_peer, which this proxy cannot call. Use Envoy')
     if upstream.get("LocalBindSocketPath"):
         mode = upstream.get("LocalBindSocketMode")
         bind = Address(path=upstream["LocalBindSocketPath"], mode=int(mode, 8) if mode else None)

@@ -18,7 +18,7 @@ from discovery.state.store import StateStore
 from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics
 
-from . import closed_proxies, entries, proxies, topology, virtual_ips
+from . import closed_proxies, entries, peers, proxies, topology, virtual_ips
 from .connect_ca import ConnectCaEndpoints
 
 
@@ -41,6 +41,7 @@ def install(server: ServerContext) -> CertificateAuthority | None:
     server.tasks.spawn(keep_running(report_oversized, server))
     entries.install(server, writer, primary)
     proxies.install(server)
+    peers.install(server)
     topology.install(server)
     closed_proxies.install(server)
     virtual_ips.install(server)

@@ -180,6 +180,8 @@ def check_match(call: Call) -> None:
     match: schema.IntentionQueryMatch | None = call.request.match
     for entry in match.entries if match is not None else ():
         _require_intention(call, READ, entry.name, entry.name)
+    if call.request.peers_for:
+        call.require(SERVICE, WRITE, call.request.peers_for)
 
 
 async def filter_matches(call: Call, reply: schema.IndexedIntentionMatches) -> schema.IndexedIntentionMatches:

@@ -27,6 +27,7 @@ from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.model.filters.evaluation import compile_filter
 from discovery.model.identifiers import fold
+from discovery.model.mesh_peers import MeshPeer
 from discovery.model.methods import Method
 from discovery.model.problems import refuse_added
 from discovery.model.query import QueryResult
@@ -42,7 +43,7 @@ from discovery.tasks import in_batches, load_module, runtime
 from discovery.transport.filtering import load_parser
 from discovery.wire.consul_forms import check_field
 
-from . import access
+from . import access, peers
 
 _Normalize = Callable[[str, str, Any, Any], tuple[str, dict[str, Any]]]
 """Type of `entries.rules.normalize_config_entry`, which is loaded with the first write."""
@@ -258,12 +259,18 @@ async def _match(server: ServerContext, request: schema.IntentionQueryRequest) -
     # In the middle of a replay, a stale read would miss denials.
     await server.replica.finish_replay()
     services = [entry.service for entry in match.entries]
-    result = await server.blocking_queries.run_request(
-        request, lambda: server.store.feature(MeshState).intentions.match(match.type, services)
-    )
-    denies = not server.options.access.connects_by_default(ALLOW_ALL)
+
+    def read() -> QueryResult[tuple[list[list[schema.Intention]], list[MeshPeer]]]:
+        matches = server.store.feature(MeshState).intentions.match(match.type, services)
+        if not request.peers_for:
+            return peers.join_results((matches.value, []), matches)
+        callers = peers.read_callers(server.store, request.peers_for, server.options.datacenter)
+        return peers.join_results((matches.value, callers.value), matches, callers)
+
+    result = await server.blocking_queries.run_request(request, read)
+    (found, callers), denies = result.value, not server.options.access.connects_by_default(ALLOW_ALL)
     return server.build_reply(
-        schema.IndexedIntentionMatches, request, result.index or 1, matches=result.value, denies_by_default=denies
+        schema.IndexedIntentionMatches, request, result.index or 1, matches=found, denies_by_default=denies, peers=callers or None
     )
 
 

@@ -26,13 +26,13 @@ def install(server: ServerContext) -> None:
     server.add_read(
         schema.INTERNAL_VIRTUAL_IPS,
         "services",
-        lambda s, q: _to_replies(s.feature(MeshState).virtual_ips.list_all()),
+        lambda s, q: _to_replies(s.feature(MeshState).virtual_ips.list_all(q.peer_name)),
         rule=Rule(filter=keep("services", _sees_addresses, SERVICE)),
     )
     server.add_read(
         INTERNAL_VIRTUAL_IP,
         "services",
-        lambda s, q: _to_replies(as_list(s.catalog.virtual_ips.get(q.service_name))),
+        lambda s, q: _to_replies(as_list(s.catalog.virtual_ips.get(q.service_name, q.peer_name))),
         rule=Rule(filter=keep("services", _sees_addresses, SERVICE), may_hide=lambda call: not call.sees_all((SERVICE,))),
     )
     server.add_endpoint(schema.INTERNAL_SET_VIRTUAL_IPS, partial(_set_manual, allocator), rule=Rule(check=requires(MESH, WRITE)))

@@ -5,7 +5,7 @@ it. So the leader chooses all addresses, and a change applies only to the versio
 thus has the leader's table, or none. Release 0.4.0 applies the same commands, so another form would end the rollback.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv6Address, ip_address
 from itertools import islice
@@ -20,7 +20,7 @@ from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import NodeService
 from discovery.model.service_rules import CONNECT_PROXY, TERMINATING_GATEWAY
-from discovery.model.virtual_ips import VirtualIp
+from discovery.model.virtual_ips import VirtualIp, virtual_ip_key
 from discovery.state.config_entries import list_linked_services
 from discovery.state.features import CoreTables, Section, table_section
 from discovery.state.services import connect_name
@@ -68,7 +68,7 @@ class VirtualIps:
 
     def sections(self) -> dict[str, Section]:
         return {
-            "virtual_ips": table_section(self.table, lambda row: fold(row.name)),
+            "virtual_ips": table_section(self.table, lambda row: row.key),
             "virtual_ip_cursor": table_section(self._cursor, lambda _row: _CURSOR_KEY),
         }
 
@@ -79,15 +79,17 @@ class VirtualIps:
         if issued := max(self.cursor.issued, replaced.cursor.issued):
             self._cursor.revert(_CURSOR_KEY, VirtualIpCursor(issued, version))
 
-    def list_all(self) -> QueryResult[list[VirtualIp]]:
-        return self._core.topics.read([self.table.rows[name] for name in sorted(self.table.rows)], VIRTUAL_IPS)
+    def list_all(self, peer: str | None = None) -> QueryResult[list[VirtualIp]]:
+        """Return all rows, or those of one cluster peer. The empty name stands for this cluster."""
+        rows = (self.table.rows[name] for name in sorted(self.table.rows))
+        return self._core.topics.read([row for row in rows if peer in (None, row.peer)], VIRTUAL_IPS)
 
     def apply(self, command: VirtualIpChange) -> Steps[bool]:
         """Execute a change. Return False if it was planned for another version of the table."""
         if command.version not in (0, self.cursor.version):
             return False
         rows: dict[str, VirtualIp | None] = dict.fromkeys(command.released if command.version else self.table.rows)
-        rows.update((fold(row.name), row) for row in command.rows)
+        rows.update((row.key, row) for row in command.rows)
         for name, row in rows.items():
             yield from self._set_row(name, row, is_repeated=not command.version)
         self._cursor.put(_CURSOR_KEY, VirtualIpCursor(issued=command.issued, version=self._core.changes.index))
@@ -159,6 +161,9 @@ class Comparison:
         self._changed_gateways = {name for kind, name in self._entries.rows if kind == TERMINATING_GATEWAY}
         self._linked: dict[str, dict[str, str]] = {}
         """Services of each terminating gateway: their spelling by their folded name."""
+        self._imported_lists: Mapping[str, list[str]] = {}
+        self._imported: dict[str, tuple[str, str]] = {}
+        """Name and peer of each imported service, by its key."""
         # Observers also see rows that are refused and undone, so they must not interpret an entry.
         self._services.observers.append(partial(_notice_instance, pending))
         self._entries.observers.append(partial(_notice_entry, pending, self._changed_gateways))
@@ -172,6 +177,13 @@ class Comparison:
         """Whether the table may be wrong."""
         return bool(self._pending or self._changed_gateways)
 
+    def set_imports(self, lists: Mapping[str, list[str]]) -> None:
+        """Record the services of each cluster peer. Each has an address while it is listed, even without instances."""
+        if lists != self._imported_lists:
+            imported = {virtual_ip_key(name, peer): (name, peer) for peer, names in lists.items() for name in names}
+            self._pending.update((key, None) for key, _ in sorted(imported.items() ^ self._imported.items()))
+            self._imported_lists, self._imported = lists, imported
+
     def count_steps(self) -> int:
         """Return the number of calls of `compare` after which all current changes are handled, if its commands are applied."""
         self._read_gateways()
@@ -184,12 +196,12 @@ class Comparison:
         for name in list(islice(self._pending, BATCH_SIZE)):
             old = self.virtual_ips.table.rows.get(name)
             gateways = tuple(sorted(gateway for gateway, linked in self._linked.items() if name in linked))
-            spelling = self._find_spelling(name, gateways, old.name if old else "")
+            spelling, peer = self._imported.get(name) or (self._find_spelling(name, gateways, old.name if old else ""), "")
             if not spelling and old is not None:
                 released.append(name)
             elif spelling and old is None:
                 issued, address = self._find_free_address(issued)
-                rows.append(VirtualIp(spelling, address, gateways=gateways))
+                rows.append(VirtualIp(spelling, address, gateways=gateways, peer=peer))
             elif old is not None and (old.name, old.gateways) != (spelling, gateways):
                 rows.append(replace(old, name=spelling, gateways=gateways))
             else:

@@ -18,7 +18,7 @@ from typing import Final, TypeAlias, TypeVar
 from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
-from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.acl.permissions import MESH, NODE, SERVICE, Access
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.ca.identity import datacenter_host, service_host
 from discovery.features.mesh.chain_records import ChainTarget, ResolverSubset
@@ -27,7 +27,7 @@ from discovery.features.mesh.entries.cluster import Mesh
 from discovery.features.mesh.entries.defaults import ExternalDestination, ProxyDefaults, ServiceDefaults
 from discovery.features.mesh.entries.gateways import IngressGateway, TerminatingGateway
 from discovery.features.mesh.entries.gateways import LinkedService as Link
-from discovery.features.mesh.entries.replies import BoundGateway
+from discovery.features.mesh.entries.replies import BoundGateway, ProxyChain
 from discovery.features.mesh.entries.routing import ServiceResolver
 from discovery.features.mesh.entries.stored import Document, StoredEntry, if_set
 from discovery.features.mesh.envoy import api_gateway, ingress
@@ -41,6 +41,8 @@ from discovery.features.mesh.envoy.inputs import (
     CheckPaths,
     Destination,
     Endpoint,
+    ExportedService,
+    ImportedService,
     Inbound,
     IngressInputs,
     Inputs,
@@ -56,7 +58,8 @@ from discovery.features.mesh.envoy.mesh_gateway import build_mesh_gateway
 from discovery.features.mesh.envoy.sidecar import build_sidecar
 from discovery.features.mesh.envoy.terminating import build_terminating
 from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
-from discovery.features.mesh.envoy.values import Json, get_number, get_protocol
+from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_number, get_protocol
+from discovery.features.mesh.schema import IssuedCertificate
 from discovery.features.mesh.state.chain_check import find_excess
 from discovery.features.mesh.state.entry_limits import measure_entry
 from discovery.features.mesh.support import find_ignored_settings, find_overrides, find_refusals
@@ -65,6 +68,7 @@ from discovery.model.config_entries import WILDCARD
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import get_kind, lacks_path
 from discovery.model.identifiers import fold
+from discovery.model.mesh_peers import MeshPeer
 from discovery.model.records import CONSUL_SERVICE, AccessLogs, NodeService, Proxy, Upstream
 from discovery.state.config_entries import SERVICE_DEFAULTS
 from discovery.tasks import Pauses
@@ -86,6 +90,8 @@ _NO_DEFAULTS: Final = StoredEntry(ServiceDefaults())
 _NO_RESOLVER: Final = StoredEntry(ServiceResolver())
 _ALL_INSTANCES: Final = ResolverSubset()
 _MANY_UPSTREAMS: Final = 1000
+_MAX_IMPORTS: Final = 2000
+"""Number of one peer's services that a mesh gateway or transparent proxy gets. With too many clusters it would get no updates."""
 
 
 def get_service_name(service: NodeService) -> str:
@@ -115,6 +121,8 @@ class Collector:
         self._access_logs: AccessLogs | None = None
         self._unreadable: dict[EntryName, str] = {}
         """Errors of the `proxy-defaults` and `service-defaults` entries that cannot be converted."""
+        self._imports: dict[tuple[str, str], ImportedService] = {}
+        """Services that `_read_all_imports` has found, by peer and folded name. They need no query of their own."""
         self._is_computing = False
         """Whether a result that needs no server is about to arrive."""
         self.is_complete = True
@@ -169,7 +177,7 @@ class Collector:
             return None
         # The agent's own merge is optional and may lag. A proxy must not start without a protection that these entries request.
         proxy, refusals = self._merge(self._service, entries)
-        # A mesh gateway uses no setting of the `mesh` entry.
+        # A mesh gateway uses the `mesh` entry only for exported services.
         if mesh.error and self._service.kind != MESH_GATEWAY:
             refusals.append(mesh.error)
         self._access_logs = proxy.access_logs
@@ -231,7 +239,7 @@ class Collector:
         for upstream in common.proxy.upstreams or ():
             if upstream.local_bind_port or upstream.local_bind_socket_path:
                 explicit.append(upstream)
-            elif not (is_transparent and _is_local_service(upstream, common.datacenter)):
+            elif not (is_transparent and _has_virtual_ip(upstream, common.datacenter)):
                 self.problems.append(f"the upstream {upstream.destination_name} is closed: it needs a LocalBindPort")
         upstreams = await self._collect_upstreams(explicit, common)
         transparent = await self._collect_transparent(common, intentions) if is_transparent else None
@@ -261,20 +269,41 @@ class Collector:
             self.problems.append(f"it has over {_MANY_UPSTREAMS} upstreams, which slows each update; allow fewer by intentions")
         # A registered upstream of the same service has its settings.
         registered = {
-            each.destination_name: each
+            (each.destination_name, each.destination_peer): each
             for each in self._service.proxy.upstreams or ()
-            if _is_local_service(each, common.datacenter)
+            if _has_virtual_ip(each, common.datacenter)
         }
-        implicit = [registered.get(name) or Upstream(destination_name=name) for name in names]
+        addresses = {(name, ""): services[name] for name in names} | (self._list_imported_ips() if intentions.has_peers else {})
+        implicit = [registered.get(key) or Upstream(destination_name=key[0], destination_peer=key[1]) for key in addresses]
         service = replace(self._service, proxy=replace(self._service.proxy, upstreams=implicit))
         merged = merge_defaults(service, self._select_defaults(service, defaults)).upstreams or ()
         externals, upstreams = self._select_externals(names, defaults), []
         for each, found in await self._collect_upstreams(merged, common):
             name = each.destination_name
+            if each.destination_peer:
+                upstreams.append(TransparentUpstream(each, found, addresses[name, each.destination_peer], None, []))
+                continue
             instances = self._get_valid(self._watch(reads.read_endpoints, self._caller, name, common.datacenter, _ALL_INSTANCES))
             upstreams.append(TransparentUpstream(each, found, services[name], externals.get(name), instances or []))
         is_known, self.is_complete = self.is_complete, self.is_complete and was_complete
         return upstreams if is_known else None
+
+    def _list_imported_ips(self) -> dict[tuple[str, str], list[str]]:
+        """Return the virtual IPs of all imported mesh services, by name and peer. Only a peer knows which ones it allows."""
+        found = {}
+        for peer in (self._get_value(self._watch(reads.read_peers, self._caller, self._name, with_exports=False)) or {}).values():
+            self._read_all_imports(peer)
+            for name, addresses in (self._get_value(self._watch(reads.read_virtual_ips, self._caller, peer.name)) or {}).items():
+                if (peer.name, fold(name)) in self._imports:
+                    found[name, peer.name] = addresses
+        return found
+
+    def _read_all_imports(self, peer: MeshPeer) -> list[ImportedService]:
+        imports = self._get_value(self._watch(reads.read_imports, self._caller, peer.name, peer.trust_domain, "")) or []
+        if len(imports) > _MAX_IMPORTS:
+            self.problems.append(f"only {_MAX_IMPORTS} services of the peer {peer.name} are used, it must export fewer")
+        self._imports |= {(peer.name, fold(each.name)): each for each in imports[:_MAX_IMPORTS]}
+        return imports[:_MAX_IMPORTS]
 
     def _select_externals(self, names: list[str], defaults: _Defaults) -> dict[str, ExternalDestination]:
         """Return the field `Destination`, with addresses outside the catalog, of each service that a terminating gateway links.
@@ -311,30 +340,70 @@ class Collector:
         name, config = upstream.destination_name, upstream.config
         if override := next(find_overrides(config), None):
             raise ValueError(override)
-        if upstream.destination_peer or upstream.destination_port:
-            raise ValueError("DestinationPeer and DestinationPort are not supported")
+        if upstream.destination_port:
+            raise ValueError("DestinationPort is not supported")
         timeout = get_number(config, "connect_timeout_ms") or 0
         overrides = reads.Overrides(upstream.datacenter, get_protocol(config), timeout, upstream.mesh_gateway.mode)
         if upstream.destination_type == "prepared_query":
+            if upstream.destination_peer:
+                raise ValueError("a prepared query has no DestinationPeer, set Service.Peer in the query")
             query = self._watch(reads.read_prepared_query, self._caller, name, overrides, trust_domain)
-            return None if get_kind(query.error) is ErrorKind.QUERY_NOT_FOUND else self._get_value(query)
+            result = None if get_kind(query.error) is ErrorKind.QUERY_NOT_FOUND else self._get_value(query)
+            return self._collect_targets(result.chain) if result and result.chain.targets[name].peer else result
+        if upstream.destination_peer:
+            found = self._collect_targets(reads.build_peer_chain(name, upstream.destination_peer, overrides))
+            return found and _apply_import(found)
         if error := self._unreadable.get((SERVICE_DEFAULTS, name)):
             raise ValueError(error)
         return self._collect_chain(name, overrides)
 
     def _collect_chain(self, name: str, overrides: reads.Overrides) -> Destination | None:
         """Return the destination, or None if it is unknown. Raises `TooManyTargets`."""
+        chain = self._read_chain(name, overrides)
+        return chain and self._collect_targets(chain)
+
+    def _read_chain(self, name: str, overrides: reads.Overrides) -> ProxyChain | None:
         query = self.budget.watch_chain(name, overrides)
         self.is_complete &= query is not None
-        if query is None or (sized := self._get_valid(query)) is None:
-            return None
-        chain = sized.chain
-        has_choice = len(chain.targets) > 1
-        endpoints = {key: self._route_to(target, has_choice=has_choice) for key, target in chain.targets.items()}
+        return None if query is None or (sized := self._get_valid(query)) is None else sized.chain
+
+    def _collect_targets(self, chain: ProxyChain) -> Destination | None:
+        """Return a chain with its endpoints, or None while the TLS settings for a target in a cluster peer are unknown."""
+        has_choice, is_known = len(chain.targets) > 1, True
+        endpoints: dict[str, list[Endpoint] | None] = {}
+        imported: dict[str, tuple[MeshPeer, ImportedService]] = {}
         for key, target in chain.targets.items():
-            if (found := endpoints[key]) and self._is_cut_off(target):
-                endpoints[key] = [each._replace(is_last_resort=True) for each in found]
-        return Destination(chain, endpoints)
+            if not target.peer:
+                found = endpoints[key] = self._route_to(target, has_choice=has_choice)
+                if found and self._is_cut_off(target):
+                    endpoints[key] = [each._replace(is_last_resort=True) for each in found]
+            elif (offers := self._list_imports(target)) is None:
+                is_known = self.is_complete = False
+            elif offers:
+                imported[key], gateways = offers[0], offers[0][1].endpoints
+                is_local = target.mesh_gateway.mode == "local"
+                endpoints[key] = self._pass_gateways(target, self._caller.datacenter, gateways) if is_local else gateways
+            else:
+                endpoints[key] = []
+        return Destination(chain, endpoints, imported) if is_known else None
+
+    def _list_imports(self, target: ChainTarget) -> list[tuple[MeshPeer, ImportedService]] | None:
+        """Return what a cluster peer offers for a target, or None while the first reads run.
+
+        A read that fails counts as empty, so that the other targets of the chain work.
+        """
+        peers = self._watch(reads.read_peers, self._caller, self._name, with_exports=False)
+        if peers.is_loading:
+            return None
+        if (peer := (peers.value or {}).get(target.peer)) is None:
+            self.problems.append(f"{target.id} is not used: no peering with the name {target.peer} is established")
+            return []
+        if known := self._imports.get((peer.name, fold(target.service))):
+            return [(peer, known)]
+        query = self._watch(reads.read_imports, self._caller, peer.name, peer.trust_domain, target.service)
+        if query.value == []:
+            self.problems.append(f"{target.id} is not used: the peer must export it, and have a mesh gateway")
+        return None if query.is_loading else [(peer, each) for each in query.value or ()]
 
     def _watch_endpoints(self, service: str, datacenter: str, subset: ResolverSubset) -> Query[list[Endpoint]]:
         return reads.watch_if_known(
@@ -351,25 +420,25 @@ class Collector:
 
     def _route_to(self, target: ChainTarget, *, has_choice: bool) -> list[Endpoint] | None:
         """Return the endpoints for a target: its instances, or the mesh gateways that lead to them."""
-        if target.peer:
-            self.problems.append(f"{target.id} is not used: peers are not supported")
-            return []
         endpoints = self._collect_endpoints(target.service, target.datacenter, target.subset, has_choice=has_choice)
         mode = target.mesh_gateway.mode
         if not endpoints or target.datacenter == self._caller.datacenter or mode not in ("local", "remote"):
             return endpoints
-        datacenter = target.datacenter if mode == "remote" else self._caller.datacenter
-        query = self._derive(reads.derive_mesh_gateways, self._caller, datacenter)
-        if query.value == []:
-            self.problems.append(
-                f"{target.id} is not used: {datacenter} has no mesh gateway that the token of the proxy may read"
-            )
-        gateways = [] if query.value is None and query.error else _lead_to(query.value, endpoints)
+        gateways = self._pass_gateways(target, target.datacenter if mode == "remote" else self._caller.datacenter, endpoints)
         if mode == "local" and has_choice:
             # The token need not be able to read the gateways of the target, so an empty list means nothing.
             further = self._derive(reads.derive_mesh_gateways, self._caller, target.datacenter).value
             return _lead_to(gateways, further) if further else gateways
         return gateways
+
+    def _pass_gateways(self, target: ChainTarget, datacenter: str, behind: list[Endpoint]) -> list[Endpoint] | None:
+        """Return the mesh gateways of a datacenter, which lead to the endpoints `behind` of a target."""
+        query = self._derive(reads.derive_mesh_gateways, self._caller, datacenter)
+        if query.value == []:
+            self.problems.append(
+                f"{target.id} is not used: {datacenter} has no mesh gateway that the token of the proxy may read"
+            )
+        return [] if query.value is None and query.error else _lead_to(query.value, behind)
 
     def _collect_endpoints(
         self, service: str, datacenter: str, subset: ResolverSubset, *, has_choice: bool
@@ -512,6 +581,7 @@ class Collector:
         names = self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
         datacenters = self._get_value(self._watch(reads.read_datacenters, self._caller)) or []
         resolvers, terminating = self._read_entries(ServiceResolver), self._read_entries(TerminatingGateway)
+        peers_query = self._watch(reads.read_peers, self._caller, self._name, with_exports=True)
         if (common := self._collect_common(None)) is None:
             return None
         names = names | _list_links(terminating.values()) - {WILDCARD}
@@ -541,20 +611,72 @@ class Collector:
                 # While they are unknown, Envoy continues with the gateways that it has.
                 gateways = self._derive(reads.derive_mesh_gateways, self._caller, datacenter).value
                 endpoints[f"*.{datacenter_host(domain, datacenter)}"] = gateways
-        return partial(build_mesh_gateway, MeshGatewayInputs(common=common, endpoints=endpoints, resolvers=by_host))
+        peers = list((self._get_value(peers_query) or {}).values())
+        for peer in peers:
+            endpoints |= {each.server_name: each.endpoints for each in self._read_all_imports(peer)}
+        exports = await self._collect_exports(peers)
+        if any(each.destination.chain.protocol in HTTP_PROTOCOLS for each in exports):
+            common = replace(common, leaf=self._read_gateway_leaf())
+            exports = [each for each in exports if common.leaf or each.destination.chain.protocol not in HTTP_PROTOCOLS]
+        inputs = MeshGatewayInputs(common=common, endpoints=endpoints, resolvers=by_host, exports=exports)
+        return partial(build_mesh_gateway, inputs)
+
+    async def _collect_exports(self, peers: list[MeshPeer]) -> list[ExportedService]:
+        """Return the services that cluster peers may call. Only the targets in this datacenter get their traffic."""
+        consumers: dict[str, list[MeshPeer]] = {}
+        for peer in peers:
+            for name in peer.services:
+                consumers.setdefault(name, []).append(peer)
+        exports, datacenter = [], self._caller.datacenter
+        for name in sorted(consumers):
+            await self._pauses.pause_if_due()
+            try:
+                chain = self._read_chain(name, reads.Overrides())
+            except TooManyTargets as error:
+                self.problems.append(f"the exported service {name} is closed: {error}")
+                continue
+            if chain is None:
+                continue
+            endpoints: dict[str, list[Endpoint] | None] = {}
+            for key, target in chain.targets.items():
+                is_local = target.datacenter == datacenter
+                endpoints[key] = self._route_to(target, has_choice=len(chain.targets) > 1) if is_local else []
+                if not is_local:
+                    self.problems.append(f"peers that call {name} do not reach {key}, because it is not in this datacenter")
+            exports.append(ExportedService(name, Destination(chain, endpoints), consumers[name]))
+        return exports
+
+    def _read_gateway_leaf(self) -> IssuedCertificate | None:
+        """Return the certificate with which a mesh gateway serves exported HTTP services, or None if it cannot serve them."""
+        problem = self._read_entry(Mesh, "mesh").error
+        # The agent returns a cached certificate without a call to the servers, which would check the token.
+        if not self._authorizer.allows(MESH, Access.WRITE, ""):
+            problem = "the token of the gateway needs mesh:write"
+        if problem:
+            self.problems.append(f"the exported HTTP services are closed: {problem}")
+            return None
+        return self._get_value(self._watch(reads.read_leaf, self._caller, None, ()))
 
 
 def _build_with_logs(build: Build, settings: AccessLogs | None) -> Resources:
     return add_access_logs(build(), settings)
 
 
+def _apply_import(destination: Destination) -> Destination:
+    """Give an upstream with `DestinationPeer` the protocol that the peer reports, and Consul's name for its cluster."""
+    chain = destination.chain
+    for key, (peer, service) in destination.imported.items():
+        target = replace(chain.targets[key], name=f"{key}.{peer.trust_domain}")
+        chain = replace(chain, protocol=service.protocol, targets={key: target})
+    return replace(destination, chain=chain)
+
+
 def _list_links(gateways: Iterable[StoredEntry[TerminatingGateway]]) -> set[str]:
     return {link.name for gateway in gateways for link in gateway.record.services or ()}
 
 
-def _is_local_service(upstream: Upstream, datacenter: str) -> bool:
-    is_service = upstream.destination_type != "prepared_query"
-    return is_service and upstream.datacenter in ("", datacenter) and not upstream.destination_peer
+def _has_virtual_ip(upstream: Upstream, datacenter: str) -> bool:
+    return upstream.destination_type != "prepared_query" and upstream.datacenter in ("", datacenter)
 
 
 def _lead_to(gateways: list[Endpoint] | None, instances: list[Endpoint]) -> list[Endpoint] | None:

@@ -162,7 +162,7 @@ async def _resolve(
     if previous is None and any(query and query.value is None and query.error is None for query in primaries):
         return None
     problems = {f"query failed, will retry: {error}" for error in queries.list_errors()}
-    problems |= {f"{key} is not used: peers are not supported" for key in chain.targets.keys() - targets.keys()}
+    problems |= {f"{key} is not used: a service of a cluster peer needs a proxy" for key in chain.targets.keys() - targets.keys()}
     destination = Destination(chain, endpoints)
     resolution = await build_in_thread(_build, name, destination, timeout_margin, previous)
     if resolution.empty and not reads_nodes:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from discovery.dns.addresses import select_named_port
 from discovery.dns.answers import filter_healthy
 from discovery.dns.names import ServiceLookup
-from discovery.features.mesh.ca.identity import service_host
+from discovery.features.mesh.ca.identity import peer_host, service_host
 from discovery.features.mesh.chain_records import Chain, ChainNode, ChainResolver, ChainTarget, ResolverSubset
 from discovery.features.mesh.entries.base import ConfigEntry
 from discovery.features.mesh.entries.kinds import KINDS
@@ -30,7 +30,16 @@ from discovery.features.mesh.entries.replies import (
 )
 from discovery.features.mesh.entries.stored import Document, StoredEntry, convert_entry
 from discovery.features.mesh.envoy.clusters import list_targets, to_endpoint
-from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, Destination, Endpoint, Intentions
+from discovery.features.mesh.envoy.inputs import (
+    MESH_GATEWAY,
+    SIDECAR,
+    TERMINATING,
+    Destination,
+    Endpoint,
+    ImportedService,
+    Intentions,
+)
+from discovery.features.mesh.proxy_values import HOST_NAME
 from discovery.features.mesh.schema import (
     CONFIG_ENTRY_LIST,
     CONNECT_CA_ROOTS,
@@ -50,6 +59,7 @@ from discovery.features.mesh.state.chain_check import find_excess
 from discovery.features.mesh.state.entry_limits import measure_sources
 from discovery.model import methods
 from discovery.model import requests as r
+from discovery.model.capabilities import is_unavailable
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.delegate import Delegate
 from discovery.model.duration import Duration
@@ -58,6 +68,7 @@ from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFa
 from discovery.model.filters.syntax import FilterError
 from discovery.model.gateway_services import select_without_sidecar
 from discovery.model.identifiers import fold
+from discovery.model.mesh_peers import INTERNAL_MESH_PEERS, MeshPeer, MeshPeersRequest
 from discovery.model.panic_threshold import apply_panic_threshold
 from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode, MeshGateway
 from discovery.tasks import in_batches
@@ -78,6 +89,8 @@ _POLL_SECONDS: Final = 5.0
 """Time between two reads of the datacenters, and of the names of their mesh gateways."""
 _PREPARED_QUERY_SECONDS: Final = 30.0
 """Time between two executions of a prepared query, which cannot block."""
+_UPGRADE_SECONDS: Final = 30.0
+"""Time between two attempts to read the cluster peers from servers that are too old to have any."""
 
 
 class LeafReply(Protocol):
@@ -89,7 +102,7 @@ class Leaves(Protocol):
     """Certificates of the services on this agent."""
 
     async def get(
-        self, service: str, token: str, *, min_index: int, wait_seconds: float, dns_names: tuple[str, ...]
+        self, service: str | None, token: str, *, min_index: int, wait_seconds: float, dns_names: tuple[str, ...]
     ) -> LeafReply: ...
 
 
@@ -156,7 +169,8 @@ async def read_roots(index: int, caller: Caller) -> tuple[int, CaRoots]:
     return reply.index, CaRoots(trust_domain=reply.trust_domain, roots=reply.roots)
 
 
-async def read_leaf(index: int, caller: Caller, service: str, dns_names: tuple[str, ...]) -> tuple[int, IssuedCertificate]:
+async def read_leaf(index: int, caller: Caller, service: str | None, dns_names: tuple[str, ...]) -> tuple[int, IssuedCertificate]:
+    """Read the certificate of a service, or for None that of a mesh gateway."""
     leaf = await caller.leaves.get(service, caller.token, min_index=index, wait_seconds=_WAIT_SECONDS, dns_names=dns_names)
     return leaf.reply.modify_index, leaf.reply
 
@@ -186,9 +200,9 @@ async def read_api_gateway(index: int, caller: Caller, name: str) -> tuple[int, 
     return reply.index, convert_gateway(reply.entries[0] if reply.entries else {})
 
 
-async def read_virtual_ips(index: int, caller: Caller) -> tuple[int, dict[str, list[str]]]:
-    """Read the addresses of all services of the mesh."""
-    reply = await caller.delegate.call(INTERNAL_VIRTUAL_IPS, r.DCSpecificRequest(**caller.build_options(index)))
+async def read_virtual_ips(index: int, caller: Caller, peer: str = "") -> tuple[int, dict[str, list[str]]]:
+    """Read the addresses of all services of the mesh, or of those that are imported from a cluster peer."""
+    reply = await caller.delegate.call(INTERNAL_VIRTUAL_IPS, r.DCSpecificRequest(peer_name=peer, **caller.build_options(index)))
     return reply.index, {each.name: [each.address, *each.manual] for each in reply.services}
 
 
@@ -204,7 +218,8 @@ async def read_decisions(index: int, caller: Caller, source: str) -> tuple[int, 
 async def read_intentions(index: int, caller: Caller, service: str) -> tuple[int, Intentions]:
     """Read the intentions together with their entries, so that none takes effect before its JWT requirement."""
     match = IntentionQueryMatch(type="destination", entries=[IntentionMatchEntry("default", service)])
-    reply = await caller.delegate.call(INTENTION_MATCH, IntentionQueryRequest(match=match, **caller.build_options(index)))
+    request = IntentionQueryRequest(match=match, peers_for=service, **caller.build_options(index))
+    reply = await caller.delegate.call(INTENTION_MATCH, request)
     matches = reply.matches[0] if reply.matches else []
     names = {intention.destination_name for intention in matches}
     documents = [(await _read_document(0, caller, SERVICE_INTENTIONS, name))[1] for name in names]
@@ -216,7 +231,8 @@ async def read_intentions(index: int, caller: Caller, service: str) -> tuple[int
     converted = [_convert_or_deny(each, problems) async for batch in in_batches(matches) for each in batch]
     if requires_jwt or any(permission.jwt for each in converted for permission in each.permissions):
         problems.append("JWT requirements are not supported, so the requests that they apply to are refused")
-    return reply.index, Intentions(converted, requires_jwt, reply.denies_by_default, problems)
+    peers = [peer for peer in reply.peers or () if peer.services]
+    return reply.index, Intentions(converted, requires_jwt, reply.denies_by_default, problems, peers, bool(reply.peers))
 
 
 def _convert_or_deny(intention: Intention, problems: list[str]) -> ProxyIntention:
@@ -229,6 +245,45 @@ def _convert_or_deny(intention: Intention, problems: list[str]) -> ProxyIntentio
 
 def _deny(intention: Intention) -> Intention:
     return replace(intention, action="deny", permissions=None)
+
+
+async def read_peers(index: int, caller: Caller, service: str, *, with_exports: bool) -> tuple[int, dict[str, MeshPeer]]:
+    """Read the cluster peers by name. `service` is that of the proxy."""
+    request = MeshPeersRequest(service_name=service, with_exports=with_exports, **caller.build_options(index))
+    try:
+        reply = await caller.delegate.call(INTERNAL_MESH_PEERS, request)
+    except DiscoveryError as error:
+        if not is_unavailable(error):
+            raise
+        if index:
+            await asyncio.sleep(_UPGRADE_SECONDS)
+        return 1, {}
+    return reply.index, {peer.name: peer for peer in reply.peers}
+
+
+async def read_imports(index: int, caller: Caller, peer: str, domain: str, service: str) -> tuple[int, list[ImportedService]]:
+    """Read one mesh service of the cluster peer with the trust domain `domain`, or for an empty name all of them.
+
+    A peer chooses the server names. Those outside its trust domain are left out: a mesh gateway would send it the connections
+    for a local service, or for another peer.
+    """
+    options = {"peer_name": peer, **caller.build_options(index)}
+    if service:
+        request = r.ServiceSpecificRequest(service_name=service, connect=True, **options)
+        reply = await caller.delegate.call(methods.HEALTH_SERVICE_NODES, request)
+    else:
+        dump = r.ServiceDumpRequest(service_kind=SIDECAR, use_service_kind=True, **options)
+        reply = await caller.delegate.call(methods.INTERNAL_SERVICE_DUMP, dump)
+    found: dict[str, ImportedService] = {}
+    async for batch in in_batches(reply.nodes):
+        for node in batch:
+            meta = node.service.connect.peer_meta
+            name = meta.sni[0].lower() if meta and meta.sni else ""
+            if meta and HOST_NAME.fullmatch(name) and name.endswith(peer_host(domain.lower(), "")) and domain.count(".") == 1:
+                destination, uris = node.service.proxy.destination_service_name, tuple(meta.spiffe_id or ())
+                imported = found.setdefault(name, ImportedService(destination, name, uris, meta.protocol.lower(), []))
+                imported.endpoints.append(to_endpoint(node, only_passing=False, is_remote=True)._replace(is_gateway=True))
+    return reply.index, [found[name] for name in sorted(found)]
 
 
 async def read_mesh_services(index: int, caller: Caller) -> tuple[int, set[str]]:
@@ -398,15 +453,30 @@ async def read_prepared_query(
     target = ChainTarget(
         id=name, service=reply.service, namespace="default", datacenter=reply.datacenter, mesh_gateway=NO_MESH_GATEWAY,
         subset=ResolverSubset(), sni=service_host(domain, reply.datacenter, reply.service), name=cluster,
+        peer=next((node.service.peer_name for node in reply.nodes or ()), ""),
     )  # fmt: skip
-    resolver = ChainResolver(connect_timeout=Duration((overrides.connect_timeout_ms or 5000) * 10**6), target=name)
-    chain = Chain(
-        service_name=name, namespace="default", datacenter=datacenter, protocol=overrides.protocol, start_node=name,
-        nodes={name: ChainNode(type="resolver", name=name, resolver=resolver)}, targets={name: target},
-    )  # fmt: skip
+    chain = _build_plain_chain(name, target, overrides._replace(datacenter=datacenter))
     endpoints = await _to_endpoints(reply.nodes or (), only_passing=False, is_remote=reply.datacenter != caller.datacenter)
     # The query has selected the instances by its own rules, which may ignore checks.
-    return 1, Destination(convert_chain(chain), {name: sorted(endpoint._replace(is_healthy=True) for endpoint in endpoints)})
+    return 1, Destination(chain, {name: sorted(endpoint._replace(is_healthy=True) for endpoint in endpoints)})
+
+
+def build_peer_chain(service: str, peer: str, overrides: Overrides) -> ProxyChain:
+    """Return the chain of an upstream with `DestinationPeer`. No entry of this cluster applies to it."""
+    target = ChainTarget(
+        id=f"{service}.default.{peer}.external", service=service, namespace="default", datacenter="", peer=peer,
+        mesh_gateway=MeshGateway(overrides.gateway_mode), subset=ResolverSubset(), sni="", name="",
+    )  # fmt: skip
+    return _build_plain_chain(service, target, overrides._replace(datacenter=f"external.{peer}"))
+
+
+def _build_plain_chain(name: str, target: ChainTarget, overrides: Overrides) -> ProxyChain:
+    resolver = ChainResolver(connect_timeout=Duration((overrides.connect_timeout_ms or 5000) * 10**6), target=target.id)
+    chain = Chain(
+        service_name=name, namespace="default", datacenter=overrides.datacenter, protocol=overrides.protocol, start_node=name,
+        nodes={name: ChainNode(type="resolver", name=name, resolver=resolver)}, targets={target.id: target},
+    )  # fmt: skip
+    return convert_chain(chain)
 
 
 async def _to_endpoints(instances: Sequence[CheckServiceNode], *, only_passing: bool, is_remote: bool) -> list[Endpoint]:

@@ -21,6 +21,7 @@ from collections.abc import Iterator, Mapping
 from itertools import count
 from typing import Final
 
+from discovery.features.mesh.envoy.mesh_gateway import EXPORTED
 from discovery.features.mesh.envoy.sidecar import PUBLIC_LISTENER
 from discovery.features.mesh.envoy.tls import LEAF, ROOTS
 
@@ -173,7 +174,7 @@ class Subscriptions:
         # Connections that are open outlive their listener, and use its routes.
         routes = {*self._by_type[ROUTES].rejected, *(name for listener in listeners.values() for name in listener.needs)}
         tables = self._by_type[ROUTES]
-        unknown = (name for name in tables.names - snapshot[ROUTES].keys() if name.startswith(PUBLIC_LISTENER))
+        unknown = (name for name in tables.names - snapshot[ROUTES].keys() if name.startswith((PUBLIC_LISTENER, f"{EXPORTED}:")))
         routes.update(sorted(name for name in unknown if tables.versions.get(name) != CLOSED_ROUTES.version)[:_MAX_CLOSED_ROUTES])
         result = (
             {**snapshot, ROUTES: {**snapshot[ROUTES], **{name: encode_closed_routes(name) for name in routes}}}

@@ -343,7 +343,7 @@ class Export:
         """Yield the addresses, and the counter after which Consul continues. It gets no released addresses to use again."""
         indexes = {"CreateIndex": self._index, "ModifyIndex": self._index}
         offsets = [min(row.issued, ADDRESS_COUNT) for row in self._sections["virtual_ip_cursor"]]
-        for row in self._sections["virtual_ips"]:
+        for row in (each for each in self._sections["virtual_ips"] if not each.peer):
             offsets.append(int(IPv4Address(row.address)) - int(VIRTUAL_NETWORK[0]))
             value = {"Service": {"ServiceName": {"Name": row.name}}, "IP": _encode_offset(offsets[-1])}
             yield _encode_record(RecordType.VIRTUAL_IP, value | indexes)

@@ -1,0 +1,97 @@
+"""Reads of the cluster peers whose services may call ours, or be called by ours."""
+
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from discovery.acl.permissions import SERVICE
+from discovery.features.mesh.ca.identity import trust_domain
+from discovery.features.mesh.chain_records import ChainOverrides
+from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.chains import Chains
+from discovery.model.config_entries import CHAIN_KINDS, WILDCARD
+from discovery.model.errors import InvalidRequest
+from discovery.model.identifiers import fold
+from discovery.model.mesh_peers import (
+    EXPORTED_SERVICES,
+    INTERNAL_MESH_PEERS,
+    IndexedMeshPeers,
+    MeshPeer,
+    MeshPeersRequest,
+    list_exported_names,
+)
+from discovery.model.query import QueryResult
+from discovery.server.access.call import READ, WRITE, Call, Rule, requires
+from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
+
+T = TypeVar("T")
+
+
+def install(server: ServerContext) -> None:
+    def read(store: StateStore, request: MeshPeersRequest) -> QueryResult[list[MeshPeer]]:
+        if request.with_exports:
+            return _read_foreign(store, with_exports=True)
+        return read_callers(store, request.service_name, server.options.datacenter)
+
+    check = requires(SERVICE, WRITE, lambda request: request.service_name)
+    server.add_read(INTERNAL_MESH_PEERS, "peers", read, rule=Rule(check=check, filter=_filter_services))
+
+
+def read_callers(store: StateStore, service: str, datacenter: str) -> QueryResult[list[MeshPeer]]:
+    """Return all peers. Those that may call `service` have it in their `services`.
+
+    A peer may call a service that is exported to it, and the targets of the discovery chain of such a service. The result does
+    not depend on the catalog, because each sidecar waits for it.
+    """
+    found = _read_foreign(store, with_exports=False)
+    if not found.value:
+        return found
+    chains, peers = store.feature(MeshState).chains, []
+    referrers = _list_referrers(chains, service)
+    for peer in found.value:
+        exported = set(map(fold, list_exported_names(store.config_entries.find, peer.name)))
+        may_call = not exported.isdisjoint((WILDCARD, fold(service))) or any(
+            _leads_to(chains, name, service, datacenter) for name in sorted(exported & referrers)
+        )
+        peers.append(replace(peer, services=[service] if may_call else []))
+    return join_results(peers, found, store.config_entries.watch_kinds(EXPORTED_SERVICES, *sorted(CHAIN_KINDS)))
+
+
+def join_results(value: T, *parts: QueryResult[Any]) -> QueryResult[T]:
+    """Return a result that changes with each of `parts`."""
+    return QueryResult(max(part.index for part in parts), value, tuple(topic for part in parts for topic in part.topics))
+
+
+def _read_foreign(store: StateStore, *, with_exports: bool) -> QueryResult[list[MeshPeer]]:
+    """Return the peers, except one with our own trust domain: its certificates would look like local ones."""
+    peers = store.list_mesh_peers(with_exports=with_exports)
+    if not peers.value:
+        return peers
+    authority = store.feature(MeshState).connect_ca.authority()
+    own = trust_domain(authority.value.cluster_id) if authority.value else ""
+    return join_results([peer for peer in peers.value if fold(peer.trust_domain) != fold(own)], peers, authority)
+
+
+def _list_referrers(chains: Chains, service: str) -> set[str]:
+    """Return the folded names of the services whose entries name `service`, directly or through other services."""
+    found, pending = set[str](), [service]
+    while pending:
+        added = set(map(fold, chains.list_referrers(pending.pop()))) - found
+        found |= added
+        pending += added
+    return found
+
+
+def _leads_to(chains: Chains, start: str, service: str, datacenter: str) -> bool:
+    """Return whether the chain of `start` has `service` as a target in this datacenter."""
+    try:
+        targets = chains.compile(start, datacenter, ChainOverrides(), "").value.targets.values()
+    except InvalidRequest:
+        return False
+    return any(fold(each.service) == fold(service) and each.datacenter == datacenter for each in targets)
+
+
+async def _filter_services(call: Call, reply: IndexedMeshPeers) -> IndexedMeshPeers:
+    peers = [replace(each, services=[name for name in each.services if call.allows(SERVICE, READ, name)]) for each in reply.peers]
+    return reply if peers == reply.peers else call.mark_filtered(reply, peers=peers)

@@ -1,0 +1,44 @@
+"""Cluster peers as proxies see them. The peering feature stores them, and the mesh feature serves them."""
+
+from typing import Final
+
+from .config_entries import FindEntry
+from .methods import Method
+from .naming import always, new_list
+from .records import Record
+from .requests import QueryMeta, QueryOptions
+
+EXPORTED_SERVICES: Final = "exported-services"
+
+
+class MeshPeer(Record, frozen=True, kw_only=True):
+    """Cluster peer that has sent its roots (PEM). `services` are those of the requested local services that it may call."""
+
+    name: str
+    trust_domain: str
+    roots: list[str]
+    services: list[str] = always(new_list)
+
+
+class MeshPeersRequest(QueryOptions, frozen=True, kw_only=True):
+    """Query of a proxy whose token may write `service_name`. `with_exports` asks for all exported services instead."""
+
+    service_name: str = always(str)
+    with_exports: bool = False
+
+
+class IndexedMeshPeers(QueryMeta, frozen=True, kw_only=True):
+    peers: list[MeshPeer] = always(new_list)
+
+
+INTERNAL_MESH_PEERS: Final = Method("Internal.MeshPeers", MeshPeersRequest, IndexedMeshPeers)
+"""RPC method that lists the peers. The mesh feature declares it and adds its endpoint."""
+
+
+def list_exported_names(find: FindEntry, peer_name: str) -> list[str]:
+    """Return the names that the entry `exported-services` lists for a peer. One of them may be `*`."""
+    return [
+        service["Name"]
+        for service in (find(EXPORTED_SERVICES, "default") or {}).get("Services") or ()
+        if any(consumer.get("Peer") == peer_name for consumer in service.get("Consumers") or ())
+    ]
