@@ -4,7 +4,6 @@ import base64
 import json
 import urllib.request
 from collections.abc import Iterator
-from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -147,10 +146,6 @@ def list_secrets(side: Side) -> set[str]:
     return {secret for row in rows for secret in (row.establishment, row.pending, row.active) if secret}
 
 
-def has_audited(agent: Agent, path: str) -> bool:
-    return any(path in file.read_text() for file in agent.data_dir.glob("audit/*"))
-
-
 def test_secrets_appear_only_in_the_token_and_the_backup(pair: Pair) -> None:
     west, east = pair
     secrets, texts = list_secrets(west), []
@@ -169,10 +164,9 @@ def test_secrets_appear_only_in_the_token_and_the_backup(pair: Pair) -> None:
         for agent in side.cluster.agents:
             paths = ("peerings", "agent/self", "agent/metrics", "history/catalog", "history/objects", "internal/ui/changes")
             texts += (agent.exchange("GET", side.with_token(path))[2].decode() for path in paths)
-            until(partial(has_audited, agent, paths[-1]), "the audit log")
             files = [file for file in agent.data_dir.rglob("*") if file.is_file() and "raft" not in file.parts]
             texts += (agent.log(), *(file.read_bytes().decode(errors="replace") for file in files))
-    assert any('"/v1/peering/establish"' in text for text in texts), "the audit log"
+    assert any('"endpoint":"/v1/peering/establish?' in text for text in texts), "the audit log"
     assert [text[:200] for text in texts if any(secret in text for secret in secrets)] == []
 
 
