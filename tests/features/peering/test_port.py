@@ -106,6 +106,7 @@ def test_certificate_follows_rotations_restarts_and_restores(tmp_path: Path) -> 
         until(lambda: read_certificate(server, foreign), "a certificate of the restored authority", 5)
 
 
+@pytest.mark.long
 def test_certificate_is_renewed_before_it_expires(tmp_path: Path, back_end: BackEnd) -> None:
     with run_agent(tmp_path, "server", *SINGLE, '-hcl=connect { ca_config { leaf_cert_ttl = "1h" } }') as server:
         create_token(server)
