@@ -55,6 +55,8 @@ def test_each_method_answers_each_caller_as_listed(port: Port) -> None:
 
     assert {path for router in port.routers for path in router.routes} == set(METHODS)
     mesh = Mesh(port.agent)
+    # The call that installs peering would find no leader task for streams yet, and would be told to try again.
+    mesh.api("GET", "peerings")
     weak, revoked = (mesh.api("PUT", "acl/token", body) for body in ({}, {"ServiceIdentities": [{"ServiceName": "web"}]}))
     with ExitStack() as stack:
         callers = [start_calls(token) for token in ("", weak["SecretID"], revoked["SecretID"])]
