@@ -71,6 +71,6 @@ FIXED_LOGS: Final = (
             [s.PeeringEnd("west-id"), s.PeeringEnd("east-id", is_deletion=True)],
         ],
         "60406002bcb5a8dcf1c958aef4132deac4e0aea102d99041a39450fd037f19cd",
-        "7dc8a9b628ddbdfac01c5e8d326368811f280480c7f6a589332ea2314777e5aa",
+        "f396091b54633e667c8b83669de0c8a1a8afac3959054ad1caf8fe9bf2d06c3f",
     ),
 )
