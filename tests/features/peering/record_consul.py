@@ -40,7 +40,8 @@ def _start_consul(program: str, folder: Path, name: str) -> Agent:
 def register(agent: Agent, name: str, status: str = "passing", check: str = "", **service: object) -> None:
     body = {"Node": "host", "Address": "192.0.2.1", "NodeMeta": {"rack": "a"}, "TaggedAddresses": {"wan": "198.51.100.1"}}
     checks = [{"CheckID": check or name, "Name": "check", "ServiceID": name, "Status": status, "Output": "private"}]
-    agent.http("PUT", "/v1/catalog/register", {**body, "Service": {"Service": name, "Port": 80, **service}, "Checks": checks})
+    instance: dict[str, object] = {"Service": name, "Port": 80, **service}
+    agent.http("PUT", "/v1/catalog/register", {**body, "Service": instance, "Checks": checks})
 
 
 def export(agent: Agent, *names: str) -> None:

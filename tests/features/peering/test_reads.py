@@ -7,6 +7,7 @@ import asyncio
 import json
 import re
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest import mock
@@ -159,9 +160,13 @@ def test_one_name_has_three_answers_through_every_cache_and_view(own_rig: Rig) -
             rig.store(changed, instances if changed else instances[-1:])
             for rows in (query.result() for peer, query in waiting if peer == changed):
                 assert (len(rows), find_networks(rows)) == (MIN_ROWS + 1, {network})
+
+    def has_all_instances(name: str) -> bool:
+        return len(resolve(rig.client, name)) == MIN_ROWS + 1
+
     for peer in NETWORKS:
         name = name_web(peer)
-        until(lambda name=name: len(resolve(rig.client, name)) == MIN_ROWS + 1, f"the new instance in {name}")
+        until(partial(has_all_instances, name), f"the new instance in {name}")
 
     rig.server.kill()
     wait(10)

@@ -139,7 +139,7 @@ def describe_exports(messages: list[bytes]) -> dict[str, Any]:
             (
                 (each.node.node, each.node.address, each.node.datacenter, each.node.meta),
                 (each.service.id, each.service.address, each.service.port, each.service.tags, each.service.meta),
-                (meta := each.service.connect.peer_meta) and (meta.sni, sorted(meta.spiffe_id), meta.protocol),
+                (meta := each.service.connect.peer_meta) and (meta.sni, sorted(meta.spiffe_id or []), meta.protocol),
                 [(check.check_id, check.name, check.status.replace("maintenance", "critical")) for check in each.checks],
             )
             for each in map(wire.decode_instance, wire.split_service(content))

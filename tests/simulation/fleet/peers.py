@@ -464,7 +464,8 @@ async def _exchange(call: ClientCall, messages: list[wire.Response]) -> list[str
     """Subscribe to the services, and send `messages`. Fail if the acceptor sends anything but the service for this peer."""
     # The server takes large messages only after it has admitted the stream.
     await call.receive()
-    for message in (wire.Request(wire.SERVICE), wire.Request(wire.SERVICE_LIST), *messages):
+    sent: list[wire.StreamMessage] = [wire.Request(wire.SERVICE), wire.Request(wire.SERVICE_LIST), *messages]
+    for message in sent:
         call.send(wire.encode(message))
     errors, has_service = list[str](), False
     while (data := await call.receive()) is not None:

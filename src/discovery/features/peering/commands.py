@@ -101,7 +101,7 @@ def _export(args: Arguments) -> None:
     client = create_client(args)
     with error_context("Error reading config entry exported-services/default"):
         response = client.get("/v1/config/exported-services/default", accept=(200, 404))
-        entry = response.json() if response.status == 200 else {"Kind": "exported-services", "Name": "default"}
+        entry: dict[str, Any] = response.json() if response.status == 200 else {"Kind": "exported-services", "Name": "default"}
     services = entry["Services"] = entry.get("Services") or []
     if (service := next((each for each in services if each["Name"] == name), None)) is None:
         services.append(service := {"Name": name, "Consumers": []})

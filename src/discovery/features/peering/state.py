@@ -12,7 +12,7 @@ from discovery.model.config_entries import WILDCARD
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold, join_host_port
 from discovery.model.mesh_peers import MeshPeer, list_exported_names
-from discovery.model.query import QueryResult
+from discovery.model.query import QueryResult, Topic
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, PASSING, WARNING
 from discovery.model.service_rules import TERMINATING_GATEWAY
 from discovery.model.snapshot_rows import ServiceRow
@@ -88,7 +88,8 @@ class State(FeatureState):
         return self._core.topics.read([rows[name] for name in sorted(rows)], TRUST_BUNDLES)
 
     def list_mesh_peers(self, *, with_exports: bool) -> QueryResult[list[MeshPeer]]:
-        peers, topics = [], [TRUST_BUNDLES]
+        peers = []
+        topics: list[Topic] = [TRUST_BUNDLES]
         for bundle in self.list_trust_bundles().value:
             services = []
             if with_exports:
@@ -119,7 +120,7 @@ class State(FeatureState):
 
     def list_server_addresses(self) -> QueryResult[list[str]]:
         """Return the addresses at which a peer reaches the local servers. A node's WAN address is preferred."""
-        catalog, addresses = self._core.catalog, []
+        catalog, addresses = self._core.catalog, list[str]()
         for key in catalog.services.by_name[CONSUL_SERVICE]:
             node, port = catalog.nodes.rows[key[0]], (catalog.services.rows[key].meta or {}).get("grpc_tls_port", "")
             if port.isdecimal():

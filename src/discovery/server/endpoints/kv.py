@@ -197,7 +197,11 @@ def _validate_operations(store: StateStore, request: r.TxnRequest | r.TxnReadReq
         if op.kv is None and op.node is None and op.service is None and op.check is None:
             raise InvalidRequest(f"operation {number} of the transaction is not supported, expected KV, Node, Service or Check")
         if op.node or op.service or op.check:
-            refuse_imported(op.node and op.node.node, op.service and op.service.service, op.check and op.check.check)
+            refuse_imported(
+                op.node.node if op.node else None,
+                op.service.service if op.service else None,
+                op.check.check if op.check else None,
+            )
 
 
 async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:

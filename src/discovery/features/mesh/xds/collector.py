@@ -360,7 +360,7 @@ class Collector:
     def _collect_chain(self, name: str, overrides: reads.Overrides) -> Destination | None:
         """Return the destination, or None if it is unknown. Raises `TooManyTargets`."""
         chain = self._read_chain(name, overrides)
-        return chain and self._collect_targets(chain)
+        return None if chain is None else self._collect_targets(chain)
 
     def _read_chain(self, name: str, overrides: reads.Overrides) -> ProxyChain | None:
         query = self.budget.watch_chain(name, overrides)
