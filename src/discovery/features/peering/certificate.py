@@ -104,4 +104,4 @@ class ServerCertificate:
         found, authority = tables.roots(), tables.authority().value
         domain = trust_domain(authority.cluster_id) if authority else ""
         roots = sorted(to_public(found.value), key=lambda root: not root.active)
-        return QueryResult([(root.id, domain) for root in roots], found.index, found.topics)
+        return QueryResult(found.index, [(root.id, domain) for root in roots], found.topics)
