@@ -34,6 +34,10 @@ ERROR_SAMPLES: Final = {
     "unknown_method": ["rpc: can't find method Health.Subscribe", "rpc: can't find service History.Read"],
     "capability_unavailable": ['feature "origin" is not available until all servers support it: upgrade and start these servers'],
     "mesh_disabled": ["Connect must be enabled in order to use this endpoint"],
+    "peering_disabled": [
+        "peering must be enabled to use this endpoint: set peering.enabled on all servers",
+        "rpc error: code = FailedPrecondition desc = peering must be enabled to use this endpoint",
+    ],
     "unknown_entry_kind": ["invalid config entry kind: mesh", "invalid config entry kind: ACL not found"],
     "needs_intention_id": [
         "Invalid Intention operation 'upsert'",

@@ -45,6 +45,7 @@ class ErrorKind(StrEnum):
     UNKNOWN_METHOD = auto()
     CAPABILITY_UNAVAILABLE = auto()
     MESH_DISABLED = auto()
+    PEERING_DISABLED = auto()
     UNKNOWN_ENTRY_KIND = auto()
     NEEDS_INTENTION_ID = auto()
     """The server runs Consul 1.8, which finds an intention only by its ID, and not by the names of its services."""

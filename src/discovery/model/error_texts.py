@@ -49,6 +49,7 @@ _FAILURES: Final = {
     ErrorKind.UNKNOWN_METHOD: "rpc: can't find (?:method|service) ",
     ErrorKind.CAPABILITY_UNAVAILABLE: r'feature "[\w-]+" is not available until all servers support it',
     ErrorKind.MESH_DISABLED: "Connect must be enabled",
+    ErrorKind.PEERING_DISABLED: "peering must be enabled",
     ErrorKind.QUERY_NOT_FOUND: "Query not found$",
     ErrorKind.INTENTION_NOT_FOUND: "Intention not found$",
     ErrorKind.INDEX_STALE: r'failed to (?:set|delete) \w+ ".*", index is stale$',

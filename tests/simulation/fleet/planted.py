@@ -12,8 +12,8 @@ from discovery.dns import cache as dns_cache
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state.keyspace import Keyspace
 from discovery.features.etcd.state.pairs import Pair
-from discovery.features.peering.imports import Imports
 from discovery.features.peering.state import State as PeeringState
+from discovery.features.peering.state.imports import Imports
 from discovery.features.ranges.logic.freshness import Freshness
 from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.request import read_cache

@@ -5,7 +5,7 @@ gRPC stream to the acceptor's leader. On that stream, each side exports the serv
 
 Where to find what:
 
-- `schema.py` has the records, log commands and RPC methods. `state.py` stores them, and `imports.py` each peer's catalog.
+- `schema.py` has the records, log commands and RPC methods. `state/` stores them, with a catalog for each peer.
 - `rpc.py`, `http.py` and `commands.py` create, read and delete peerings. `token.py` has the format of the token.
 - `agent.py` accepts the connections of peers, with the certificate from `certificate.py`. `transport.py` dials them.
 - `leader.py` dials and accepts the streams, and `stream.py` runs one, with `exporter.py` and `importer.py` as its two directions.

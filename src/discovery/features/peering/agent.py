@@ -19,9 +19,10 @@ from discovery.model.rate_limit import ClientRateLimit
 from discovery.server.context import ServerContext
 from discovery.server.request_limits import wait_for_client
 from discovery.tasks import load_module
-from discovery.transport.grpc.calls import Call, Route, Router
+from discovery.transport.grpc.calls import Call, NamedRouter, Route, Router
 from discovery.transport.grpc.options import GrpcOptions
-from discovery.transport.grpc.server import Connections, NamedRouter
+from discovery.transport.grpc.server import Connections
+from discovery.transport.listeners.tls_listener import NamedService
 from discovery.transport.tls_handshake import HandshakeRefused
 from discovery.wire.grpc import GrpcError, Status
 
@@ -59,7 +60,8 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         name = re.compile(re.escape(f"server.{options.datacenter}.peering.").encode() + rb"[!-~]{1,200}\.consul")
         certificate = _LateCertificate(agent, server)
         agent.start_task(certificate.run)
-        agent.grpc.named = NamedRouter(name, certificate.get_context, Connections(router, _OPTIONS, quota))
+        connections = Connections(router, _OPTIONS, quota)
+        agent.grpc.named = NamedRouter(NamedService(name, certificate.get_context, connections.accept), connections.abort)
     yield
 
 

@@ -32,8 +32,8 @@ from discovery.wire.protobuf import InvalidMessage
 from . import schema as s
 from . import wire
 from .exporter import summarize_checks
-from .imports import Imports
 from .state import State
+from .state.imports import Imports
 from .status import PeerStatus
 from .token import require_addresses
 

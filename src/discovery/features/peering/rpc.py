@@ -12,6 +12,7 @@ from discovery.acl.permissions import MESH, PEERING, SERVICE
 from discovery.features.mesh.ca.identity import ServerIdentity
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots, CaSignRequest, IssuedCertificate
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.model.methods import Method
 from discovery.model.requests import DCSpecificRequest, Empty
@@ -47,7 +48,8 @@ def install(server: ServerContext) -> Streams:
     server.add_leader_task(streams.run)
 
     async def refuse(_request: object) -> Any:
-        raise RequestFailed("peering must be enabled to use this endpoint: set peering.enabled on all servers")
+        text = "peering must be enabled to use this endpoint: set peering.enabled on all servers"
+        raise RequestFailed(text, kind=ErrorKind.PEERING_DISABLED)
 
     def add(method: Method[Any, Any], handler: Callable[[Any], Awaitable[Any]], rule: Rule) -> None:
         is_enabled = server.agent_options.peering.enabled

@@ -172,7 +172,7 @@ def _read_failing_peers(client: Client) -> list[_Json]:
     try:
         peerings = client.get("/v1/peerings", {"stale": True}).json()
     except StatusError as error:
-        if error.status in (403, 404) or error.kind in UNAVAILABLE_KINDS or "peering must be enabled" in error.text:
+        if error.status in (403, 404) or error.kind in (*UNAVAILABLE_KINDS, ErrorKind.PEERING_DISABLED):
             return []
         raise
     return [

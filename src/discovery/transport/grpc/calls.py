@@ -13,14 +13,14 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 from discovery.tasks import charge, runtime, start_task
 from discovery.telemetry.instruments import Histogram
 from discovery.wire.grpc import GrpcError, Status
 
 if TYPE_CHECKING:
-    from .server import NamedRouter
+    from discovery.transport.listeners.tls_listener import NamedService
 
 _log = logging.getLogger(__name__)
 
@@ -85,6 +85,13 @@ class Route:
 
     It is for a handler that responds only to callers that it has authenticated.
     """
+
+
+class NamedRouter(NamedTuple):
+    """Server of the TLS connections with a certain server name. It has its own methods and limits. `abort` closes them all."""
+
+    service: NamedService
+    abort: Callable[[], None]
 
 
 class Router:

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import re
-import ssl
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple, Protocol, cast, runtime_checkable
+from typing import Final, Protocol, cast, runtime_checkable
 
 from discovery.model.limits import ClientQuota, MemoryBudget
 from discovery.tasks import OrderedSet
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
-from discovery.transport.listeners.tls_listener import NamedService
 from discovery.wire.http2.frames import PREFACE
 
 from .calls import Router
@@ -26,23 +23,14 @@ _SHUTDOWN_SECONDS: Final = 1.0
 _OPTIONS: Final = GrpcOptions()
 
 
-class NamedRouter(NamedTuple):
-    """Methods for the TLS connections with a certain server name, which have their own limits. See `NamedService`."""
-
-    name: re.Pattern[bytes]
-    get_context: Callable[[], Awaitable[ssl.SSLContext]]
-    connections: Connections
-
-
 class GrpcServer:
     """Server for the agent's gRPC ports. It adds the gRPC health service to `router`. `quota` limits the connections."""
 
     def __init__(self, quota: ClientQuota, router: Router) -> None:
         add_health_service(router)
         self._connections = Connections(router, _OPTIONS, quota)
-        self._named = named = router.named
-        service = NamedService(named.name, named.get_context, named.connections.accept) if named else None
-        self._listeners = ListenerSet("gRPC TLS", service)
+        self._named = router.named
+        self._listeners = ListenerSet("gRPC TLS", router.named.service if router.named else None)
 
     async def start(self, listeners: Sequence[Listener]) -> None:
         """Open the listeners. Raises `OSError`."""
@@ -53,7 +41,7 @@ class GrpcServer:
         self._listeners.close()
         self._connections.abort()
         if self._named:
-            self._named.connections.abort()
+            self._named.abort()
 
 
 @runtime_checkable

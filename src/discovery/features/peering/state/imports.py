@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
+from discovery.features.peering.schema import SIDECAR_SUFFIX
 from discovery.model.identifiers import fold
 from discovery.model.records import CheckServiceNode
 from discovery.model.sizes import measure_bytes
@@ -13,8 +14,6 @@ from discovery.state.coordinate import Coordinates
 from discovery.state.peer_catalogs import PeerTopics
 from discovery.state.session import Sessions, SessionTable
 from discovery.state.tables import Changes, Steps, Table, Topics, with_indexes
-
-from .schema import SIDECAR_SUFFIX
 
 
 class Imports:

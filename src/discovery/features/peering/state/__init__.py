@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.features.peering import schema as s
 from discovery.model.config_entries import WILDCARD
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold, join_host_port
@@ -25,7 +26,6 @@ from discovery.state.peer_catalogs import IMPORTED_NAMES, PEER_STATUS, TRUST_BUN
 from discovery.state.snapshot import Releasable, Rows, iterate_sorted
 from discovery.state.tables import Index, Steps, Table
 
-from . import schema as s
 from .imports import Imports
 
 PEERINGS: Final = ("peerings",)
