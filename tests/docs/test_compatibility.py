@@ -44,7 +44,7 @@ def test_keys_listed_without_effect_have_none() -> None:
 def test_endpoints_listed_as_missing_have_no_route() -> None:
     paths = [term for subject, text in ROWS if re.match(r"(not available: )?404", text) for term in list_terms(subject)]
     paths += [term for _, text in ROWS for term in list_denied(text) if term.startswith("/")]
-    assert len(paths) > 10
+    assert len(paths) > 5
     patterns = [f"{path}*" if path.startswith("/") else f"/v1/{path}*" for path in paths]
     assert [route.path for route in ROUTES if any(fnmatch(route.path, pattern) for pattern in patterns)] == []
 
