@@ -1,4 +1,4 @@
-"""Cluster peers as proxies see them. The peering feature stores them, and the mesh feature serves them."""
+"""Cluster peers as other features see them. The peering feature stores them, and the mesh feature serves them to proxies."""
 
 from typing import Final
 
@@ -9,6 +9,8 @@ from .records import Record
 from .requests import QueryMeta, QueryOptions
 
 EXPORTED_SERVICES: Final = "exported-services"
+NEW_TOKEN_ADVICE: Final = "Generate a new token at the acceptor, and establish the peering again"
+"""Part of a peering's `Error` if no further attempt can help. `doctor` recognizes these cases by it."""
 
 
 class MeshPeer(Record, frozen=True, kw_only=True):

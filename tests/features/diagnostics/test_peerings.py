@@ -8,6 +8,7 @@ import pytest
 from discovery.cli.client import RequestError
 from discovery.features.diagnostics.doctor import peerings
 from discovery.features.diagnostics.doctor.findings import SUBJECTS
+from discovery.model.mesh_peers import NEW_TOKEN_ADVICE
 
 DIALER: Final = {"Name": "west", "State": "ACTIVE", "PeerID": "id", "StreamStatus": {"ExportedServices": ["api", "db"]}}
 ACCEPTOR: Final = DIALER | {"PeerID": ""}
@@ -39,8 +40,7 @@ def examine(peering: object, tags: tuple[dict[str, str], ...] = (OPEN,), **respo
     [
         (DIALER | SILENT | {"Error": "no response"}, "error", ["since 2030-01-31T08:00:00Z", "no response", "ports.grpc_tls"]),
         (ACCEPTOR | SILENT, "error", ["The peer opens the connection"]),
-        (DIALER | SILENT | {"Error": "refused. Establish the peering again"}, "error", ["generate-token"]),
-        (DIALER | SILENT | {"Error": "a: its certificate is not that of the peer (unknown)"}, "error", ["generate-token"]),
+        (DIALER | SILENT | {"Error": f"refused. {NEW_TOKEN_ADVICE}"}, "error", ["generate-token"]),
         (DIALER | {"State": "TERMINATED"}, "warning", ["has deleted", "generate-token"]),
         (DIALER | {"State": "PENDING"}, "warning", ["no contact with the peer west yet", "generate-token"]),
         (ACCEPTOR | {"State": "PENDING"}, "warning", ["has not used its token"]),

@@ -6,10 +6,12 @@ from typing import Any
 
 import pytest
 
+from discovery.features.diagnostics.doctor.peerings import needs_new_token
+from discovery.features.mesh.ca.certificates import create_key
 from tests.cli.programs import run
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.cluster.agents import HTTP_PORT, Agent, until
 
-from .clusters import run_peered, run_sides
+from .clusters import establish, run_peered, run_sides
 
 
 def read_status(agent: Agent) -> tuple[int, Any]:
@@ -31,9 +33,25 @@ def test_status_and_metric_tell_the_last_contact(tmp_path: Path) -> None:
         code, (peer,) = read_status(east.agent)
         assert (code, peer["Name"], peer["Since"]) == (3, "west", peering["LastContact"])
         assert read_silence_seconds(east.agent) >= 10
+        assert not needs_new_token(peering)
         text = run("status", f"-http-addr={east.agent.address}:{HTTP_PORT}").out
         assert "shared with west may be out of date" in text
         assert "cannot be reached" in text
+
+
+@pytest.mark.long
+def test_dialer_that_has_missed_two_roots_is_told_to_use_a_new_token(tmp_path: Path) -> None:
+    with run_peered(tmp_path) as (west, east):
+        east.agent.kill()
+        for _ in range(2):
+            west.http("PUT", "connect/ca/configuration", {"Provider": "consul", "Config": {"PrivateKey": create_key("ec", 256)}})
+        # A server keeps its certificate until it is due, or until a restart.
+        west.agent.kill()
+        west.cluster.start()
+        east.cluster.start()
+        until(lambda: needs_new_token(east.read_peering("west")), "the advice to use a new token", 60)
+        assert "certificate is not that of the peer" in east.read_peering("west")["Error"]
+        establish(west, east)
 
 
 def test_status_works_while_peering_is_off(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from discovery.model import records
 from discovery.model.config_entries import HTTP_PROTOCOLS, WILDCARD
 from discovery.model.errors import InvalidRequest, NoLeader
 from discovery.model.identifiers import fold
+from discovery.model.mesh_peers import NEW_TOKEN_ADVICE
 from discovery.model.records import CheckServiceNode
 from discovery.model.service_rules import CONNECT_PROXY, validate_address
 from discovery.model.sizes import MAX_TEXT, describe_excess, measure_bytes
@@ -177,7 +178,7 @@ class Importer:
         if domain == fold(identity.trust_domain(authority.cluster_id)):
             raise InvalidRequest("both clusters have the same trust domain, so their services cannot be told apart")
         if peering.is_dialer and not fold(peering.peer_server_name).endswith(f".peering.{domain}"):
-            raise InvalidRequest(f"the trust domain {domain!r:.100} is not the one of the token. Establish the peering again")
+            raise InvalidRequest(f"the trust domain {domain!r:.100} is not the one of the token. {NEW_TOKEN_ADVICE}")
         bundle = s.TrustBundle(peer_name=peering.name, trust_domain=domain, root_pems=normalize_roots(roots))
         stored = self._state.find_open(peering.id) or peering
         if bundle != self._state.trust_bundles.rows.get(peering.name) or bundle.root_pems != stored.peer_ca_pems:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from discovery.model.errors import DiscoveryError
+from discovery.model.mesh_peers import NEW_TOKEN_ADVICE
 from discovery.model.timestamp import Timestamp
 from discovery.server.context import ServerContext
 from discovery.tasks import BackgroundTasks, keep_running, runtime
@@ -23,7 +24,7 @@ from . import wire
 from .state import State, is_same_secret
 from .status import PeerStatus
 from .stream import HEARTBEAT_SECONDS, Session, wait_for_peerings
-from .transport import dial
+from .transport import UnverifiedServer, dial
 
 _log = logging.getLogger("discovery.peering")
 
@@ -39,11 +40,10 @@ REFRESH_SECONDS: Final = 300.0
 _OPEN_SECONDS: Final = 10.0
 _MAX_NAME_LENGTH: Final = 128
 _NOT_LEADER: Final = "cannot establish a peering stream on a follower node"
-_ESTABLISH_AGAIN: Final = "Generate a new token at the acceptor, and establish the peering again"
 _ADVICE: Final = {
-    Status.INVALID_ARGUMENT: f"It may have deleted the peering, or restored a backup. {_ESTABLISH_AGAIN}, or delete it here",
-    Status.PERMISSION_DENIED: f"One side may have restored an older backup. {_ESTABLISH_AGAIN}",
-    Status.ABORTED: f"{_ESTABLISH_AGAIN}, or delete it here",
+    Status.INVALID_ARGUMENT: f"It may have deleted the peering, or restored a backup. {NEW_TOKEN_ADVICE}, or delete it here",
+    Status.PERMISSION_DENIED: f"One side may have restored an older backup. {NEW_TOKEN_ADVICE}",
+    Status.ABORTED: f"{NEW_TOKEN_ADVICE}, or delete it here",
 }
 
 
@@ -289,11 +289,12 @@ def _describe_failures(failures: list[tuple[str, GrpcError]]) -> str:
         if advice := _ADVICE.get(error.status):
             return f"the acceptor refuses the stream: {error}. {advice}"
     if not failures:
-        return f"the peering has no addresses. {_ESTABLISH_AGAIN}"
+        return f"the peering has no addresses. {NEW_TOKEN_ADVICE}"
     reasons = (
         f"{address}: it is not the leader"
         if error.status is Status.FAILED_PRECONDITION
         else f"{address}: {str(error).rpartition(f'{address}: ')[2]}"
         for address, error in failures[:3]
     )
-    return f"the leader of the acceptor cannot be reached ({'; '.join(reasons)})"
+    text = f"the leader of the acceptor cannot be reached ({'; '.join(reasons)})"
+    return f"{text}. {NEW_TOKEN_ADVICE}" if any(isinstance(error, UnverifiedServer) for _, error in failures) else text

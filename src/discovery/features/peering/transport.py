@@ -16,13 +16,17 @@ DIAL_SECONDS: Final = 5.0
 _MAX_REPORTED_ADDRESSES: Final = 5
 
 
+class UnverifiedServer(GrpcError):
+    """Failure of `dial` because the stored name and roots do not verify a server. Only a new token replaces them."""
+
+
 async def dial(addresses: Sequence[str], server_name: str, roots: Sequence[str]) -> ClientCall:
     """Return a connection for one call, to the first `host:port` that proves `server_name` with one of the PEM `roots`.
 
     Raises `GrpcError` with the status `UNAVAILABLE`, whose text has the reasons for the first addresses.
     """
     context = _create_context(server_name, roots)
-    reasons = []
+    reasons, failure = [], GrpcError
     for address in addresses:
         try:
             async with asyncio.timeout(DIAL_SECONDS):
@@ -31,16 +35,17 @@ async def dial(addresses: Sequence[str], server_name: str, roots: Sequence[str])
             reasons.append(f"{address}: no response within {DIAL_SECONDS:g} s")
         except ssl.SSLCertVerificationError as error:
             reasons.append(f"{address}: its certificate is not that of the peer ({error.verify_message})")
+            failure = UnverifiedServer
         except (OSError, ValueError, OverflowError) as error:
             reasons.append(f"{address}: {str(error) or 'the server has closed the connection'}")
     details = "; ".join(reasons[:_MAX_REPORTED_ADDRESSES]) or "it has no addresses"
-    raise GrpcError(Status.UNAVAILABLE, f"no server of the peer accepts a connection: {details}")
+    raise failure(Status.UNAVAILABLE, f"no server of the peer accepts a connection: {details}")
 
 
 def _create_context(server_name: str, roots: Sequence[str]) -> ssl.SSLContext:
     # With an empty name, the event loop would accept the certificate of any service of the peer.
     if not server_name:
-        raise GrpcError(Status.UNAVAILABLE, "the peering has no server name, establish it again with a new token")
+        raise UnverifiedServer(Status.UNAVAILABLE, "the peering has no server name")
     context = AlertingContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.hostname_checks_common_name = False
@@ -51,7 +56,7 @@ def _create_context(server_name: str, roots: Sequence[str]) -> ssl.SSLContext:
     try:
         context.load_verify_locations(cadata="\n".join(roots))
     except (ssl.SSLError, ValueError, TypeError):
-        raise GrpcError(Status.UNAVAILABLE, "the peer's roots are not certificates in PEM, establish the peering again") from None
+        raise UnverifiedServer(Status.UNAVAILABLE, "the peer's roots are not certificates in PEM") from None
     return context
 
 

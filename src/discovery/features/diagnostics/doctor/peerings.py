@@ -8,13 +8,12 @@ from typing import Any, Final
 from discovery.cli.client import RequestError
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.identifiers import fold, join_host_port
+from discovery.model.mesh_peers import NEW_TOKEN_ADVICE
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
 _PORT_TAG: Final = "grpc_tls_port"
-_NEW_TOKEN_REASONS: Final = ("establish the peering again", "certificate is not that of the peer")
-"""Parts of the leader's reasons that no further attempt can remove: a refused secret, and an unknown root."""
 _ESTABLISH: Final = (
     'Run "discovery peering generate-token" at the acceptor, and "discovery peering establish" with that token at the dialer. '
     'Keep the names. If the peering is no longer needed, run "discovery peering delete".'
@@ -59,7 +58,7 @@ def needs_new_token(peering: dict[str, Any]) -> bool:
     """Return whether only a new token can repair a peering, given its JSON object."""
     if peering["State"] == "TERMINATED" or (peering["State"] == "PENDING" and not _is_acceptor(peering)):
         return True
-    return any(reason in peering.get("Error", "").lower() for reason in _NEW_TOKEN_REASONS)
+    return NEW_TOKEN_ADVICE in peering.get("Error", "")
 
 
 def _check_state(peering: dict[str, Any]) -> Finding:
