@@ -118,6 +118,7 @@ def test_exported_records_are_those_that_consul_wrote(path: Path, release: Relea
 
 def test_virtual_ips_return_to_consul_and_released_ones_stay_unused() -> None:
     rows = [VirtualIp("Web", "240.0.1.2", ("10.96.0.1", "fd00::1")), VirtualIp("db", "240.0.0.7")]
+    rows += [VirtualIp(name, f"240.0.0.{number}", peer="east") for number, name in enumerate(["db", "imported"], 8)]
     cursor = [VirtualIpCursor(issued=300, version=1)]
     sections, losses = export_and_import(NEW, {"virtual_ips": rows, "virtual_ip_cursor": cursor})
     assert sections["virtual_ips"] == [VirtualIp("Web", "240.0.1.2"), rows[1]]
