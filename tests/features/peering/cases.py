@@ -34,8 +34,8 @@ DIALER: Final = s.Peering(id="west-id", name="west", peer_id="1", peer_server_na
 ACCESS_CASES: Final = (
     Case(s.PEERING_GENERATE_TOKEN, s.TokenRequest(peer_name="none!"), ("peering:write",)),
     Case(s.PEERING_ESTABLISH, s.EstablishRequest(peer_name="none!"), ("peering:write",)),
-    Case(s.PEERING_DELETE, s.DeleteRequest(name="none"), ("peering:write",)),
-    Case(s.PEERING_DELETE, s.DeleteRequest(name="none"), ("operator:write",)),
+    Case(s.PEERING_DELETE, s.DeletionRequest(name="none"), ("peering:write",)),
+    Case(s.PEERING_DELETE, s.DeletionRequest(name="none"), ("operator:write",)),
     Case(s.PEERING_LIST, s.PeeringQuery(), ("peering:read",)),
     Case(s.PEERING_EXPORTS, s.PeeringQuery(name="east"), ("service:read:web",), "services"),
     Case(s.PEERING_EXPORTS, s.PeeringQuery(name="east"), ("mesh:write",), "services"),

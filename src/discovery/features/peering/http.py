@@ -90,7 +90,7 @@ async def read_peering(context: RequestContext) -> Reply:
 
 @documented("Deletes a peering and the services that it has imported.", subpath="{name}", params=COMMON)
 async def delete_peering(context: RequestContext) -> Reply:
-    await context.call(s.PEERING_DELETE, s.DeleteRequest(name=context.require_subpath(_NO_NAME), **context.request_fields()))
+    await context.call(s.PEERING_DELETE, s.DeletionRequest(name=context.require_subpath(_NO_NAME), **context.request_fields()))
     return Reply(200)
 
 

@@ -161,7 +161,7 @@ class Peerings:
 
     # --- Both ---------------------------------------------------------------------------------------------------------
 
-    async def delete(self, request: s.DeleteRequest) -> Empty:
+    async def delete(self, request: s.DeletionRequest) -> Empty:
         await self._server.replica.finish_entry()
         if peering := self._state.find(request.name.lower()):
             await self._server.propose(s.PeeringEnd(peering.id, is_deletion=True))

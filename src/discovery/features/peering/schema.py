@@ -250,7 +250,7 @@ class EstablishRequest(Request, frozen=True, kw_only=True):
     meta: dict[str, str] | None = None
 
 
-class DeleteRequest(Request, frozen=True, kw_only=True):
+class DeletionRequest(Request, frozen=True, kw_only=True):
     name: str = always(str)
 
 
@@ -277,7 +277,7 @@ class ExchangeRequest(Request, frozen=True, kw_only=True):
 
 PEERING_GENERATE_TOKEN: Final = Method("Peering.GenerateToken", TokenRequest, TokenReply, write=True)
 PEERING_ESTABLISH: Final = Method("Peering.Establish", EstablishRequest, Empty, write=True)
-PEERING_DELETE: Final = Method("Peering.Delete", DeleteRequest, Empty, write=True)
+PEERING_DELETE: Final = Method("Peering.Delete", DeletionRequest, Empty, write=True)
 PEERING_LIST: Final = Method("Peering.List", PeeringQuery, IndexedPeerings)
 PEERING_EXPORTS: Final = Method("Peering.Exports", PeeringQuery, IndexedExports)
 PEERING_EXCHANGE_SECRET: Final = Method("Peering.ExchangeSecret", ExchangeRequest, str, write=True, servers_only=True)
