@@ -48,10 +48,6 @@ WITHOUT_SAMPLE = {
     "agent_commands": "a command ends after 30 seconds, and is disposable",
     "origin": "needs a second datacenter: test_secondary_datacenter.py lets the previous release write it",
     "replication_source": "needs a second datacenter: test_secondary_datacenter.py lets the previous release write it",
-    **dict.fromkeys(
-        ("peer_trust_bundles", "peer_service_names", "peer_nodes", "peer_services", "peer_checks"),
-        "needs a second cluster: the fixed log of the feature records the format",
-    ),
 }
 """Snapshot sections that a recording lacks, with the reason."""
 
@@ -153,8 +149,25 @@ def _write_cluster(server: Agent, name: str) -> Sequence[str]:
 
 
 def _write_peering(server: Agent, name: str) -> Sequence[str]:
+    """Create a pending peering, and one with imports from another cluster, which is stopped afterwards."""
     server.http("POST", "/v1/peering/token", {"PeerName": name, "Meta": {"a": "b"}})
-    return (f"peering/{name}",)
+    token = server.http("POST", "/v1/peering/token", {"PeerName": f"{name}-peer"})["PeeringToken"]
+    imported = f"health/service/api?peer={name}-peer"
+    peer = Agent(server.data_dir.parent, f"{name}-peer", "-dev", "-grpc-tls-port=8503")
+    peer.prefix = server.prefix
+    try:
+        peer.start().ready()
+        instance = {"Service": {"Service": "api", "Port": 80}, "Check": {"Name": "up", "ServiceID": "api"}}
+        peer.http("PUT", "/v1/catalog/register", {"Node": "far", "Address": "192.0.2.4", **instance})
+        services = [{"Name": "api", "Consumers": [{"Peer": "home"}]}]
+        peer.http("PUT", "/v1/config", {"Kind": "exported-services", "Name": "default", "Services": services})
+        peer.http("POST", "/v1/peering/establish", {"PeerName": "home", "PeeringToken": token})
+        until(lambda: _read(server, imported), "the imported instance")
+        until(lambda: _read(server, f"peering/{name}-peer").get("PeerCAPems"), "the trust bundle")
+        until(lambda: _read(server, f"peering/{name}-peer")["StreamStatus"]["ImportedServices"], "the imported names")
+    finally:
+        peer.kill()
+    return f"peering/{name}", imported
 
 
 def _write_access_control(server: Agent, name: str) -> Sequence[str]:
