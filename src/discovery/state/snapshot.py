@@ -183,6 +183,15 @@ def read_rows(schema: Schema, chunks: Iterable[bytes]) -> Iterator[tuple[str, li
         reader.finish()
 
 
+def read_capabilities(schema: Schema, chunks: Iterable[bytes]) -> list[str]:
+    """Return the capabilities that a snapshot uses. Only its start is read. Raises `InvalidSnapshot`."""
+    reader = SnapshotReader(schema, lambda _section, _rows: None)
+    for chunk in chunks:
+        for _ in reader.feed(chunk):
+            return reader.capabilities
+    return reader.capabilities
+
+
 def split_snapshots(chunks: Iterable[bytes]) -> Iterator[Iterator[bytes]]:
     """Split a backup into its snapshots, and yield an iterator over the bytes of each. The content is not validated.
 

@@ -183,7 +183,7 @@ def test_terminated_peering_is_established_again_in_both_roles(tmp_path: Path) -
 
 
 def test_secondary_datacenter_has_its_own_peerings_and_exports(tmp_path: Path) -> None:
-    primary = Side(tmp_path, "north")
+    primary = Side(tmp_path, "north", clients=1)
     flags = ['-hcl=primary_datacenter = "north"', f"-retry-join-wan={primary.cluster.servers[0].address}"]
     west, east = Side(tmp_path, "west", flags=flags), Side(tmp_path, "east")
     with running(primary.cluster), running(west.cluster), running(east.cluster):
@@ -195,6 +195,16 @@ def test_secondary_datacenter_has_its_own_peerings_and_exports(tmp_path: Path) -
         until(lambda: east.read_peering("west")["StreamStatus"]["ImportedServices"] == ["api", "west"], "the list")
         east.wait_for_health("west", "api", {"west": "passing"})
         assert (primary.http("GET", "peerings"), len(primary.http("GET", "peerings?dc=west"))) == ([], 1)
+
+        # A read with `dc` gets the imports of that datacenter.
+        east.register("api", node="east")
+        east.export("west", "api")
+        west.wait_for_health("east", "api", {"east": "passing"})
+        for option in ("", "&stale", "&cached", "&index=1&wait=1s") * 2:
+            for query, expected in (("dc=west&peer=east", ["east"]), ("dc=west", ["west"]), ("peer=east", []), ("", ["north"])):
+                instances = primary.http("GET", f"health/service/api?{query}{option}")
+                assert [each["Node"]["Node"] for each in instances] == expected, (query, option)
+        assert west.http("GET", "catalog/service/api?dc=north&peer=east") == []
 
 
 def test_followers_show_the_peering_that_a_backup_brings_back(tmp_path: Path) -> None:
@@ -218,6 +228,33 @@ def test_followers_show_the_peering_that_a_backup_brings_back(tmp_path: Path) ->
         assert east.read_health("west", "api") == {"n1": "passing"}
         west.cluster.servers[0].start()
         until(lambda: all_show("ACTIVE"), "a stream with the restored secret", 60)
+
+
+def test_restore_warns_that_a_revoked_token_works_again(tmp_path: Path) -> None:
+    without, older = str(tmp_path / "without.snap"), str(tmp_path / "older.snap")
+    with run_sides(tmp_path, "west", "east") as (west, east):
+
+        def restore(file: str) -> str:
+            result = run("snapshot", "restore", file, address=f"{west.agent.address}:{HTTP_PORT}")
+            assert result.code == 0, result.err
+            return result.err
+
+        def use(token: str) -> int:
+            return send(east, "POST", "peering/establish", {"PeerName": "west", "PeeringToken": token})[0]
+
+        command(west, "snapshot", "save", without)
+        token = create_token(west, "east")
+        command(west, "snapshot", "save", older)
+        assert use(token) == 200
+        west.http("DELETE", "peering/east")
+        assert "`peering list`" in restore(older)
+        assert use(token) == 200
+        # These are the steps of the warning.
+        assert "east" in command(west, "peering", "list")
+        restore(older)
+        create_token(west, "east")
+        assert use(token) == 403
+        assert restore(without) == ""
 
 
 @pytest.mark.effect_of("peering.enabled")

@@ -29,7 +29,7 @@ from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema, SnapshotFormat
 from discovery.model.go_text import format_fields
 from discovery.model.records import DirEntry
-from discovery.state.snapshot import InvalidSnapshot, NewerSnapshot, read_rows
+from discovery.state.snapshot import InvalidSnapshot, NewerSnapshot, read_capabilities, read_rows
 from discovery.state.store import verify_backup
 from discovery.storage.files import LargeFile, fsync_dir
 from discovery.wire.archive import ArchiveMeta, read_start, read_state, verify
@@ -42,6 +42,10 @@ _MISSING_FILE: Final = "Missing FILE argument"
 _REVIVED: Final = (
     "Warning: tokens and permissions that were revoked after this snapshot was saved are valid again. Revoke them again:"
     " `acl token list` shows the tokens.\n"
+)
+_REVIVED_PEERINGS: Final = (
+    "Warning: peerings that were deleted after this snapshot was saved are back, and peering tokens that were used or replaced"
+    " since then work again. Check `peering list`: delete unwanted peerings, and revoke tokens with `peering generate-token`.\n"
 )
 _GAP: Final = 6
 _MAX_LISTED_KEYS: Final = 20
@@ -271,6 +275,8 @@ def _restore_all(args: Arguments, name: str) -> None:
         replaces_acls = conversion is None and create_client(args).endpoint.token
         if replaces_acls or (archive.seekable() and _has_tokens(schema, archive, conversion)):
             text += _REVIVED
+        if conversion is None and archive.seekable() and _has_peerings(schema, archive):
+            text += _REVIVED_PEERINGS
     print(text, end="", file=sys.stderr)
     print_result(args, "Restored snapshot", {"File": name} | report)
 
@@ -282,6 +288,15 @@ def _has_tokens(schema: Schema, file: BinaryIO, conversion: Any) -> bool:
     """
     try:
         return any(section == "acl_tokens" for section, _ in _read_sections(schema, file, conversion))
+    except RequestFailed:
+        return False
+
+
+def _has_peerings(schema: Schema, file: BinaryIO) -> bool:
+    """Return whether the cluster of a snapshot has ever had a peering, or False if this program cannot read the snapshot."""
+    file.seek(0)
+    try:
+        return "peering" in read_capabilities(schema, read_state(file))
     except RequestFailed:
         return False
 
