@@ -204,6 +204,7 @@ def test_lists_of_services_and_targets_are_those_of_the_peer(rig: Rig) -> None:
     assert "no effect" in rig.client.exchange("GET", "/v1/health/service/web?peer=west&near=n1")[1]["X-Discovery-Warning"]
 
 
+@pytest.mark.effect_of("node/PeerName", "catalog-service/PeerName", "catalog-check/PeerName")
 def test_requests_that_cannot_name_a_peer_are_refused(rig: Rig) -> None:
     node, imported = {"Node": "n1", "Address": "10.9.0.9"}, {"PeerName": "east"}
     requests = [
