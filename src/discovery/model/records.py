@@ -65,8 +65,15 @@ def refuse_imported(*rows: "Node | NodeService | HealthCheck | None") -> None:
             raise InvalidRequest(
                 "cannot register requests with PeerName in them: only the peer changes its imported data. Remove the field."
             )
-        if isinstance(row, NodeService) and row.connect.peer_meta is not None:
+        if isinstance(row, NodeService) and row.connect.peer_meta is not None and not is_empty(row.connect.peer_meta):
             raise InvalidRequest("cannot register a service with Connect.PeerMeta: only imported ones have it. Remove the field.")
+
+
+def without_peer_meta(service: "NodeService") -> "NodeService":
+    """Return `service` without the empty `PeerMeta` that `refuse_imported` accepts. Release 0.4.0 does not know that field."""
+    if service.connect.peer_meta is None:
+        return service
+    return msgspec.structs.replace(service, connect=msgspec.structs.replace(service.connect, peer_meta=None))
 
 
 def misuses_reserved_id(check_id: str, service_id: str) -> bool:

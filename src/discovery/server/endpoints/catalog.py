@@ -33,6 +33,7 @@ from discovery.model.records import (
     is_registered_by_agent,
     misuses_reserved_id,
     refuse_imported,
+    without_peer_meta,
 )
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.model.retired_nodes import name_retirement_policy
@@ -350,7 +351,7 @@ def _validate_register(store: StateStore, request: r.RegisterRequest, *, is_sync
     # The test of the name only saves time.
     if (given := request.service) and (given.service or not is_empty(given)):
         require_valid(request.node, given, Rules.PORTS, Rules.MESH, Rules.IDENTITY)
-        service = without_virtual_ips(with_defaults(given))
+        service = without_peer_meta(without_virtual_ips(with_defaults(given)))
         # An agent has validated its services, and must be able to sync those that it has from an earlier release.
         if not is_synced:
             refuse_new(store, request.node, service, Rules.MISTAKES)

@@ -26,7 +26,7 @@ from discovery.model.authors import Author
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
-from discovery.model.records import DirEntry, refuse_imported
+from discovery.model.records import DirEntry, refuse_imported, without_peer_meta
 from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import keys, transactions
 from discovery.server.access.call import Rule
@@ -218,7 +218,7 @@ async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.
 async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
     if server.admit_write is not None:
         await server.admit_write(op.kv.dir_ent for op in request.ops if op.kv is not None)
-    ops = [op if op.service is None else _without_virtual_ips(op, op.service) for op in request.ops]
+    ops = [op if op.service is None else _without_server_fields(op, op.service) for op in request.ops]
     if any(op.kv is not None and op.kv.verb == "lock" for op in ops):
         await _wait_for_holders(server)
     admission = Admission(server.replica, server.store)
@@ -258,8 +258,8 @@ async def _build_response(outcome: TxnOutcome) -> r.TxnResponse:
     return r.TxnResponse(errors=outcome.errors or None, results=None if outcome.errors else await join_in_steps(outcome.results))
 
 
-def _without_virtual_ips(op: r.TxnOp, change: r.TxnServiceOp) -> r.TxnOp:
-    return replace(op, service=replace(change, service=without_virtual_ips(change.service)))
+def _without_server_fields(op: r.TxnOp, change: r.TxnServiceOp) -> r.TxnOp:
+    return replace(op, service=replace(change, service=without_peer_meta(without_virtual_ips(change.service))))
 
 
 async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> r.TxnReadResponse:

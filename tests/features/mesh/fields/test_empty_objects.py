@@ -101,6 +101,16 @@ def test_catalog_registers_only_the_node_for_an_empty_service(site: Site) -> Non
         assert site.agent.http("GET", "/v1/catalog/node/bare")["Services"] == {}
 
 
+def test_empty_peer_meta_is_not_stored(site: Site) -> None:
+    node, service = {"Node": "plain", "Address": "10.0.7.2"}, {"Connect": {"PeerMeta": {"SNI": []}}}
+    site.agent.http("PUT", "/v1/catalog/register", {**node, "Service": {"Service": "a", **service}})
+    change = {"Verb": "set", "Node": "plain", "Service": {"ID": "b", "Service": "b", **service}}
+    site.agent.http("PUT", "/v1/txn", [{"Service": change}])
+    stored = site.agent.http("GET", "/v1/catalog/node/plain")["Services"]
+    assert {name: each["Connect"] for name, each in stored.items()} == {"a": {}, "b": {}}
+    site.agent.http("PUT", "/v1/catalog/deregister", node)
+
+
 @pytest.mark.parametrize("sidecar", [{"Weights": {}}, {"Proxy": {"EnvoyExtensions": [{}]}}], ids=str)
 def test_sidecar_is_registered_with_an_empty_object(site: Site, sidecar: dict[str, Any]) -> None:
     site.agent.http("PUT", "/v1/agent/service/register", {"Name": "bare", "Port": 80, "Connect": {"SidecarService": sidecar}})
