@@ -237,6 +237,7 @@ def test_mesh_entry_decides_whether_the_permissive_mode_is_accepted(site: Site) 
 )
 def test_entry_has_its_name_its_labels_and_the_indexes_of_the_servers(site: Site, tmp_path: Path, kind: str) -> None:
     documents = {key: document for situation, _ in list_cases() for key, document in situation.documents.items()}
+    documents["exported-services"] = {"Name": "default", "Services": [{"Name": "api", "Consumers": [{"Peer": "east"}]}]}
     document = documents.get(kind) or create_certificate(tmp_path)
     site.clear()
     site.restore({"service-resolver": RESOLVER.documents["service-resolver"]})
