@@ -7,6 +7,7 @@ import asyncio
 import json
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -18,17 +19,19 @@ from dnslib import QTYPE, RCODE
 from msgspec.structs import replace
 
 from discovery.features.peering import schema as s
-from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
+from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node, NodeService, PeerMeta, Proxy
 from discovery.server.context import ServerContext
 from discovery.server.endpoints import catalog
 from discovery.server.execution.shared_results import MIN_ROWS
 from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, current_back_end, running, until
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.features.mesh.xds.dataplanes import Dataplane
 
 ROOT: Final = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 SETTINGS: Final = f"""
 acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" default = "{ROOT}" agent = "{ROOT}" }} }}
 dns_config {{ serve_stale_for = "1h" }}
+ports {{ grpc = 8502 }}
 """
 NETWORKS: Final = {"": "10.0", "east": "10.1", "west": "10.2"}
 """Start of the addresses of the local instances, and of those of each peer."""
@@ -125,6 +128,27 @@ def name_web(peer: str) -> str:
     return f"web.service.{peer}.peer.consul" if peer else "web.service.consul"
 
 
+def add_sidecars_of_web(rig: Rig) -> None:
+    for peer in filter(None, NETWORKS):
+        meta = PeerMeta([f"web.default.default.us.external.{peer}.consul"], [f"spiffe://{peer}.consul/web"], "tcp")
+        fields = {"kind": "connect-proxy", "proxy": Proxy(destination_service_name="web"), "connect": Connect(peer_meta=meta)}
+        rig.propose(s.TrustBundleImport(f"id-{peer}", f"{peer}.consul", ["root"]))
+        rig.propose(s.ListImport(f"id-{peer}", ["web"]))
+        rig.store(peer, build_instances(peer, "web-sidecar-proxy", ["passing"], **fields))
+    sidecar = {"Service": "web-sidecar-proxy", "Kind": "connect-proxy", "Port": 80, "Proxy": {"DestinationServiceName": "web"}}
+    rig.server.http("PUT", "/v1/catalog/register", {"Node": "n1", "Address": "10.0.0.1", "Service": sidecar})
+
+
+def read_upstream_networks(agent: Agent, peer: str) -> set[str]:
+    """Return the networks that xDS sends to a new sidecar for `web`. The agent retains the queries of the earlier sidecars."""
+    upstream = {"DestinationName": "web", "DestinationPeer": peer, "LocalBindPort": 1234}
+    proxy = {"DestinationServiceName": "caller", "Upstreams": [upstream]}
+    service = {"ID": f"to-{peer}", "Name": "caller-proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy}
+    agent.http("PUT", "/v1/agent/service/register", service)
+    with closing(Dataplane(agent, f"to-{peer}", ROOT, "")) as sidecar:
+        return find_networks(sidecar.expect("address=10.").received)
+
+
 def test_one_name_has_three_answers_through_every_cache_and_view(own_rig: Rig) -> None:
     rig, wait = own_rig, current_back_end().sleep
     paths = [
@@ -167,6 +191,14 @@ def test_one_name_has_three_answers_through_every_cache_and_view(own_rig: Rig) -
     for peer in NETWORKS:
         name = name_web(peer)
         until(partial(has_all_instances, name), f"the new instance in {name}")
+
+    add_sidecars_of_web(rig)
+    for agent in (rig.server, rig.client) * 2:
+        for peer, network in NETWORKS.items():
+            assert read_upstream_networks(agent, peer) == {network}, agent.name
+        names = [name_web(peer).replace("service", "virtual") for peer in NETWORKS]
+        addresses = [until(partial(resolve, agent, name), f"the address of {name}")[0] for name in names * 2]
+        assert addresses == [*dict.fromkeys(addresses)] * 2, agent.name
 
     rig.server.kill()
     wait(10)
