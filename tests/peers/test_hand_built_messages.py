@@ -2,19 +2,23 @@
 
 import asyncio
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 
 import msgpack
 import pytest
 
+from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
 from discovery.model import methods
+from discovery.model.requests import ConfigEntryRequest
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, FAILED, find_consul_release
 from discovery.transport.connection_types import RPC
 from discovery.transport.rpc import consul_servers
 from discovery.wire import consul_forms, msgpack_rpc
 from tests.cluster.agents import Agent
 from tests.cluster.protections import storing_protections
+from tests.server.rig import client_member, start_cluster
 from tests.transport.rpc.helpers import RawConnection
 
 from .test_consul import run_agent
@@ -44,16 +48,16 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         yield agent
 
 
-def call(server: Agent, method: str, request: object) -> Any:
+async def exchange(address: str, method: str, request: object) -> Any:
     """Return the reply, or the text of the error."""
+    async with RawConnection.open(address, bytes([RPC])) as connection:
+        connection.write(msgpack_rpc.encode_request(1, method, pack(request)))
+        header, body = await connection.receive_reply()
+        return header.error or unpack(body)[0]
 
-    async def exchange() -> Any:
-        async with RawConnection.open(f"{server.address}:8300", bytes([RPC])) as connection:
-            connection.write(msgpack_rpc.encode_request(1, method, pack(request)))
-            header, body = await connection.receive_reply()
-            return header.error or unpack(body)[0]
 
-    return asyncio.run(exchange())
+def call(server: Agent, method: str, request: object) -> Any:
+    return asyncio.run(exchange(f"{server.address}:8300", method, request))
 
 
 def change(server: Agent, kind: str, entry: object, operation: str = "upsert") -> Any:
@@ -119,6 +123,18 @@ def test_matches_have_jwt_requirement_and_no_sources_of_peers(server: Agent) -> 
     finally:
         change(server, "service-intentions", {"Name": "guarded"}, "delete")
         change(server, "jwt-provider", provider, "delete")
+
+
+@pytest.mark.parametrize(("release", "peers"), [("1.12.9", [""]), ("1.13.0", ["", "other"])])
+async def test_sources_of_peers_go_only_to_releases_that_know_peers(tmp_path: Path, release: str, peers: list[str]) -> None:
+    entry = {"Sources": [{"Name": "a", "Action": "allow"}, {"Name": "a", "Peer": "other", "Action": "deny"}]}
+    match = {"Type": "destination", "Entries": [{"Namespace": "default", "Name": "db"}]}
+    async with start_cluster(tmp_path, 1, connect_ca={}) as cluster:
+        leader = await cluster.leader()
+        cluster.pool.put(client_member("consul", build=release))
+        await leader.call(CONFIG_ENTRY_APPLY, ConfigEntryRequest(op="upsert", kind="service-intentions", name="db", entry=entry))
+        [found] = (await exchange(leader.address, "Intention.Match", {**READ, "Match": match}))["Matches"]
+    assert [each.get("SourcePeer", "") for each in found] == peers
 
 
 @pytest.mark.parametrize("header", [{"Contains": "b"}, {"Exact": "b", "IgnoreCase": True}])

@@ -9,13 +9,15 @@ from typing import Any, Final
 import grpc
 import pytest
 
+from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
+from discovery.features.peering.schema import TokenCreation, TrustBundleImport
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import OPERATOR_TRANSFER_LEADER
-from discovery.model.requests import TransferLeaderRequest
+from discovery.model.requests import ConfigEntryRequest, TransferLeaderRequest
 from discovery.tasks import BackgroundTasks
 from discovery.transport.connection_types import GRPC
 from discovery.transport.rpc.forwarder import LeaderForwarder
-from discovery.wire.protobuf import encode_message
+from discovery.wire.protobuf import Message, encode_message
 from tests.server.access.tokens import ROOT, start_protected_cluster
 from tests.server.rig import start_cluster
 from tests.server.subscriptions.test_consul_stream import connect
@@ -57,6 +59,26 @@ async def test_trust_bundles_are_an_empty_blocking_query(tmp_path: Path) -> None
         assert "invalid duration" in await call(channel, BUNDLES, "web", min_query_index="1", max_query_time="x")
         assert not waiting.done()
         waiting.cancel()
+
+
+async def test_sidecar_of_consul_trusts_only_the_peers_that_may_call_it(tmp_path: Path) -> None:
+    async with start_protected_cluster(tmp_path) as (cluster, tokens), connect(leader := await cluster.leader()) as channel:
+        for peer in ("east", "west"):
+            await leader.server.replica.propose(TokenCreation(peer, peer, None, "secret"))
+            await leader.server.replica.propose(TrustBundleImport(peer, f"{peer}.consul", [f"root of {peer}"]))
+        owner, reader = await tokens.grant("owner", "service:write"), await tokens.grant("reader", "service:read")
+        assert "Permission denied" in await call(channel, BUNDLES, "web", x_consul_token=reader)
+        index = Message(empty := await call(channel, BUNDLES, "web", x_consul_token=owner)).get_integer(1)
+        assert empty == encode_message({1: index})
+
+        waiting = asyncio.ensure_future(call(channel, BUNDLES, "web", x_consul_token=owner, min_query_index=str(index)))
+        entry = {"Services": [{"Name": "web", "Consumers": [{"Peer": "east"}]}]}
+        await leader.call(
+            CONFIG_ENTRY_APPLY, ConfigEntryRequest(op="upsert", kind="exported-services", name="default", entry=entry, token=ROOT)
+        )
+        index = Message(reply := await waiting).get_integer(1)
+        assert reply == encode_message({1: index, 2: [encode_message({1: "east.consul", 2: "east", 4: ["root of east"]})]})
+        assert await call(channel, BUNDLES, "db", x_consul_token=owner) == encode_message({1: index})
 
 
 @asynccontextmanager

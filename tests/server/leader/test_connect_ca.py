@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from discovery.features.mesh.ca import certificates
-from discovery.features.mesh.ca.identity import agent_uri, service_uri
+from discovery.features.mesh.ca.identity import agent_uri, gateway_uri, service_uri
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_GET,
     CONNECT_CA_CONFIGURATION_SET,
@@ -156,9 +156,10 @@ async def test_certificate_needs_write_access_to_its_subject(tmp_path: Path) -> 
         node = cluster.nodes[0]
         domain = (await read_roots(node)).trust_domain
         subjects = {"service:write:web": service_uri(domain, "dc1", "web"), "node:write:n1": agent_uri(domain, "dc1", "n1")}
+        subjects["mesh:write"] = gateway_uri(domain, "dc1")
         for permission, uri in subjects.items():
             csr, _ = certificates.create_signing_request(uri)
-            await tokens.grant("other", "service:write:db", "node:write:n2", "service:read:web", "node:read:n1")
+            await tokens.grant("other", "service:write:db", "node:write:n2", "service:read:web", "node:read:n1", "mesh:read")
             with pytest.raises(DiscoveryError, match="Permission denied"):
                 await node.call(CONNECT_CA_SIGN, CaSignRequest(csr=csr, token="other"))
             await tokens.grant("owner", permission)

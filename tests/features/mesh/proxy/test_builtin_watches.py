@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 import json
 from collections.abc import AsyncIterator, Callable
+from unittest import mock
 
 import pytest
 
 from discovery.cli.client import Client
 from discovery.cli.endpoint import Endpoint
+from discovery.features.mesh.proxy.instances import Instances
 from discovery.features.mesh.proxy.intentions import Intentions
 from discovery.features.mesh.proxy.watches import RETRY_SECONDS, Watch
 
@@ -58,3 +60,12 @@ async def test_lagging_server_does_not_undo_a_denial() -> None:
     assert not intentions.allows("spiffe://a.consul/ns/default/dc/dc1/svc/web")
     assert intentions.allows("spiffe://a.consul/ns/default/dc/dc1/svc/other")
     assert not intentions.allows("spiffe://a.consul/agent/client/dc/dc1/id/other")
+
+
+@pytest.mark.parametrize(("peer", "count"), [("", 1), ("east", 0)])
+async def test_instances_that_a_query_finds_at_a_peer_are_not_called(peer: str, count: int) -> None:
+    node = {"Node": {"Address": "10.0.0.1", "Datacenter": "dc1"}, "Service": {"Service": "api", "Address": "", "Port": 80}}
+    async with serve(lambda _: (1, {"Service": "api", "PeerName": peer, "Nodes": [node]})) as client:
+        upstream = mock.Mock(datacenter="", is_query=True)
+        upstream.name = "nearest"
+        assert len(await Instances(client, upstream).find()) == count
