@@ -89,14 +89,18 @@ class Mesh(ExitStack):
         self.api("PUT", f"agent/check/pass/{service_id}")
 
     def start_http_server(self, text: str) -> int:
-        """Start an HTTP server that responds with `text`, the path and the header `Echo`. Return its port."""
+        """Start an HTTP server that responds with `text`, the path and the header `Echo`. Return its port.
+
+        For the path `/caller`, it adds the header with the caller's certificate instead.
+        """
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
             wbufsize = -1
 
             def do_GET(self) -> None:
-                body = f"{text}{self.path.rstrip('/')}{self.headers.get('Echo', '')}".encode()
+                header = "X-Forwarded-Client-Cert" if self.path == "/caller" else "Echo"
+                body = f"{text}{self.path.rstrip('/')}{self.headers.get(header, '')}".encode()
                 self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
 
         server = self.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))

@@ -1,15 +1,19 @@
-"""Traffic between two peered clusters through real Envoy, with a default of deny. Each test runs in both directions.
+"""Traffic between two peered clusters through real Envoy, with a default of deny. The long tests run in both directions.
 
 Both clusters have the same services: the caller `web`, the TCP service `db`, and the HTTP services `api` and `spare`. A response
 names the service and its cluster, such as `api-west`. A proxy starts when a test first needs it.
+
+The situations are those of Consul's Envoy cases for peering: TCP, HTTP, a router and a redirect at the exporter, and a failover
+and a splitter at a sidecar and at an ingress gateway. `peering/test_port.py` shows that a peer can neither call xDS nor log in.
 """
 
 import datetime
 import http.client
 import ssl
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -36,7 +40,7 @@ _START_SECONDS = 120
 
 
 class Site(Mesh):
-    """Services and proxies at the client agent of one cluster."""
+    """Services and proxies at one agent of a cluster."""
 
     def __init__(self, side: Side, peer: str) -> None:
         super().__init__(side.agent)
@@ -138,21 +142,19 @@ def _get_key_id(root: x509.Certificate) -> bytes:
     return root.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
 
 
-@pytest.fixture(scope="module")
-def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Site]]:
-    with (
-        run_sides(tmp_path_factory.mktemp("peers"), "west", "east", clients=1, flags=(ACL, *FLAGS)) as sides,
-        ExitStack() as stack,
-    ):
+@contextmanager
+def run_sites(folder: Path, *, clients: int) -> Iterator[dict[str, Site]]:
+    with run_sides(folder, "west", "east", clients=clients, flags=(ACL, *FLAGS)) as sides, ExitStack() as stack:
         for side in sides:
             side.token = MANAGEMENT_TOKEN
         establish(*sides)
         yield {side.name: stack.enter_context(Site(side, other.name)) for side, other in zip(sides, sides[::-1], strict=True)}
 
 
-@pytest.fixture(params=["east", pytest.param("west", marks=LONG)], ids="from-{}".format)
-def direction(request: pytest.FixtureRequest, sites: dict[str, Site]) -> Iterator[Direction]:
-    near = sites[request.param]
+@contextmanager
+def call_from(name: str, sites: dict[str, Site]) -> Iterator[Direction]:
+    """Wait until `web` of the cluster `name` reaches the TCP service and the HTTP service of the other cluster."""
+    near = sites[name]
     far = sites[near.peer]
     for site in (near, far):
         site.reset()
@@ -165,7 +167,29 @@ def direction(request: pytest.FixtureRequest, sites: dict[str, Site]) -> Iterato
         assert "proxy rejected" not in site.agent.log()
 
 
-def test_only_the_allowed_service_of_the_peer_calls_tcp_and_http(direction: Direction) -> None:
+@pytest.fixture(scope="module")
+def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Site]]:
+    with run_sites(tmp_path_factory.mktemp("peers"), clients=1) as found:
+        yield found
+
+
+@pytest.fixture(params=["east", "west"], ids="from-{}".format)
+def direction(request: pytest.FixtureRequest, sites: dict[str, Site]) -> Iterator[Direction]:
+    with call_from(request.param, sites) as found:
+        yield found
+
+
+def test_only_the_allowed_service_calls_tcp_and_http_at_single_servers(tmp_path: Path) -> None:
+    with run_sites(tmp_path, clients=0) as sites, call_from("east", sites) as direction:
+        check_that_only_web_may_call(direction)
+
+
+@LONG
+def test_only_the_allowed_service_calls_tcp_and_http(direction: Direction) -> None:
+    check_that_only_web_may_call(direction)
+
+
+def check_that_only_web_may_call(direction: Direction) -> None:
     near, far = direction
     web, admin = near.read_leaf("web"), near.read_leaf("admin")
     assert [far.call_export(name, web) for name in ("db", "api", "spare")] == [f"db-{far.name}", f"api-{far.name}", REFUSED]
@@ -274,8 +298,9 @@ def test_service_behind_a_terminating_gateway_is_exported(direction: Direction, 
 @LONG
 def test_sanitized_header_still_identifies_the_caller(direction: Direction) -> None:
     near, far = direction
+    assert f"URI={service_uri(near.domain, near.name, 'web')}," in near.get(API, "/caller")
     with far.entry("mesh", "mesh", HTTP={"SanitizeXForwardedClientCert": True}):
-        until(lambda: "request_headers_to_remove" in far.get(far.admin_ports["api"], "/config_dump"), "the new route")
+        near.expect(f"api-{far.name}/caller", API, "/caller")
         assert [far.call_export("api", near.read_leaf(name)) for name in ("web", "admin")] == [f"api-{far.name}", "403"]
 
 
