@@ -2,7 +2,7 @@
 
 Each transport socket trusts the roots of exactly one cluster, and a listener selects it by the server name. Envoy's SPIFFE
 validator would not be enough: it selects the roots by the first URI of a certificate, but the rules for callers match any of its
-names. So a cluster peer could add a local identity to its own.
+names. So a cluster peer could add a local identity to its own, as it can at the TCP sidecars of Consul 1.16.4.
 """
 
 from collections.abc import Iterable, Sequence
