@@ -8,6 +8,12 @@ terraform {
 
 variable "release" { type = number }
 variable "public_key" { type = string }
+variable "peer" { type = string }
+
+provider "consul" {
+  alias   = "peer"
+  address = var.peer
+}
 
 locals {
   text = "release ${var.release}"
@@ -442,6 +448,20 @@ resource "consul_intention" "this" {
   meta             = local.meta
 }
 
+# Cluster peering
+
+resource "consul_peering_token" "this" {
+  provider  = consul.peer
+  peer_name = "tofu"
+  meta      = local.meta
+}
+
+resource "consul_peering" "this" {
+  peer_name     = "other"
+  peering_token = consul_peering_token.this.peering_token
+  meta          = local.meta
+}
+
 # Data sources
 
 data "consul_acl_auth_method" "this" { name = consul_acl_auth_method.this.name }
@@ -453,6 +473,8 @@ data "consul_agent_config" "this" {}
 data "consul_agent_self" "this" {}
 data "consul_autopilot_health" "this" {}
 data "consul_datacenters" "this" {}
+data "consul_peering" "this" { peer_name = consul_peering.this.peer_name }
+data "consul_peerings" "this" { depends_on = [consul_peering.this] }
 data "consul_catalog_nodes" "this" { depends_on = [consul_node.this] }
 data "consul_nodes" "this" { depends_on = [consul_node.this] }
 data "consul_catalog_services" "this" { depends_on = [consul_service.this] }

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
 from tests.cluster.test_acl_api import JWT, MANAGEMENT, SETTINGS, call
 from tests.transport.peers import find, needs
 
@@ -25,10 +25,7 @@ LEFT_OUT = {
     "consul_network_area": "Enterprise",
     "consul_network_area_members": "Enterprise",
     "consul_network_segments": "Enterprise",
-    "consul_config_entry_v2_exported_services": "exports services to peers, or to the partitions of Enterprise",
-    "consul_peering": "peering",
-    "consul_peering_token": "peering",
-    "consul_peerings": "peering",
+    "consul_config_entry_v2_exported_services": "needs the resources below /api/",
 }
 """Reason by type of resource or data source. The block `jwt` of intentions is left out too: the servers refuse to add it."""
 KINDS = (
@@ -37,7 +34,7 @@ KINDS = (
 )
 LISTS = (
     *("acl/policies", "acl/roles", "acl/tokens", "acl/auth-methods", "acl/binding-rules", "agent/services"),
-    *("catalog/nodes", "catalog/services", "health/state/any", "query", "kv/?keys", "connect/intentions"),
+    *("catalog/nodes", "catalog/services", "health/state/any", "query", "kv/?keys", "connect/intentions", "peerings"),
     *(f"config/{kind}" for kind in KINDS),
 )
 """Endpoints that list what the resources create. The settings of autopilot and of the authority cannot be deleted."""
@@ -46,7 +43,7 @@ LISTS = (
 class Tofu:
     """Working directory with `opentofu.tf`."""
 
-    def __init__(self, folder: Path, agent: Agent) -> None:
+    def __init__(self, folder: Path, agent: Agent, peer: Agent) -> None:
         folder.mkdir()
         shutil.copy(Path(__file__).with_name("opentofu.tf"), folder)
         self._folder, self._program = folder, Path(str(find("tofu")))
@@ -57,6 +54,7 @@ class Tofu:
             "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}",
             "CONSUL_HTTP_TOKEN": MANAGEMENT,
             "TF_INPUT": "0",
+            "TF_VAR_peer": f"{peer.address}:{HTTP_PORT}",
             "TF_VAR_public_key": "".join(JWT["JWTValidationPubKeys"]),
         }
         plugins = self._program.resolve().parent.parent / "plugins"
@@ -76,12 +74,21 @@ class Tofu:
 
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[Agent]:
-    with running(Cluster(tmp_path, 1, clients=1, flags=[f"-hcl={SETTINGS}"])) as cluster:
+    cluster = Cluster(tmp_path, 1, clients=1, flags=[f"-hcl={SETTINGS}"])
+    cluster.servers[0].flags += ("-grpc-tls-port=8503",)
+    with running(cluster):
         client = cluster.clients[0]
         until(lambda: call(client, "GET", "connect/ca/configuration")[0] == 200, "the certificate authority")
         until(lambda: call(client, "GET", "operator/autopilot/health")[0] == 200, "a healthy server")
         until(lambda: len(call(client, "GET", "health/state/passing")[1]) == 2, "both nodes in the catalog")
         yield client
+
+
+@pytest.fixture
+def peer(tmp_path: Path) -> Iterator[Agent]:
+    """Return the server of another cluster."""
+    with run_agent(tmp_path, "peer", "-dev", "-grpc-tls-port=8503") as server:
+        yield server
 
 
 def list_objects(agent: Agent) -> dict[str, int]:
@@ -115,11 +122,13 @@ def check_data_sources(state: list[dict[str, Any]], agent: Agent, release: int) 
     assert json.loads(data["config_entry"]["config_json"])["MaxInboundConnections"] == 100 * release
     assert data["key_prefix"]["subkeys"] == {f"v{release}": "on", "größe/a b": text, "flagged": text}
     assert data["keys"]["var"] == {"release": text}
+    assert [each["name"] for each in data["peerings"]["peers"]] == [data["peering"]["peer_name"]] == ["other"]
+    assert data["peering"]["meta"] == {"release": str(release)}
 
 
-def test_opentofu_creates_updates_and_destroys_every_type_of_resource(agent: Agent, tmp_path: Path) -> None:
+def test_opentofu_creates_updates_and_destroys_every_type_of_resource(agent: Agent, peer: Agent, tmp_path: Path) -> None:
     before = list_objects(agent)
-    tofu = Tofu(tmp_path / "tofu", agent)
+    tofu = Tofu(tmp_path / "tofu", agent, peer)
     for release in (1, 2):
         tofu.run("apply", "-auto-approve", f"-var=release={release}")
         # With this flag, a plan that is not empty has the exit status 2.
