@@ -1,6 +1,7 @@
 """Registrations of gateways as they are usual for Consul, and what Envoy does with their settings."""
 
 import json
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -139,7 +140,8 @@ def test_gateway_trusts_only_a_declared_load_balancer(mesh: Mesh, kind: str) -> 
     mesh.expect(service, port)
     seen = read_headers()
     assert seen["x-forwarded-proto"] == "http"
-    assert seen["x-forwarded-for"].startswith("203.0.113.9,127.")
+    # For a client on loopback, Envoy adds an address of the machine, which is 127.0.0.1 only if it has no other one.
+    assert re.fullmatch(r"203\.0\.113\.9,[\d.]+", seen["x-forwarded-for"])
     register(mesh, kind, name, Config={"envoy_gateway_trusted_hops": 1})
     until(lambda: read_headers()["x-forwarded-proto"] == "https", "the trust")
     seen = until(read_headers, "the headers")
