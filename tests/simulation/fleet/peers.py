@@ -126,8 +126,6 @@ class Peers(Part):
                 self._register(self._server(name), service)
             self._export(self._server(name), ["a", "b"])
         self.fleet.retry(self._establish, HEALING_SECONDS)
-        for name in _CLUSTERS:
-            self._save(self._server(name))
 
     def _server(self, cluster: str) -> Machine:
         return self.fleet.list_servers(cluster)[0]
@@ -248,7 +246,11 @@ class Peers(Part):
 
     @fault(3)
     def restore_peered_cluster(self, rng: random.Random) -> bool:
-        fleet, (name, archive, credentials) = self.fleet, rng.choice(self._backups)
+        # An older backup excuses a broken stream until the next `settle`, so it must be the rare case.
+        current = [each for each in self._backups if each[2] == self._credentials]
+        if not (backups := self._backups if rng.random() < 0.2 else current):
+            return False
+        fleet, (name, archive, credentials) = self.fleet, rng.choice(backups)
         was_disturbed, machine = fleet.is_disturbed, rng.choice(fleet.list_machines(name))
         fleet.excuse(math.inf)
         response = fleet.request(machine, "PUT", "/v1/snapshot", archive)
@@ -411,6 +413,8 @@ class Peers(Part):
         fleet.retry(partial(self._compare_both, servers), _RECONNECT_SECONDS)
         self.count("agreement after a restore", self._is_restored and not self._may_need_token)
         self._may_need_token, self._is_restored, self._missed_roots = False, False, 0
+        for server in servers:
+            fleet.retry(partial(self._save, server), HEALING_SECONDS)
 
     def check_converged(self) -> None:
         for name, peer in _OTHER.items():
