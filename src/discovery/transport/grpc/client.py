@@ -78,7 +78,7 @@ class ClientCall(Connection):
         self._has_all_requests = False
         self._has_sent_end = False
 
-    async def call(self, path: str, message: bytes, *, timeout: float | None = None, token: str = "") -> bytes:
+    async def call(self, path: str, message: bytes, *, timeout: float | None = None, token: str | None = None) -> bytes:
         """Send one request, and return the response. `timeout` is in seconds. Raises `GrpcError`."""
         try:
             async with asyncio.timeout(timeout):
@@ -93,14 +93,14 @@ class ClientCall(Connection):
         finally:
             self.close()
 
-    def open_stream(self, path: str, *, timeout: float | None = None, token: str = "") -> Self:
+    def open_stream(self, path: str, *, timeout: float | None = None, token: str | None = None) -> Self:
         """Begin the call, and return this object. `timeout` is in seconds, and is only passed on to the server."""
         if self.has_ended:
             return self
         scheme = "https" if self.transport.get_extra_info("ssl_object") else "http"
         headers = {":method": "POST", ":scheme": scheme, ":path": path, ":authority": self.authority}
         headers |= {"te": "trailers", "content-type": "application/grpc"}
-        if token:
+        if token is not None:
             headers["x-consul-token"] = token
         if timeout is not None:
             headers["grpc-timeout"] = f"{round(timeout * 1000)}m"
