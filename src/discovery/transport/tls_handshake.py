@@ -253,6 +253,11 @@ async def connect_tls(sock: socket.socket, protocol: asyncio.BaseProtocol, conte
     token = _handshaking.set(sock)
     try:
         await asyncio.get_running_loop().create_connection(lambda: protocol, sock=sock, ssl=context, server_hostname=name)
+    except asyncio.CancelledError:
+        # If the handshake has just ended, uvloop may have closed the socket without telling its TLS layer, which would read it.
+        if transport := getattr(protocol, "transport", None):
+            transport.abort()
+        raise
     finally:
         _handshaking.reset(token)
 
