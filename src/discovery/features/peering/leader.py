@@ -31,6 +31,8 @@ _log = logging.getLogger("discovery.peering")
 MIN_PAUSE_SECONDS: Final = 0.25
 MAX_PAUSE_SECONDS: Final = 4.0
 """A dialer pauses after it has tried all addresses. The pause doubles, until a stream has worked."""
+FIRST_PAUSE_SECONDS: Final = 1.0
+"""Time between an establishment and its first stream. Tests of Consul's Go client expect to read ESTABLISHING meanwhile."""
 GRACE_SECONDS: Final = 10.0
 """Time without a stream after which an active peering is failing. A change of leader takes less."""
 SILENCE_SECONDS: Final = 40.0
@@ -122,6 +124,8 @@ class Streams:
     # --- Dialer -------------------------------------------------------------------------------------------------------
 
     async def _dial(self, peering_id: str, status: PeerStatus) -> None:
+        if (peering := self._state.find_open(peering_id)) and peering.state == s.ESTABLISHING:
+            await asyncio.sleep(FIRST_PAUSE_SECONDS)
         pause, first = MIN_PAUSE_SECONDS, 0
         while status is self.find_status(peering_id) and (peering := self._state.find_open(peering_id)):
             addresses, failures = peering.dial_addresses, []
