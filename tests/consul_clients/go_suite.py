@@ -13,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.transport.certificates import Authority
+
 MODULE = Path(__file__).parent / "go_client"
 TESTS_AT_A_TIME = 2 * (os.cpu_count() or 1)
 """More than one for each core, because the helper waits two seconds for every agent."""
@@ -41,7 +43,20 @@ def compile_suite(package: str, scratch: Path) -> "GoSuite":
     """Compile the tests of a package that `MODULE` requires."""
     program = scratch / "package.test"
     _output_of("go", "test", "-c", "-vet=off", "-o", str(program), package)
-    return GoSuite(program, Path(_output_of("go", "list", "-f", "{{.Dir}}", package)), scratch)
+    _write_certificates(scratch / "test")
+    (scratch / "package").mkdir()
+    return GoSuite(program, scratch / "package", scratch)
+
+
+def _write_certificates(folder: Path) -> None:
+    """Write the files that the client's tests read from `../test`, a folder that the Go module does not contain."""
+    for name, root, owners in (("client_certs", "rootca", ("client", "server")), ("hostname", "CertAuth", ("Alice",))):
+        (folder / name).mkdir(parents=True)
+        authority = Authority(folder / name, root)
+        for path in map(Path, (authority.file, *(authority.issue(owner, "consul.test")[0] for owner in owners))):
+            path.rename(path.with_suffix(".crt"))
+    (folder / "ca_path").mkdir()
+    Authority(folder / "ca_path")
 
 
 class GoSuite:

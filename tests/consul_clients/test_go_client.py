@@ -10,12 +10,8 @@ from tests.support.namespaces import package_registries
 
 from .go_suite import MODULE, compile_suite, has_suitable_go
 
-NO_CERTIFICATES = "reads certificates from a folder that the Go module does not contain"
 EXPECTED_FAILURES = {
     "github.com/hashicorp/consul/api": {
-        "TestAPI_ClientTLSOptions": NO_CERTIFICATES,
-        "TestAPI_SetupTLSConfig": NO_CERTIFICATES,
-        "TestAPI_Peering_Read_ErrorHandling": NO_CERTIFICATES,
         "TestAPI_RawV2ExportedServices": "needs the experimental API for resources below /api/",
         "TestAPI_ConfigEntries_IngressGateway": "stores TLS.SDS, a protection that proxies lack, which is refused as intended",
         "TestAPI_ConnectCAConfig_get_set": "needs `test_state`, a setting that exists only for Consul's own tests",
