@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from discovery.features.peering import exporter, importer, status, wire
 from discovery.features.peering.token import decode_token
 from discovery.model import records
+from discovery.model.sizes import MAX_TEXT
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from discovery.wire.health_events import encode_instance
 from discovery.wire.http2 import frames
-from discovery.wire.protobuf import InvalidMessage
+from discovery.wire.protobuf import InvalidMessage, Message, encode_message
 from tests.cluster.agents import BackEnd, current_back_end, until
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.security.cost.grpc_client import Connection, pack
@@ -180,6 +181,40 @@ def test_invalid_instances_are_left_out_and_the_others_stay_current(side: Side, 
     assert list(side.http("GET", f"catalog/services?peer={NAME}")) == ["api"]
 
 
+def test_service_with_too_many_instances_stays_current(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wire, "MAX_INSTANCES", 2)
+    assert peer.offer_service("api", build("api")) == ""
+    assert "at most 2" in peer.offer_service("api", *(build("api", f"n{number}", "critical") for number in (1, 2, 3)))
+    assert side.read_health(NAME, "api") == {"n1": "critical", "n2": "critical"}
+
+
+def test_work_on_a_message_is_bounded_or_done_in_steps() -> None:
+    assert len(list(importer.read_names(wire.encode_list([str(number) for number in range(100)])))) == 100
+    response = wire.decode(wire.encode(wire.Response(wire.SERVICE, "€" * 100_000, b"")))
+    assert isinstance(response, wire.Response)
+    assert MAX_TEXT + len("-sidecar-proxy") < len(response.resource_id) < 20_000
+    with pytest.raises(InvalidMessage, match="too many fields"):
+        wire.decode_instance(encode_message({3: [b"\x78\0" * 500] * 20}))
+    with pytest.raises(InvalidMessage, match="too many fields"):
+        list(wire.split_list(b"\x78\0" * 100))
+
+
+def test_list_is_split_like_any_other_message() -> None:
+    rng, valid = random.Random(0), 0
+    for _ in range(2000):
+        fields = [b"\n\0", b"\n\3api", b"\x10\x81\1", b"\x12\1x", b"\x19" + bytes(8), b"\x1d" + bytes(4)]
+        data = mutate(rng, b"".join(rng.choices(fields, k=3)))
+        try:
+            expected = Message(data).get_repeated(1)
+        except InvalidMessage:
+            with pytest.raises(InvalidMessage):
+                list(wire.split_list(data))
+        else:
+            assert list(wire.split_list(data)) == list(expected)
+            valid += 1
+    assert 0 < valid < 2000
+
+
 def test_local_service_cannot_have_the_fields_of_an_imported_sidecar(side: Side) -> None:
     service = {"Service": "local", "Connect": {"PeerMeta": {"SNI": ["api.external"]}}}
     code, _, text = side.agent.status_of("PUT", "/v1/catalog/register", {"Node": "n1", "Address": "10.0.0.1", "Service": service})
@@ -274,7 +309,7 @@ def test_slow_reader_gets_the_latest_state_and_nothing_that_is_no_longer_exporte
     assert "secret" not in [each.resource_id for each in responses]
     updates = [each for each in responses if each.resource_id == "big"]
     assert len(updates) <= 5
-    assert wire.decode_instance(wire.split_service(updates[-1].content or b"")[0]).service.port == 20
+    assert wire.decode_instance(next(wire.split_list(updates[-1].content or b""))).service.port == 20
 
     peer.write(wire.encode(wire.Request(wire.SERVICE, updates[-1].nonce, error=(8, "full\n"))))
     wait_for_error(side, "the peer refuses 'big': full")

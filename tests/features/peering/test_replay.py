@@ -142,7 +142,7 @@ def describe_exports(messages: list[bytes]) -> dict[str, Any]:
                 (meta := each.service.connect.peer_meta) and (meta.sni, sorted(meta.spiffe_id or []), meta.protocol),
                 [(check.check_id, check.name, check.status.replace("maintenance", "critical")) for check in each.checks],
             )
-            for each in map(wire.decode_instance, wire.split_service(content))
+            for each in map(wire.decode_instance, wire.split_list(content))
         ]
     return exports
 

@@ -14,7 +14,7 @@ from tests.cluster.agents import SEEDS, BackEnd, time_of_day, until
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
 from tests.transport.certificates import Authority
 
-from .clusters import Side, establish, run_peered, run_sides
+from .clusters import Side, create_token, establish, run_peered, run_sides
 
 
 @pytest.fixture(params=SEEDS, ids="seed{}".format, autouse=True)
@@ -163,6 +163,16 @@ def test_sides_agree_again_after_restores_or_say_what_to_do(tmp_path: Path) -> N
         assert east.read_health("west", "api") == {"n1": "passing"}
 
 
+def test_new_peering_is_establishing_for_a_moment(tmp_path: Path, back_end: BackEnd) -> None:
+    """The tests of Consul's Go client expect this state in their first read."""
+    with run_sides(tmp_path, "west", "east") as (west, east):
+        east.http("POST", "peering/establish", {"PeerName": "west", "PeeringToken": create_token(west, "east")})
+        back_end.sleep(0.5)
+        assert east.read_peering("west")["State"] == "ESTABLISHING"
+        east.wait_for_state("west", "ACTIVE", timeout=2)
+
+
+@pytest.mark.long
 def test_rotation_of_the_root_reaches_the_peer_with_and_without_a_stream(tmp_path: Path) -> None:
     with run_peered(tmp_path) as (west, east):
         for number, (side, other, is_down) in enumerate([(west, east, False), (east, west, False), (west, east, True)]):

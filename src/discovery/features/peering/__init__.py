@@ -9,7 +9,7 @@ Where to find what:
 - `rpc.py`, `http.py` and `commands.py` create, read and delete peerings. `token.py` has the format of the token.
 - `agent.py` accepts the connections of peers, with the certificate from `certificate.py`. `transport.py` dials them.
 - `leader.py` dials and accepts the streams, and `stream.py` runs one, with `exporter.py` and `importer.py` as its two directions.
-  `wire.py` has the messages, and `status.py` the problems and the rate limits of a peer.
+  `wire.py` has the messages, `roots.py` the check of a peer's roots, and `status.py` the problems and the rate limits of a peer.
 """
 
 from typing import Final

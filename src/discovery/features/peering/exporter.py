@@ -264,7 +264,7 @@ class Exporter:
         size, pauses = 0, Pauses()
         for instance in instances:
             data = encode_instance(instance if is_sidecar else _hide_details(instance))
-            if (size := size + len(data) + 8) > _MAX_CONTENT_BYTES or len(encoded) == wire.MAX_ITEMS:
+            if (size := size + len(data) + 8) > _MAX_CONTENT_BYTES or len(encoded) == wire.MAX_INSTANCES:
                 problem = f"only {len(encoded)} of the {len(instances)} instances of {name!r:.100} fit into a message to the peer"
                 break
             encoded.append(data)

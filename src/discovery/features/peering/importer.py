@@ -6,12 +6,9 @@ would keep all others at their old health.
 """
 
 import re
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from typing import Final
 
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
 from discovery.features.mesh.ca import identity
@@ -26,7 +23,7 @@ from discovery.model.service_rules import CONNECT_PROXY, validate_address
 from discovery.model.sizes import MAX_TEXT, describe_excess, measure_bytes
 from discovery.server.context import ServerContext
 from discovery.state.lookup import is_uuid
-from discovery.tasks import Pauses, run_in_steps
+from discovery.tasks import Pauses, load_module, run_in_steps
 from discovery.wire.grpc import Status
 from discovery.wire.protobuf import InvalidMessage
 
@@ -34,7 +31,7 @@ from . import schema as s
 from . import wire
 from .exporter import summarize_checks
 from .state import State
-from .state.imports import Imports
+from .state.imports import Imports, list_allowed
 from .status import PeerStatus
 from .token import require_addresses
 
@@ -44,7 +41,6 @@ MAX_SERVICE_BYTES: Final = 8 * 2**20
 """Limit for the instances of one service, which become one command."""
 MAX_SERVICES: Final = 10_000
 MAX_LIST_BYTES: Final = 2**20
-MAX_ROOTS: Final = 32
 MAX_BUNDLE_BYTES: Final = 128 * 1024
 MAX_ADDRESSES: Final = 64
 
@@ -64,10 +60,15 @@ class Importer:
     ) -> None:
         self._server, self._peering, self._status, self._acknowledge = server, peering, status, acknowledge
         self._state = server.store.feature(State)
-        self._allowed = _list_allowed(self._state.list_imported(peering.name))
+        self._allowed: set[str] = set()
+        """Services that the peer may send. Until its first list, they are those of the stored one."""
         self._early: list[wire.Response] = []
         """Sidecars that wait for the next list. Consul sends the sidecar of a new export before the list that names it."""
         self._early_bytes = 0
+
+    async def start(self) -> None:
+        """Read the stored list. Call it before `handle`."""
+        self._allowed = await run_in_steps(list_allowed(self._state.list_imported(self._peering.name)))
 
     async def handle(self, response: wire.Response) -> None:
         """Apply a response, and acknowledge it. Raises `DiscoveryError` if the log does not take a valid change."""
@@ -76,7 +77,9 @@ class Importer:
         if is_early and (response.content or self._early) and self._early_bytes + size <= _MAX_EARLY_BYTES:
             self._early.append(response)
             self._early_bytes += size
-            self._status.set_problem("import", fold(name), f"the peer has sent {name!r:.100}, which is not in its list")
+            # With `*`, Consul sends the sidecar of a discovery chain without instances, but does not list its name.
+            text = f"the peer has sent {name!r:.100}, which is not in its list. Export that service by its name instead of *"
+            self._status.set_problem("import", fold(name), text)
             return
         await self._apply(response)
         if response.type_url == wire.SERVICE_LIST:
@@ -130,16 +133,12 @@ class Importer:
         await self._server.propose(command)
 
     async def _import_list(self, content: bytes) -> None:
-        if len(content) > MAX_LIST_BYTES:
-            raise InvalidRequest(f"the list has {len(content)} bytes, expected at most {MAX_LIST_BYTES}")
-        names = sorted(set(wire.decode_list(content)))
-        if len(names) > MAX_SERVICES:
-            raise InvalidRequest(f"the list has {len(names)} services, expected at most {MAX_SERVICES}")
-        if any(name in ("", WILDCARD) or len(name) > MAX_TEXT for name in names):
-            raise InvalidRequest(f"a name is empty, {WILDCARD}, or longer than {MAX_TEXT} characters")
-        if self._get_imports().list_unlisted(names) or names != self._state.list_imported(self._peering.name):
+        names = await run_in_steps(read_names(content))
+        allowed = await run_in_steps(list_allowed(names))
+        stored = self._get_imports().catalog.services.by_name
+        if names != self._state.list_imported(self._peering.name) or not allowed.issuperset(stored):
             await self._write(s.ListImport(self._peering.id, names))
-        self._allowed = _list_allowed(names)
+        self._allowed = allowed
         for name in self._status.list_subjects("import"):
             if name not in self._allowed:
                 self._status.set_problem("import", name, "")
@@ -169,17 +168,18 @@ class Importer:
         if len(content) > MAX_BUNDLE_BYTES:
             raise InvalidRequest(f"the trust bundle has {len(content)} bytes, expected at most {MAX_BUNDLE_BYTES}")
         domain, roots, _ = wire.decode_trust_bundle(content)
-        domain, peering = fold(domain), self._peering
+        if len(domain) > _MAX_HOST_LENGTH or not _TRUST_DOMAIN.fullmatch(domain := fold(domain)):
+            raise InvalidRequest(f"the trust domain {domain!r:.100} is not a host name")
+        peering, checker = self._peering, await load_module(f"{__package__}.roots")
+        await self._server.replica.finish_entry()
         authority = self._server.store.feature(MeshState).connect_ca.authority().value
         if authority is None:
             raise NoLeader("the certificate authority of this cluster is not initialized yet")
-        if len(domain) > _MAX_HOST_LENGTH or not _TRUST_DOMAIN.fullmatch(domain):
-            raise InvalidRequest(f"the trust domain {domain!r:.100} is not a host name")
         if domain == fold(identity.trust_domain(authority.cluster_id)):
             raise InvalidRequest("both clusters have the same trust domain, so their services cannot be told apart")
         if peering.is_dialer and not fold(peering.peer_server_name).endswith(f".peering.{domain}"):
             raise InvalidRequest(f"the trust domain {domain!r:.100} is not the one of the token. {NEW_TOKEN_ADVICE}")
-        bundle = s.TrustBundle(peer_name=peering.name, trust_domain=domain, root_pems=normalize_roots(roots))
+        bundle = s.TrustBundle(peer_name=peering.name, trust_domain=domain, root_pems=checker.normalize_roots(roots))
         stored = self._state.find_open(peering.id) or peering
         if bundle != self._state.trust_bundles.rows.get(peering.name) or bundle.root_pems != stored.peer_ca_pems:
             await self._write(s.TrustBundleImport(peering.id, domain, bundle.root_pems))
@@ -196,25 +196,19 @@ class Importer:
             await self._write(s.AddressImport(self._peering.id, addresses))
 
 
-def _list_allowed(names: Sequence[str]) -> set[str]:
-    return {fold(name) + suffix for name in names for suffix in ("", s.SIDECAR_SUFFIX)}
-
-
-def normalize_roots(roots: Sequence[str]) -> list[str]:
-    """Return the certificates in PEM texts, without anything else. Raises `InvalidRequest`.
-
-    Envoy refuses a whole listener for one invalid root, so the roots of a peer could otherwise stop the updates of local proxies.
-    """
-    try:
-        certificates = [each for text in roots for each in x509.load_pem_x509_certificates(text.encode())]
-        if not 0 < len(certificates) <= MAX_ROOTS:
-            raise InvalidRequest(f"the trust bundle has {len(certificates)} roots, expected 1 to {MAX_ROOTS}")
-        for each in certificates:
-            _ = each.public_key(), each.subject, each.issuer, each.extensions
-    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion, x509.DuplicateExtension,
-            x509.UnsupportedGeneralNameType):  # fmt: skip
-        raise InvalidRequest("a root is not a certificate in PEM format") from None
-    return [each.public_bytes(Encoding.PEM).decode() for each in certificates]
+def read_names(content: bytes) -> Generator[None, None, list[str]]:
+    """Return the sorted names in a list of services. Raises `InvalidMessage` and `InvalidRequest`."""
+    if len(content) > MAX_LIST_BYTES:
+        raise InvalidRequest(f"the list has {len(content)} bytes, expected at most {MAX_LIST_BYTES}")
+    names = set()
+    for count, name in enumerate(map(wire.decode_text, wire.split_list(content)), 1):
+        if count > MAX_SERVICES:
+            raise InvalidRequest(f"the list has more than {MAX_SERVICES} services. Export fewer of them")
+        if name in ("", WILDCARD) or len(name) > MAX_TEXT:
+            raise InvalidRequest(f"a name is empty, {WILDCARD}, or longer than {MAX_TEXT} characters")
+        names.add(name)
+        yield
+    return sorted(names)
 
 
 def select_valid(name: str, content: bytes) -> Generator[None, None, tuple[list[CheckServiceNode], str]]:
@@ -224,7 +218,9 @@ def select_valid(name: str, content: bytes) -> Generator[None, None, tuple[list[
     """
     found: dict[tuple[str, str], CheckServiceNode] = {}
     size, problem = 0, ""
-    for data in wire.split_service(content):
+    for count, data in enumerate(wire.split_list(content), 1):
+        if count > wire.MAX_INSTANCES:
+            return list(found.values()), f"instances are left out, because one service may have at most {wire.MAX_INSTANCES}"
         yield
         try:
             instance = _validate(name, wire.decode_instance(data))

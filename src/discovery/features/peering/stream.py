@@ -166,6 +166,7 @@ class Session:
         await self._server.propose(s.ContactChange(self._peering.id, True, runtime.time_ns(), remote=remote))
         await self._server.replica.finish_entry()
         importer = Importer(self._server, self._peering, status, self._send)
+        await importer.start()
         while True:
             match message:
                 case wire.Heartbeat():

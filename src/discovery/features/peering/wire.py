@@ -4,11 +4,12 @@ A peer is not trusted, so the decoders limit the number of fields, and thereby t
 import does not use, and raise `InvalidMessage`. Whether the values make sense is decided in `importer.py`.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from discovery.model import records
+from discovery.model.varint import read_varint
 from discovery.wire.protobuf import InvalidMessage, Message, encode_message
 
 EXCHANGE_SECRET_PATH: Final = "/hashicorp.consul.internal.peerstream.PeerStreamService/ExchangeSecret"
@@ -24,13 +25,21 @@ RESOURCE_IDS: Final = {SERVICE_LIST: "exported-service-list", TRUST_BUNDLE: "roo
 
 UPSERT: Final = 1
 MAX_MESSAGE_BYTES: Final = 8 * 2**20
-MAX_ITEMS: Final = 20_000
-"""Limit for the instances of a service, and for the names in a list."""
+MAX_INSTANCES: Final = 20_000
+"""Limit for the instances of a service."""
 
 _MAX_FIELDS: Final = 32
 """Limit for a message without repeated fields. It leaves space for fields of later releases."""
 _MAX_LIST_FIELDS: Final = 512
 """Limit for a node or a service with its tags and metadata, and for the short lists."""
+_MAX_TEXT_BYTES: Final = 32 * 1024
+"""Length at which a text is cut. The importer still refuses it as too long, but need not change the case of megabytes first."""
+
+
+class _Message(Message):
+    def get_text(self, number: int) -> str:
+        data = self.get_bytes(number)
+        return data[:_MAX_TEXT_BYTES].decode(errors="ignore") if len(data) > _MAX_TEXT_BYTES else super().get_text(number)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +92,7 @@ def encode_exchange_request(peer_id: str, establishment_secret: str) -> bytes:
 
 def decode_exchange_request(data: bytes) -> tuple[str, str]:
     """Return the acceptor's ID of the peering, and the establishment secret."""
-    request = Message(data, _MAX_FIELDS)
+    request = _Message(data, _MAX_FIELDS)
     return request.get_text(1), request.get_text(2)
 
 
@@ -93,7 +102,7 @@ def encode_exchange_reply(stream_secret: str) -> bytes:
 
 def decode_exchange_reply(data: bytes) -> str:
     """Return the stream secret."""
-    return Message(data, _MAX_FIELDS).get_text(1)
+    return _Message(data, _MAX_FIELDS).get_text(1)
 
 
 def encode(message: StreamMessage) -> bytes:
@@ -117,7 +126,7 @@ def encode(message: StreamMessage) -> bytes:
 
 def decode(data: bytes) -> StreamMessage | None:
     """Decode a message of the stream. Return None for a kind that this release does not know."""
-    outer = Message(data, _MAX_FIELDS)
+    outer = _Message(data, _MAX_FIELDS)
     kinds = [number for number in range(1, 6) if outer.get_repeated(number)]
     if len(kinds) > 1:
         raise InvalidMessage("it has several payloads, expected one")
@@ -146,9 +155,35 @@ def encode_list(items: Sequence[str | bytes]) -> bytes:
     return encode_message({1: items})
 
 
+def split_list(content: bytes) -> Iterator[bytes]:
+    """Yield the items that `encode_list` has encoded. The caller limits their number, and may pause between them."""
+    position = other_fields = 0
+    while position < len(content):
+        try:
+            tag, position = read_varint(content, position)
+            size, start = read_varint(content, position) if tag & 7 in (0, 2) else (0, position)
+        except IndexError:
+            raise InvalidMessage("an integer has no end") from None
+        # The ends of the wire types: an integer, 8 bytes, bytes after their length, 4 bytes.
+        position = {0: start, 1: position + 8, 2: start + size, 5: position + 4}.get(tag & 7, -1)
+        if not 0 <= position <= len(content):
+            raise InvalidMessage("a field is incomplete, or has an unknown wire type")
+        if tag == 1 << 3 | 2:
+            yield content[start:position]
+        elif (other_fields := other_fields + 1) > _MAX_FIELDS:
+            raise InvalidMessage("it has too many fields")
+
+
+def decode_text(data: bytes) -> str:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        raise InvalidMessage("an item of a list is not UTF-8") from None
+
+
 def decode_list(content: bytes) -> list[str]:
-    """Decode the list of services or of server addresses."""
-    return _get_texts(Message(content, MAX_ITEMS), 1)
+    """Decode a short list of texts, such as the server addresses."""
+    return _get_texts(_Message(content, _MAX_LIST_FIELDS), 1)
 
 
 def encode_trust_bundle(trust_domain: str, root_pems: Iterable[str]) -> bytes:
@@ -157,47 +192,41 @@ def encode_trust_bundle(trust_domain: str, root_pems: Iterable[str]) -> bytes:
 
 def decode_trust_bundle(content: bytes) -> tuple[str, list[str], str]:
     """Return the trust domain, the roots in PEM format, and the exported partition."""
-    bundle = Message(content, _MAX_LIST_FIELDS)
+    bundle = _Message(content, _MAX_LIST_FIELDS)
     return bundle.get_text(1), _get_texts(bundle, 4), bundle.get_text(5)
 
 
-def split_service(content: bytes) -> Sequence[bytes]:
-    """Return the encoded instances of a service."""
-    return Message(content, MAX_ITEMS).get_repeated(1)
-
-
 def decode_instance(data: bytes) -> records.CheckServiceNode:
-    instance = Message(data, _MAX_FIELDS)
-    node, service = (Message(instance.get_bytes(number), _MAX_LIST_FIELDS) for number in (1, 2))
-    checks = [_decode_check(Message(each, _MAX_LIST_FIELDS)) for each in instance.get_repeated(3)]
+    instance = _Message(data, _MAX_FIELDS)
+    node, service = (_Message(instance.get_bytes(number), _MAX_LIST_FIELDS) for number in (1, 2))
+    # Exporters send one check. Several share the limit.
+    encoded = instance.get_repeated(3)
+    checks = [_decode_check(_Message(each, max(_MAX_FIELDS, _MAX_LIST_FIELDS // len(encoded)))) for each in encoded]
     return records.CheckServiceNode(_decode_node(node), _decode_service(service), checks)
 
 
-def _get_message(parent: Message, number: int) -> Message:
-    return Message(parent.get_bytes(number), _MAX_FIELDS)
+def _get_message(parent: _Message, number: int) -> _Message:
+    return _Message(parent.get_bytes(number), _MAX_FIELDS)
 
 
-def _get_texts(message: Message, number: int) -> list[str]:
-    try:
-        return [value.decode() for value in message.get_repeated(number)]
-    except UnicodeDecodeError:
-        raise InvalidMessage(f"field {number} is not UTF-8") from None
+def _get_texts(message: _Message, number: int) -> list[str]:
+    return list(map(decode_text, message.get_repeated(number)))
 
 
-def _get_entries(message: Message, number: int) -> list[Message]:
-    return [Message(entry, 4) for entry in message.get_repeated(number)]
+def _get_entries(message: _Message, number: int) -> list[_Message]:
+    return [_Message(entry, 4) for entry in message.get_repeated(number)]
 
 
-def _get_map(message: Message, number: int) -> dict[str, str] | None:
+def _get_map(message: _Message, number: int) -> dict[str, str] | None:
     return {entry.get_text(1): entry.get_text(2) for entry in _get_entries(message, number)} or None
 
 
-def _decode_locality(parent: Message, number: int) -> records.Locality | None:
+def _decode_locality(parent: _Message, number: int) -> records.Locality | None:
     locality = _get_message(parent, number)
     return records.Locality(locality.get_text(1), locality.get_text(2)) if parent.get_bytes(number) else None
 
 
-def _decode_node(node: Message) -> records.Node:
+def _decode_node(node: _Message) -> records.Node:
     return records.Node(
         id=node.get_text(1),
         node=node.get_text(2),
@@ -209,13 +238,13 @@ def _decode_node(node: Message) -> records.Node:
     )
 
 
-def _decode_service(service: Message) -> records.NodeService:
+def _decode_service(service: _Message) -> records.NodeService:
     weights = _get_message(service, 8)
-    proxy = Message(service.get_bytes(11), _MAX_LIST_FIELDS)
-    addresses = {entry.get_text(1): _get_message(entry, 2) for entry in _get_entries(service, 15)}
+    proxy = _Message(service.get_bytes(11), _MAX_LIST_FIELDS)
+    addresses = {entry.get_text(1): _Message(entry.get_bytes(2), 4) for entry in _get_entries(service, 15)}
     connect = records.NO_CONNECT
     if encoded := _get_message(service, 12).get_bytes(4):
-        meta = Message(encoded, _MAX_LIST_FIELDS)
+        meta = _Message(encoded, _MAX_LIST_FIELDS)
         connect = records.Connect(peer_meta=records.PeerMeta(_get_texts(meta, 1), _get_texts(meta, 2), meta.get_text(3)))
     return records.NodeService(
         kind=service.get_text(1),
@@ -236,7 +265,7 @@ def _decode_service(service: Message) -> records.NodeService:
     )
 
 
-def _decode_check(check: Message) -> records.HealthCheck:
+def _decode_check(check: _Message) -> records.HealthCheck:
     return records.HealthCheck(
         node=check.get_text(1),
         check_id=check.get_text(2),

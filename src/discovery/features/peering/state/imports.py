@@ -56,15 +56,13 @@ class Imports:
             yield
         yield from self._remove(outdated)
 
-    def list_unlisted(self, names: Iterable[str]) -> list[str]:
-        """Return the stored services, in lower case, that are neither among `names` nor the sidecar of one of them."""
-        kept = {fold(name) + suffix for name in names for suffix in ("", SIDECAR_SUFFIX)}
-        return sorted(name for name in self.catalog.services.by_name if name not in kept)
-
     def keep_only(self, names: Iterable[str]) -> Steps[None]:
-        """Remove the services that `list_unlisted` returns."""
-        for name in self.list_unlisted(names):
-            yield from self._remove(tuple(self.catalog.services.by_name[name]))
+        """Remove the services that are neither among `names` nor the sidecar of one of them."""
+        kept = yield from list_allowed(names)
+        for name in sorted(self.catalog.services.by_name):
+            if name not in kept:
+                yield from self._remove(tuple(self.catalog.services.by_name[name]))
+            yield
 
     def _remove(self, keys: Iterable[Key]) -> Steps[None]:
         for node, service_id in keys:
@@ -103,6 +101,15 @@ class Imports:
         yield from changes.release_journal()
         yield from trial.catalog.release()
         return growth if is_changed else None
+
+
+def list_allowed(names: Iterable[str]) -> Steps[set[str]]:
+    """Return the services, in lower case, that a peer with this list may send: those of the list, and their sidecars."""
+    allowed: set[str] = set()
+    for name in map(fold, names):
+        allowed.update((name, name + SIDECAR_SUFFIX))
+        yield
+    return allowed
 
 
 def _measure(row: object) -> int:
