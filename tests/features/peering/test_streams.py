@@ -197,6 +197,7 @@ def wait_for_roots(side: Side, peer: str, roots: list[str]) -> None:
     until(lambda: sorted(side.read_peering(peer).get("PeerCAPems", ())) == roots, f"the roots of {peer}")
 
 
+@pytest.mark.long
 def test_silent_peer_keeps_its_instances_and_the_time_of_the_last_contact(tmp_path: Path, back_end: BackEnd) -> None:
     with run_peered(tmp_path) as (west, east):
         west.register("api")
