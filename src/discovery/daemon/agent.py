@@ -34,6 +34,7 @@ from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.feature import Schema
 from discovery.model.identifiers import ServerId, join_host_port
 from discovery.model.limits import ClientQuota
+from discovery.model.lookups import LookupCounter
 from discovery.model.redaction import Redactor
 from discovery.model.release import COMPATIBLE_VERSION
 from discovery.model.requests import CoordinateUpdateRequest
@@ -200,6 +201,7 @@ class Agent:
         self.tasks = BackgroundTasks()
         self.before_terminate: list[Callable[[], Awaitable[None]]] = []
         self.readiness_checks: list[Callable[[], str]] = []
+        self.lookups: LookupCounter | None = None
         self._cleanup = AsyncExitStack()
         self.is_leaving = False
         self._features = EnabledFeatures(schema.features)

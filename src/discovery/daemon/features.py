@@ -26,6 +26,7 @@ from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
 from discovery.model.delegate import Delegate
 from discovery.model.feature import Feature
+from discovery.model.lookups import LookupCounter
 from discovery.server.context import ServerContext
 from discovery.tasks import BackgroundTasks, load_module
 from discovery.telemetry import Logs, Metrics
@@ -79,6 +80,8 @@ class AgentContext(Protocol):
     """
     readiness_checks: list[Callable[[], str]]
     """Functions that each return why a feature is not ready, or an empty text if it is ready."""
+    lookups: LookupCounter | None
+    """Counts the lookups of proxies and configured watches. A feature may set it, together with those of `http` and `dns`."""
 
     def start_task(self, work: Callable[[], Awaitable[object]]) -> None:
         """Add a task to `tasks` that runs `work` once the listeners are open, and again if it fails."""

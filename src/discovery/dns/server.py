@@ -13,6 +13,7 @@ import msgspec
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
+from discovery.model.lookups import LookupCounter
 from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, runtime, start_task
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -204,6 +205,7 @@ class DnsServer:
         """For each client, the number of its lookups that wait for the scheduler to give them processor time."""
         self._limited_log = RateLimitedLog(_log)
         self.addresses: list[tuple[str, int]] = []
+        self.lookups: LookupCounter | None = None
         self.malformed = 0
         self.dropped = 0
         self.hits = 0

@@ -38,6 +38,7 @@ from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.delegate import Delegate, DirectKeys, RequestLimit
 from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
+from discovery.model.lookups import LookupCounter
 from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps
 from discovery.tasks.response_memory import LARGE_BYTES
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
@@ -93,6 +94,7 @@ class HttpServer:
     ) -> None:
         """Create the server, with the routes of the features of `schema`. `request_limit` is the limit of `delegate`."""
         self.api = ApiServices(schema, delegate, services, agent, metrics, options, identities=identities, access=access)
+        self.lookups: LookupCounter | None = None
         self._router = Router(schema.features)
         self._guard = RequestGuard(options, request_limit, AuditLog(self.api, write_audit_event) if write_audit_event else None)
         self._direct_keys = direct_keys
