@@ -129,6 +129,9 @@ History:
   history.max_bytes: Largest size of the file `history.db`, at least 16 MiB. 64 MiB of memory with `-dev`.
   history.kv_prefixes: Prefixes of the keys whose values are recorded, such as `["config/"]`.
 
+Callers:
+  callers.enabled: Whether this agent counts and reports the lookups of services. A server with it also keeps the reports of all agents.
+
 Services of Kubernetes:
   kubernetes_sync.enabled: Whether this agent registers the [Services of Kubernetes](kubernetes-services.md) in the catalog.
   kubernetes_sync.kubeconfig: File with the access to the API server. Defaults to the files of `kubectl`, then to the pod's service account.

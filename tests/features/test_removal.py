@@ -63,6 +63,7 @@ def load_without(name: str, text: str) -> LoadedConfig:
     ("name", "text"),
     [
         ("backups", 'server = true backup { directory = "/backups" }'),
+        ("callers", "callers { enabled = true }"),
         ("cloud_join", 'retry_join = ["provider=aws tag_key=a tag_value=b"]'),
         ("cloud_join", 'start_join = ["provider=k8s"]'),
         ("diagnostics", "enable_debug = true"),

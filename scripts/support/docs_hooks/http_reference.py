@@ -23,7 +23,7 @@ _MIN_COMMON_USES = 4
 """A parameter of so many operations is explained only once on their page."""
 _TOPICS = {
     "agent": ("Agent", ("agent", "agent-command")),
-    "catalog": ("Catalog and health", ("catalog", "health", "coordinate", "discovery")),
+    "catalog": ("Catalog and health", ("catalog", "health", "coordinate", "discovery", "callers")),
     "kv": ("Keys, sessions and transactions", ("kv", "session", "txn")),
     "query": ("Prepared queries", ("query",)),
     "events": ("Events and history", ("event", "events", "history")),

@@ -275,6 +275,12 @@ class History(Section, frozen=True, kw_only=True):
     """Prefixes of the keys whose values are recorded."""
 
 
+class Callers(Section, frozen=True, kw_only=True):
+    """Record of the lookups of services. Consul does not have this block."""
+
+    enabled: Annotated[bool, Needs("callers")] = False
+
+
 class KubernetesSync(Section, frozen=True, kw_only=True):
     """Registration of Kubernetes' Services in the catalog. Consul has a separate program for this."""
 
@@ -602,6 +608,7 @@ class Options(Section, frozen=True, kw_only=True):
     audit: Audit = Audit()
     backup: Backup = Backup()
     history: History = History()
+    callers: Callers = Callers()
     pod: Pod = Pod()
     kubernetes_sync: KubernetesSync = KubernetesSync()
 

@@ -8,6 +8,7 @@ from typing import Final
 from . import (
     agent_commands,
     backups,
+    callers,
     cloud_join,
     dataplane,
     diagnostics,
@@ -30,6 +31,7 @@ from . import (
 FEATURES: Final = (
     agent_commands.FEATURE,
     backups.FEATURE,
+    callers.FEATURE,
     cloud_join.FEATURE,
     dataplane.FEATURE,
     diagnostics.FEATURE,

@@ -21,7 +21,9 @@ _NARROWING: Final = frozenset({
     "segment", "separator", "service", "service-id", "servicename", "tag", "templatedpolicy",
 })  # fmt: skip
 """Parameters that select a part of a result, or of the objects that a write changes."""
-_LOCAL_CATALOG_PATHS: Final = ("/v1/catalog/", "/v1/health/", "/v1/internal/ui/", "/v1/events/", "/v1/history/", "/v1/txn")
+_LOCAL_CATALOG_PATHS: Final = (
+    "/v1/catalog/", "/v1/health/", "/v1/internal/ui/", "/v1/events/", "/v1/history/", "/v1/callers", "/v1/txn",
+)  # fmt: skip
 """Paths whose handlers would read or change the local catalog if they ignored `?peer`."""
 _BOOLEAN_ONLY: Final = frozenset({"connect", "local-only", "passing", "pem"})
 """Flags for which Consul refuses other values than Boolean ones."""

@@ -1,0 +1,76 @@
+"""`/v1/callers`: who uses a service, what a node uses, and which services or names are left over."""
+
+from contextlib import suppress
+from typing import Final
+
+from discovery.http.endpoints.access import server_decides
+from discovery.http.openapi.operation import COMMON, documented
+from discovery.http.request.context import RequestContext
+from discovery.http.response.reply import Reply
+from discovery.http.routes import CATALOG_READS, Route, without_namespaces
+from discovery.model.capabilities import is_unavailable
+from discovery.model.duration import Duration
+from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.go_text import go_quote
+
+from .schema import CALLERS_READ, UNUSED_SECONDS, Answer, ReadRequest
+
+_QUESTIONS: Final = ("service", "node", "unused", "missing")
+_NOT_FOUND: Final = 404
+
+
+@documented(
+    "Lists the callers of a service, the lookups of a node, the unused services, or the lookups of names without an instance.",
+    params=(*COMMON, *_QUESTIONS, "since-age"),
+    reply=Answer,
+)
+async def read_callers(context: RequestContext) -> Reply:
+    request = _parse_request(context)
+    try:
+        reply = await context.call(CALLERS_READ, request)
+    except DiscoveryError as error:
+        if not is_unavailable(error):
+            raise
+        raise DiscoveryError(
+            "Callers are not recorded, because some servers run Consul or an older release. Upgrade them first.",
+            status=_NOT_FOUND,
+        ) from None
+    if reply.answer is not None:
+        return context.json_reply(reply.answer)
+    if reply.unreachable:
+        names = ", ".join(reply.unreachable)
+        raise DiscoveryError(
+            f"Callers are not available now. These servers do not respond, or cannot read their records: {names}", status=503
+        )
+    raise DiscoveryError(
+        f"No server of datacenter {go_quote(request.datacenter)} records callers. "
+        "Add callers { enabled = true } to the configuration of all agents, and restart them.",
+        status=_NOT_FOUND,
+    )
+
+
+def _parse_request(context: RequestContext) -> ReadRequest:
+    params = context.params
+    if len(questions := [name for name in _QUESTIONS if name in params]) > 1:
+        raise InvalidRequest(f"Invalid parameters: {questions[0]} and {questions[1]} exclude each other")
+    if empty := [name for name in ("service", "node") if name in params and not params.get(name)]:
+        raise InvalidRequest(f"Invalid parameter {empty[0]}: it is empty. Omit it to get all callers.")
+    default_seconds = UNUSED_SECONDS if "unused" in params else 0
+    return ReadRequest(
+        service=params.get("service"),
+        node=params.get("node"),
+        unused="unused" in params,
+        missing="missing" in params,
+        seconds=_parse_seconds(params.get("since")) if params.get("since") else default_seconds,
+        **context.request_fields(),
+    )
+
+
+def _parse_seconds(text: str) -> int:
+    with suppress(ValueError, OverflowError):
+        if (seconds := Duration.parse(text, with_days=True) // 10**9) > 0:
+            return seconds
+    raise InvalidRequest(f"Invalid since: {go_quote(text)} is not a duration of at least a second, such as 90m or 7d")
+
+
+ROUTES: Final = without_namespaces(Route("/v1/callers", {"GET": read_callers}, server_decides, originals=CATALOG_READS))

@@ -1,0 +1,124 @@
+"""Requests, replies and RPC methods for callers. Consul has none of them.
+
+Times in an answer are RFC 3339 texts in UTC with whole seconds, so they can be compared as texts.
+"""
+
+from typing import Final
+
+from discovery.model.methods import Method
+from discovery.model.naming import always, new_list
+from discovery.model.records import Record
+from discovery.model.requests import Request
+
+MAX_ROWS: Final = 25_000
+"""Maximum number of callers in one answer."""
+UNUSED_SECONDS: Final = 7 * 24 * 3600
+"""Default period of the question for unused services."""
+
+DOWN: Final = "down"
+OFF: Final = "off"
+CONSUL: Final = "consul"
+DROPPED: Final = "dropped"
+SILENT: Final = "silent"
+GAP: Final = "gap"
+DATACENTER: Final = "datacenter"
+PEERS: Final = "peers"
+
+
+class Caller(Record, frozen=True, kw_only=True, omit_defaults=False):
+    """Lookups of one service that the agent `node` has seen from one client, in one way.
+
+    - `datacenter` and `peer` say where the service is, and `node_datacenter` where the agent is.
+    - `address` is the client's IP address, or empty for a program on `node`. `address_node` is the node with that address.
+    - `via` is `dns`, `http`, `watch`, `query` or `upstream`. `detail` names the prepared query, or the service whose proxy asks.
+    - `accessor_id` and `token_description` are empty unless the reader has `acl:read`.
+    - `count` has all lookups since `first`, even if the answer's period is shorter.
+    - `open` is true for a watch or stream that is open now.
+    """
+
+    service: str = ""
+    datacenter: str = ""
+    peer: str = ""
+    node: str = ""
+    node_datacenter: str = ""
+    address: str = ""
+    address_node: str = ""
+    via: str = ""
+    tag: str = ""
+    detail: str = ""
+    accessor_id: str = ""
+    token_description: str = ""
+    count: int = 0
+    first: str = ""
+    last: str = ""
+    open: bool = False
+
+
+class Lack(Record, frozen=True, kw_only=True):
+    """Source of lookups about which an answer knows too little between the times `From` and `To`.
+
+    `node` is empty if the token may not read it, and for the last two of these values of `reason`:
+
+    - `down`: the agent has failed or left.
+    - `off`: the agent runs, but has never reported. It has the feature off, is too old, or its token lacks `node:write`.
+    - `consul`: the agent is Consul's.
+    - `dropped`: the agent had to drop entries.
+    - `silent`: the agent runs, but its reports have stopped.
+    - `gap`: the agent did not count for a time, or has lost counts in a crash.
+    - `datacenter`: that datacenter does not answer, has the feature off, or has counted only for a part of the period.
+    - `peers`: the service is exported to cluster peers, whose lookups this cluster does not see.
+    """
+
+    node: str = always(str)
+    datacenter: str = always(str)
+    reason: str = always(str)
+    start: str = always(str, name="From")
+    end: str = always(str, name="To")
+
+
+class Answer(Record, frozen=True, kw_only=True):
+    """Callers, or the services without one, between the times `From` and `To`. That period may be shorter than the requested one.
+
+    - `complete`: nothing is lacking, hidden or cut off, and the period is as long as requested.
+    - `hidden`: the token may not read some of the callers or services.
+    - `truncated`: there are more callers than fit into one answer. Those with the latest lookups are shown.
+    """
+
+    callers: list[Caller] = always(new_list)
+    unused: list[str] = always(new_list)
+    start: str = always(str, name="From")
+    end: str = always(str, name="To")
+    lacking: list[Lack] = always(new_list)
+    complete: bool = always(bool)
+    hidden: bool = always(bool)
+    truncated: bool = always(bool)
+
+
+class ReadRequest(Request, frozen=True, kw_only=True):
+    """Question about callers. At most one of `service`, `node`, `unused` and `missing` is set. With none, it asks for all."""
+
+    service: str = ""
+    node: str = ""
+    unused: bool = False
+    missing: bool = False
+    seconds: int = 0
+    """Length of the period, which ends now. 0 stands for all that is recorded."""
+    forwarded: bool = False
+    """Whether another server has forwarded the request, so that the receiver must not forward it again."""
+    origin: str = ""
+    """Datacenter that asks for the lookups of its own services. The receiver then asks no further datacenter."""
+
+
+class ReadReply(Record, frozen=True, kw_only=True):
+    """Reply to a `ReadRequest`. `answer` is None if no server with the feature has replied.
+
+    `unreachable` then has the servers that may have the feature.
+    """
+
+    answer: Answer | None = None
+    unreachable: list[str] = always(new_list)
+
+
+CALLERS_READ: Final = Method("Callers.Read", ReadRequest, ReadReply, crosses_datacenters=True)
+
+METHODS: Final = (CALLERS_READ,)
