@@ -1,0 +1,262 @@
+"""The *record* of a node: the lookups that its agent has counted, and the periods in which it counted. The module is pure.
+
+An agent always reports its whole record. `merge` is idempotent and commutative, so a report that is lost, repeated or late cannot
+erase a caller. `limit` gives every record a fixed maximum size, at the agent and again at the servers:
+
+- A service that has had instances is *known*. Its surplus entries are folded into one entry with `ANY`, so the use remains.
+- Other names compete only with each other. If one is dropped, the record has the time of its last use.
+
+All times are whole seconds since 1970, by the clock of the servers.
+"""
+
+import hashlib
+from collections.abc import Callable, Container, Iterable
+from itertools import chain
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+RETENTION_SECONDS: Final = 35 * 86_400
+IDLE_SECONDS: Final = 180
+"""Time between the reports of an agent without lookups. Such a report may take as long again to reach the other servers."""
+SILENT_SECONDS: Final = 2 * IDLE_SECONDS + 60
+"""Age of a record at a server above which its agent has failed to report."""
+CLOCK_TOLERANCE_SECONDS: Final = 10
+"""Difference between two clocks that needs no correction."""
+TAG: Final = "callers"
+"""Gossip tag that an agent has while it counts lookups. Its value is the `digest` of the secret in the agent's reports."""
+ANY: Final = "*"
+"""Tag, detail, address and accessor of the entry into which the surplus entries of a service are folded."""
+
+MAX_KNOWN_SERVICES: Final = 2048
+MAX_EXACT_ENTRIES: Final = 2048
+"""Maximum number of entries of all known services, without the folded ones."""
+MAX_SERVICE_ENTRIES: Final = 256
+MAX_OTHER_ENTRIES: Final = 256
+"""Maximum number of entries of all names that are not known."""
+MAX_PERIODS: Final = 256
+MAX_TEXT_BYTES: Final = 128
+_MAX_OTHER_NAME_ENTRIES: Final = 32
+_MAX_COUNT: Final = 1 << 53
+_STALE_SECONDS: Final = 7 * 86_400
+"""Time without use after which an entry gives way to newer ones."""
+
+Key = tuple[str, ...]
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Lookups of one service by one caller in one way. The first six fields are those of `model.lookups.Use`, after `shorten`."""
+
+    service: str
+    via: str
+    tag: str = ""
+    detail: str = ""
+    datacenter: str = ""
+    peer: str = ""
+    address: str = ""
+    """IP address of the caller. It is empty for a program on the agent's machine."""
+    accessor: str = ""
+    count: int = 0
+    first: int = 0
+    last: int = 0
+    is_open: bool = False
+    """Whether a watch or a stream was open at the `time` of the record."""
+    is_known: bool = False
+    """Whether the service has had instances."""
+
+    @property
+    def target(self) -> Key:
+        return self.service, self.datacenter, self.peer
+
+    @property
+    def key(self) -> Key:
+        """Identity within a record. A service has only one folded entry, whose `via` is that of the last use."""
+        via = ANY if self.address == ANY else self.via
+        return self.service, self.datacenter, self.peer, via, self.tag, self.detail, self.address, self.accessor
+
+
+class Period(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
+    """Time in which an agent has counted all its lookups."""
+
+    start: int
+    end: int
+    is_stopped: bool = False
+    """Whether the agent stopped in order at `end`. Otherwise it still runs, or it has crashed and lost what it counted later."""
+
+
+class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    node: str = ""
+    time: int = 0
+    """Time of the last report."""
+    entries: tuple[Entry, ...] = ()
+    periods: tuple[Period, ...] = ()
+    """The latest periods, oldest first. They do not overlap."""
+    first: int = 0
+    """Start of the first period ever, which `periods` may no longer have."""
+    dropped_known: int = 0
+    """Last use among the dropped entries of known services, or 0."""
+    dropped_other: int = 0
+    """Last use among the dropped entries of other names, or 0."""
+
+
+encode: Final[Callable[[Record], bytes]] = msgspec.msgpack.encode
+decode: Final[Callable[[bytes], Record]] = msgspec.msgpack.Decoder(Record).decode
+"""Decodes a record. Raises one of `DECODE_ERRORS`."""
+DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
+
+
+def digest(text: str) -> str:
+    """Return 96 bits of the SHA-256 of a text, in hexadecimal."""
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:24]
+
+
+def shorten(text: str) -> str:
+    """Return a text as entries have it: printable, and with a digest instead of its end if it exceeds `MAX_TEXT_BYTES`."""
+    printable = text if text.isprintable() else text.encode("unicode_escape").decode()
+    data = printable.encode()
+    return printable if len(data) <= MAX_TEXT_BYTES else f"{data[: MAX_TEXT_BYTES - 27].decode(errors='ignore')}...{digest(text)}"
+
+
+def clean(entry: Entry) -> Entry:
+    """Return an entry whose texts have passed `shorten`."""
+    texts = msgspec.structs.astuple(entry)[:8]
+    joined = "".join(texts)
+    if joined.isascii() and joined.isprintable() and max(map(len, texts)) <= MAX_TEXT_BYTES:
+        return entry
+    return replace(entry, **dict(zip(entry.__struct_fields__, map(shorten, texts), strict=False)))
+
+
+def merge(one: Record, other: Record) -> Record:
+    """Return a record with the uses of two versions of a node's record. The newer version says which of them are open."""
+    time = max(one.time, other.time)
+    entries = (
+        replace(entry, is_open=False) if entry.is_open and record.time < time else entry
+        for record in (one, other)
+        for entry in record.entries
+    )
+    return Record(
+        node=max((one.time, one.node), (other.time, other.node))[1],
+        time=time,
+        entries=_combine(entries, max),
+        periods=_join(one.periods + other.periods),
+        first=min(one.first or other.first, other.first or one.first),
+        dropped_known=max(one.dropped_known, other.dropped_known),
+        dropped_other=max(one.dropped_other, other.dropped_other),
+    )
+
+
+def add(record: Record, entries: Iterable[Entry]) -> Record:
+    """Return a record with further uses, which `record` has not counted yet."""
+    return replace(record, entries=_combine(chain(record.entries, entries), int.__add__))
+
+
+def mark_known(record: Record, names: Container[str]) -> Record:
+    """Return a record in which the services of the own datacenter with these names are known."""
+    entries = (
+        replace(entry, is_known=True) if entry.service in names and not (entry.datacenter or entry.peer) else entry
+        for entry in record.entries
+    )
+    return replace(record, entries=tuple(entries))
+
+
+def move_times(record: Record, move: Callable[[int], int]) -> Record:
+    """Return a record in which `move` has replaced each time. It must keep their order, and 0."""
+    return Record(
+        node=record.node,
+        time=move(record.time),
+        entries=tuple(replace(entry, first=move(entry.first), last=move(entry.last)) for entry in record.entries),
+        periods=_join(Period(move(each.start), move(each.end), each.is_stopped) for each in record.periods),
+        first=move(record.first),
+        dropped_known=move(record.dropped_known),
+        dropped_other=move(record.dropped_other),
+    )
+
+
+def admit(record: Record, now: int) -> Record:
+    """Return a record from a file or another agent without long texts, impossible counts, and times after `now`."""
+    entries = (
+        clean(entry if 0 <= entry.count <= _MAX_COUNT else replace(entry, count=min(max(entry.count, 0), _MAX_COUNT)))
+        for entry in record.entries
+    )
+    latest = now + CLOCK_TOLERANCE_SECONDS
+    return move_times(replace(record, entries=_combine(entries, max)), lambda time: min(max(time, 0), latest))
+
+
+def limit(record: Record, now: int, max_exact: int = MAX_EXACT_ENTRIES) -> Record:
+    """Return a record within the limits, and without what is older than `RETENTION_SECONDS`."""
+    oldest, stale = now - RETENTION_SECONDS, now - _STALE_SECONDS
+    services: dict[Key, list[Entry]] = {}
+    for entry in record.entries:
+        if entry.last >= oldest:
+            services.setdefault(entry.target, []).append(entry)
+    known: list[list[Entry]] = []
+    others: list[Entry] = []
+    for entries in services.values():
+        # Earlier callers keep their entries, so that a flood of tags or addresses cannot replace them.
+        entries.sort(key=lambda entry: (entry.last < stale, entry.first))
+        if any(entry.is_known for entry in entries):
+            known.append([entry if entry.is_known else replace(entry, is_known=True) for entry in entries])
+        else:
+            others += _fold(entries, _MAX_OTHER_NAME_ENTRIES)
+    known.sort(key=lambda entries: -max(entry.last for entry in entries))
+    # An invented name is seldom repeated, and a forgotten caller repeats its name.
+    others.sort(key=lambda entry: (entry.last < stale, entry.count < 2 and not entry.is_open, -entry.last))
+    known, dropped = known[:MAX_KNOWN_SERVICES], chain.from_iterable(known[MAX_KNOWN_SERVICES:])
+    share = _find_share([sum(entry.address != ANY for entry in entries) for entries in known], max_exact)
+    kept = chain(others[:MAX_OTHER_ENTRIES], *(_fold(entries, share) for entries in known))
+    return replace(
+        record,
+        entries=_combine(kept, max),
+        periods=tuple(period for period in record.periods if period.end >= oldest)[-MAX_PERIODS:],
+        dropped_known=max([record.dropped_known, *(entry.last for entry in dropped)]),
+        dropped_other=max([record.dropped_other, *(entry.last for entry in others[MAX_OTHER_ENTRIES:])]),
+    )
+
+
+def _find_share(sizes: list[int], total: int) -> int:
+    """Return the highest number of entries that each service may keep, so that all together have at most `total`."""
+    for position, size in enumerate(sorted(sizes)):
+        share = total // (len(sizes) - position)
+        if size > share:
+            return min(share, MAX_SERVICE_ENTRIES)
+        total -= size
+    return MAX_SERVICE_ENTRIES
+
+
+def _fold(entries: list[Entry], keep: int) -> list[Entry]:
+    """Return the first `keep` entries of one service, and one entry for all the others."""
+    exact = [entry for entry in entries if entry.address != ANY]
+    surplus = [entry for entry in entries if entry.address == ANY] + exact[keep:]
+    folded = (replace(entry, tag=ANY, detail=ANY, address=ANY, accessor=ANY) for entry in surplus)
+    return [*exact[:keep], *_combine(folded, int.__add__)] if surplus else exact
+
+
+def _combine(entries: Iterable[Entry], count: Callable[[int, int], int]) -> tuple[Entry, ...]:
+    """Return one entry for each key, sorted by it. `count` combines two counts."""
+    found: dict[Key, Entry] = {}
+    for entry in entries:
+        key = entry.key
+        other = found.setdefault(key, entry)
+        if other is not entry:
+            found[key] = replace(
+                entry,
+                via=max((entry.last, entry.via), (other.last, other.via))[1],
+                count=min(count(entry.count, other.count), _MAX_COUNT),
+                first=min(entry.first, other.first),
+                last=max(entry.last, other.last),
+                is_open=entry.is_open or other.is_open,
+                is_known=entry.is_known or other.is_known,
+            )
+    return tuple(found[key] for key in sorted(found))
+
+
+def _join(periods: Iterable[Period]) -> tuple[Period, ...]:
+    joined: list[Period] = []
+    for period in sorted(period for period in periods if period.start <= period.end):
+        if joined and period.start <= joined[-1].end:
+            end, is_stopped = max((period.end, period.is_stopped), (joined[-1].end, joined[-1].is_stopped))
+            joined[-1] = Period(joined[-1].start, end, is_stopped)
+        else:
+            joined.append(period)
+    return tuple(joined)
