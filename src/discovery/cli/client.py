@@ -25,6 +25,7 @@ from urllib.parse import quote, urlencode
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.error_texts import find_kind
 from discovery.model.identifiers import join_host_port
+from discovery.model.lookups import INSPECT, PURPOSE_HEADER
 from discovery.model.redaction import hide_credentials
 
 from .empty_results import SET_TOKEN, EmptyResults
@@ -113,6 +114,8 @@ class Client(NamedTuple):
     timeout_seconds: float | None = None
     """Time to wait for the connection, and for each part of the response."""
     empty_results: EmptyResults | None = None
+    purpose: str = INSPECT
+    """Value of `PURPOSE_HEADER`. A command through which programs find services must change it, so that they count as callers."""
 
     def with_progress(self, count_bytes: Callable[[int], None]) -> "Client":
         """Return a client that reports the size of each chunk of the files that it sends and the responses that it receives."""
@@ -299,6 +302,8 @@ class Client(NamedTuple):
 
     def _headers(self) -> dict[str, str]:
         headers = {"User-Agent": "discovery"}
+        if self.purpose:
+            headers[PURPOSE_HEADER] = self.purpose
         if self.endpoint.token:
             headers["X-Consul-Token"] = self.endpoint.token
         if self.endpoint.user is not None:

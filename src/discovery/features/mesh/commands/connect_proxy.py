@@ -4,6 +4,7 @@ import logging
 import os
 from contextlib import closing
 from typing import Final
+from urllib.parse import quote
 
 from discovery.cli.action import Action
 from discovery.cli.client import Client, create_client, error_context
@@ -21,6 +22,7 @@ from discovery.features.mesh.proxy.settings import (
     parse_registration,
     parse_upstream,
 )
+from discovery.model.lookups import UPSTREAM
 from discovery.telemetry import LogOptions, Logs, fields
 
 from .sidecars import find_sidecar_id
@@ -47,6 +49,7 @@ def _run(args: Arguments) -> None:
     with closing(logs):
         for name in sorted(args.explicit & {*_UNUSED_FLAGS, *(_SETTING_FLAGS if proxy_id else ())}):
             _log.warning("flag has no effect", extra=fields(flag=f"-{name}"))
+        client = client._replace(purpose=f"{UPSTREAM} {quote(settings.service)}")
         Proxy(client, settings, proxy_id, registration).run()
 
 

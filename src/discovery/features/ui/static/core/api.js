@@ -115,7 +115,8 @@ export async function request(method, target, { body, params, signal, secret = t
   const options = {
     method,
     signal: signal ? AbortSignal.any([signal, leaveSignal]) : leaveSignal,
-    headers: secret ? { "X-Consul-Token": secret } : {},
+    // With this purpose, the agent does not count the browser as a caller of the services that it shows.
+    headers: { "X-Discovery-Purpose": "inspect", ...(secret && { "X-Consul-Token": secret }) },
     body: body === undefined || body instanceof Uint8Array ? body : encodeJson(body, target),
     cache: "no-store",
     // The agent redirects `a//b` to `a/b`, which is a different key.
