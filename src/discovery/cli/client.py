@@ -25,7 +25,7 @@ from urllib.parse import quote, urlencode
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.error_texts import find_kind
 from discovery.model.identifiers import join_host_port
-from discovery.model.lookups import INSPECT, PURPOSE_HEADER
+from discovery.model.purposes import INSPECT, PURPOSE_HEADER
 from discovery.model.redaction import hide_credentials
 
 from .empty_results import SET_TOKEN, EmptyResults

@@ -5,18 +5,7 @@ then costs no further call.
 """
 
 from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol
-
-PURPOSE_HEADER: Final = "X-Discovery-Purpose"
-"""Header in which a client of the HTTP API says why it reads. A request without it, or with an unknown value, is a lookup.
-
-- `inspect`: the result is for an operator, so this is no lookup. Our commands, the web interface and SQL send it.
-- `watch`: the request belongs to a watch, even if it does not wait.
-- `upstream NAME`: the proxy of the service NAME, which is percent-encoded, looks up an upstream.
-"""
-INSPECT: Final = "inspect"
-WATCH: Final = "watch"
-UPSTREAM: Final = "upstream"
+from typing import NamedTuple, Protocol
 
 
 class Use(NamedTuple):

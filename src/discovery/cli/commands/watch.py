@@ -16,7 +16,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.output import JSON_FORMAT, print_json
-from discovery.model import lookups
+from discovery.model import purposes
 from discovery.model.go_text import parse_bool
 from discovery.model.watches import INDEX_VARIABLE, WATCH_TYPES, WatchProgress, WatchQuery, build_query
 
@@ -44,7 +44,7 @@ def _parse_passing_only(text: str) -> bool:
 
 def _watch(args: Arguments) -> None:
     query = _build_query(args)
-    client = create_client(args)._replace(purpose=lookups.WATCH)
+    client = create_client(args)._replace(purpose=purposes.WATCH)
     with error_context("Error querying Consul agent"):
         client.get("/v1/agent/self")
     with contextlib.suppress(KeyboardInterrupt), subprocesses.raise_on_interrupt():

@@ -22,7 +22,7 @@ from discovery.features.mesh.proxy.settings import (
     parse_registration,
     parse_upstream,
 )
-from discovery.model.lookups import UPSTREAM
+from discovery.model.purposes import UPSTREAM
 from discovery.telemetry import LogOptions, Logs, fields
 
 from .sidecars import find_sidecar_id
