@@ -56,7 +56,7 @@ def make_cache(*, holds_lease: bool = True, max_entries: int = 4, max_bytes: int
 
 
 def next_numbers(cache: ResponseCache, count: int, now: float) -> list[int]:
-    return [int.from_bytes(cache.get(KEY, now) or b"") for _ in range(count)]
+    return [int.from_bytes(cached.next_variant(now)) for _ in range(count) if (cached := cache.get(KEY, now))]
 
 
 def test_cache_rotates_variants_and_renews_them() -> None:

@@ -13,6 +13,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.tasks import Pauses
 
 from .options import DnsOptions
+from .uses import Uses
 
 MAX_LOOKUPS: Final = 128
 """Maximum number of further lookups. It is enough for both address families of 16 SRV targets that have three aliases each."""
@@ -28,12 +29,16 @@ class BudgetExhausted(DiscoveryError):
 
 
 class Budget:
-    """Work and time that are left for one query of the client with the IP address `client`."""
+    """Work and time that are left for one query of the client with the IP address `client`.
 
-    __slots__ = ("_deadline", "_instances", "_lookups", "_pauses", "_seconds", "client")
+    If lookups are counted, `uses` collects the services that the query asks for.
+    """
 
-    def __init__(self, client: str, options: DnsOptions) -> None:
+    __slots__ = ("_deadline", "_instances", "_lookups", "_pauses", "_seconds", "client", "uses")
+
+    def __init__(self, client: str, options: DnsOptions, uses: Uses | None = None) -> None:
         self.client = client
+        self.uses = uses
         # The last recursor must get its turn if the others are silent.
         self._seconds = max(LOOKUP_SECONDS, len(options.recursors) * options.recursor_timeout + _GRACE_SECONDS)
         self._deadline = asyncio.get_running_loop().time() + self._seconds

@@ -14,6 +14,7 @@ from typing import Final
 
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import Watch
+from discovery.model.lookups import Use
 
 MAX_VARIANTS: Final = 16
 MAX_LONG_VARIANTS: Final = 4
@@ -35,6 +36,7 @@ class CachedResponse:
 
     `build` encodes a new variant. `example` is an encoded response, including its id. The entry is valid until `watch` fires or
     the time `valid_until` is reached. With `leader_only`, it is valid only while this server holds the leader's lease.
+    `uses` is `Uses.found` of the lookup, or None if lookups were not counted at that time.
     """
 
     __slots__ = (
@@ -45,6 +47,7 @@ class CachedResponse:
         "_variants",
         "_variants_valid_until",
         "leader_only",
+        "uses",
         "valid_until",
         "watch",
     )
@@ -58,6 +61,7 @@ class CachedResponse:
         has_variants: bool,
         leader_only: bool,
         valid_until: float,
+        uses: dict[Use, bool] | None = None,
     ) -> None:
         self._build = build
         max_variants = MAX_VARIANTS if len(example) <= LONG_RESPONSE_BYTES else MAX_LONG_VARIANTS
@@ -69,6 +73,7 @@ class CachedResponse:
         self.watch = watch
         self.leader_only = leader_only
         self.valid_until = valid_until
+        self.uses = uses
 
     def next_variant(self, now: float) -> bytes:
         """Return the next variant of the response, without the two bytes of the query id."""
@@ -100,8 +105,8 @@ class ResponseCache:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def get(self, key: bytes, now: float) -> bytes | None:
-        """Return a response without its id, or None if there is no valid one."""
+    def get(self, key: bytes, now: float) -> CachedResponse | None:
+        """Return the response, or None if there is no valid one."""
         cached = self._entries.get(key)
         if cached is None:
             return None
@@ -109,7 +114,7 @@ class ResponseCache:
             self._entries.pop(key)
             return None
         self._entries.touch(key)
-        return cached.next_variant(now)
+        return cached
 
     def add(self, key: bytes, cached: CachedResponse) -> None:
         size = len(key) + cached.memory_bytes

@@ -231,6 +231,8 @@ class Resolver:
 
     async def _look_up(self, query: Query, lookup: Lookup, search: _Search) -> LookupResult:
         """Return the records of the queried name without following aliases, or a negative response with an SOA record."""
+        if search.budget.uses is not None:
+            search.budget.uses.add(lookup)
         try:
             result = await self._find_records(query, lookup, search)
         except DiscoveryError as error:
@@ -249,7 +251,7 @@ class Resolver:
             case NodeLookup():
                 return await self._resolve_node(query, lookup)
             case VirtualLookup():
-                return await self._resolve_virtual_ip(query, lookup)
+                return await self._resolve_virtual_ip(query, lookup, search)
             case PreparedQueryLookup():
                 return await self._resolve_prepared_query(query, lookup, search)
             case ReverseLookup():
@@ -315,7 +317,7 @@ class Resolver:
         record_set = build_node_records(query, node, self._view(query, lookup.datacenter, lookup.peer), self._options)
         return LookupResult(record_set, watch, valid_seconds)
 
-    async def _resolve_virtual_ip(self, query: Query, lookup: VirtualLookup) -> LookupResult:
+    async def _resolve_virtual_ip(self, query: Query, lookup: VirtualLookup, search: _Search) -> LookupResult:
         """Return the virtual IP of a service. As in Consul, an unknown service gets an empty response instead of NXDOMAIN."""
         # The addresses of another datacenter belong to other services here. So its name can only be that of a cluster peer.
         other = "" if lookup.datacenter == self._datacenter else lookup.datacenter
@@ -332,12 +334,17 @@ class Resolver:
             return LookupResult(NOT_FOUND if peer else NO_DATA)
         if peer and not reply.services:
             return LookupResult(NOT_FOUND, watch, valid_seconds)
+        if reply.services and search.budget.uses is not None:
+            search.budget.uses.add_instances(lookup)
         addresses = [pack_address(each.address) for each in reply.services] if query.type in (A, ANY) else []
         records = [address_record(query.name, address, to_ttl(self._options.node_ttl)) for address in addresses]
         return LookupResult(RecordSet(groups=[RecordGroup((record,)) for record in records]), watch, valid_seconds)
 
     async def _resolve_service(self, query: Query, lookup: ServiceLookup, search: _Search) -> LookupResult:
-        instances, watch, valid_seconds = await self._read_healthy_instances(lookup, search)
+        matching, watch, valid_seconds = await self._read_instances(lookup, search)
+        instances, valid_seconds = self._select_healthy(matching, valid_seconds)
+        if matching and search.budget.uses is not None:
+            search.budget.uses.add_instances(lookup)
         if lookup.port_name:
             instances = [item async for batch in in_batches(instances) for item in select_named_port(batch, lookup.port_name)]
         if not instances:
@@ -346,6 +353,8 @@ class Resolver:
             if lookup.tag or lookup.port_name:
                 matching, other_watch, _ = await self._read_instances(replace(lookup, tag=""), search)
                 exists, watch = await _has_name_below(matching, lookup), _join_watches(watch, other_watch)
+                if matching and search.budget.uses is not None:
+                    search.budget.uses.add_instances(lookup)
             return LookupResult(NO_DATA if exists else NOT_FOUND, watch, valid_seconds)
         ttl = self._options.service_ttl_seconds(lookup.service)
         view = self._view(query, lookup.datacenter, lookup.peer)
@@ -360,15 +369,13 @@ class Resolver:
         search.budget.count_instances(len(reply.nodes or ()))
         return reply.nodes or (), watch, valid_seconds
 
-    async def _read_healthy_instances(
-        self, lookup: ServiceLookup, search: _Search
-    ) -> tuple[list[CheckServiceNode], Watch | None, float]:
-        matching, watch, valid_seconds = await self._read_instances(lookup, search)
+    def _select_healthy(self, matching: Sequence[CheckServiceNode], valid_seconds: float) -> tuple[list[CheckServiceNode], float]:
+        """Return the instances for a response, and the seconds for which it may be cached."""
         instances, is_panic = apply_panic_threshold(matching, filter_healthy(matching, only_passing=self._options.only_passing))
         if is_panic:
             self._metrics.health_service_panic.of(instances[0].service.service).inc()
             valid_seconds = min(valid_seconds, _PANIC_CACHE_SECONDS)
-        return instances, watch, valid_seconds
+        return instances, valid_seconds
 
     async def _resolve_prepared_query(self, query: Query, lookup: PreparedQueryLookup, search: _Search) -> LookupResult:
         subnet = query.edns.subnet_address() if query.edns is not None else b""
@@ -383,6 +390,8 @@ class Resolver:
             reply, _, _ = await self._read(methods.PREPARED_QUERY_EXECUTE, request)
         except NotFound:
             reply = None
+        if reply is not None and search.budget.uses is not None:
+            search.budget.uses.add_query_result(lookup, reply)
         if reply is None or not reply.nodes:
             return LookupResult(NO_DATA if await self._has_query_below(lookup) else NOT_FOUND)
         search.budget.count_instances(len(reply.nodes))
@@ -458,7 +467,8 @@ class Resolver:
     # --- Zones and datacenters ---------------------------------------------------------------------------------------
 
     async def _resolve_name_servers(self, query: Query, lookup: ZoneApex, search: _Search) -> LookupResult:
-        servers, watch, valid_seconds = await self._read_healthy_instances(ServiceLookup(CONSUL_SERVICE), search)
+        matching, watch, valid_seconds = await self._read_instances(ServiceLookup(CONSUL_SERVICE), search)
+        servers, valid_seconds = self._select_healthy(matching, valid_seconds)
         groups = build_name_server_groups(servers, self._view(query, ""), self._options)
         if query.type == NS:
             return LookupResult(RecordSet(groups=groups, shuffled=True, max_groups=MAX_NAME_SERVERS), watch, valid_seconds)

@@ -6,14 +6,16 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
 
+from discovery.acl.identity import Identity, is_lasting_refusal
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
-from discovery.model.lookups import LookupCounter
+from discovery.model.lookups import LookupCounter, Use
 from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, runtime, start_task
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -46,6 +48,7 @@ from .sockets import Sockets
 from .stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, MAX_REPLIES, StaleCache
 from .tcp import Connections, TcpConnection
 from .udp import UdpListener, create_listener
+from .uses import Uses
 from .wire import (
     ANY,
     AXFR,
@@ -190,6 +193,8 @@ class DnsServer:
         self._identities = identities
         self._permissions = ""
         """Key that identifies the permissions that the DNS token had when the cached responses were created."""
+        self._identity: Identity | None = None
+        """That of the DNS token, if ACLs are enabled and the token is valid."""
         self._clock = runtime.current().clock
         self._refresh_cache = RefreshCache(delegate, self._clock.monotonic, datacenter)
         self._stale_cache = StaleCache(self._refresh_cache, self._clock.monotonic)
@@ -314,18 +319,20 @@ class DnsServer:
             return None
         config = self._config
         cache = config.tcp_cache if tcp else config.udp_cache
-        response = cache.get(packet[2:], now)
-        if response is None:
-            normalized = config.normalize_query(packet)
-            response = cache.get(normalized.key, now) if normalized is not None else None
-            if response is None:
-                return None
-            assert normalized is not None
-            response = restore_case(response, normalized.name)
-        response = packet[:2] + response
+        cached = cache.get(packet[2:], now)
+        if cached is not None:
+            response = packet[:2] + cached.next_variant(now)
+        elif (normalized := config.normalize_query(packet)) and (cached := cache.get(normalized.key, now)):
+            response = packet[:2] + restore_case(cached.next_variant(now), normalized.name)
+        else:
+            return None
         size = len(response)
         if size > config.lowest_udp_limit and not tcp and size > config.options.find_udp_limit(client):
             return None
+        if self.lookups is not None:
+            if cached.uses is None:
+                return None
+            self._count(cached.uses, client, self._identity)
         self.hits += 1
         self._metrics.dns_domain_query.inc(0.0)
         return response
@@ -339,6 +346,9 @@ class DnsServer:
             send(encode_error(packet, NOTIMP))
         elif len(self._tasks) >= MAX_IN_FLIGHT:
             self.record_dropped(f"{MAX_IN_FLIGHT} lookups are in progress")
+            if self.lookups is not None:
+                with suppress(MalformedMessage):
+                    self._count_dropped(parse_query(packet), client, token)
             send(encode_error(packet, SERVFAIL))
         else:
             try:
@@ -357,6 +367,29 @@ class DnsServer:
         self.malformed += 1
         self._limited_log.warning(event, **values)
 
+    # --- Counts of lookups -------------------------------------------------------------------------------------------
+
+    def _count(self, uses: dict[Use, bool], client: str, identity: Identity | None) -> None:
+        if self.lookups is None:
+            return
+        accessor = identity.known_accessor if identity else ""
+        for use in uses:
+            self.lookups.count(use, client, accessor, uses[use])
+
+    async def _count_with_token(self, uses: dict[Use, bool], client: str, token: str) -> None:
+        """Count a query whose caller has sent a token, unless that token does not exist."""
+        try:
+            self._count(uses, client, await self._identities.resolve(token))
+        except DiscoveryError as error:
+            if not is_lasting_refusal(error):
+                self._count(uses, client, None)
+
+    def _count_dropped(self, query: Query, client: str, token: str | None) -> None:
+        """Count a query for which there is no capacity, as happens in an outage. Its client still depends on the service."""
+        uses = Uses(self._datacenter)
+        uses.add(classify(query.name, self._config.zones))
+        self._count(uses.found, client, self._identity if token is None else None)
+
     # --- Permissions -------------------------------------------------------------------------------------------------
 
     def _has_same_permissions(self) -> bool:
@@ -372,9 +405,10 @@ class DnsServer:
         The servers, not this method, enforce the permissions.
         """
         try:
-            permissions = (await self._identities.resolve(self._config.options.token)).sharing_key
+            self._identity = await self._identities.resolve(self._config.options.token)
+            permissions = self._identity.sharing_key
         except DiscoveryError:
-            permissions = ""
+            self._identity, permissions = None, ""
         if permissions == self._permissions:
             return
         self._permissions = permissions
@@ -393,12 +427,15 @@ class DnsServer:
     async def _respond(self, packet: bytes, query: Query, client: str, send: Send, *, tcp: bool, token: str | None) -> None:
         started = self._clock.perf_counter()
         if not get_scheduler().has_time() and not await self._wait_for_turn(client):
+            if self.lookups is not None:
+                self._count_dropped(query, client, token)
             send(encode_error(packet, SERVFAIL))
             return
         config = await self._prepare_lookup(token)
         lookup = classify(query.name, config.zones)
+        budget = Budget(client, config.options, None if self.lookups is None else Uses(self._datacenter))
         try:
-            response = await self._create_response(config, packet, query, lookup, Budget(client, config.options), tcp=tcp)
+            response = await self._create_response(config, packet, query, lookup, budget, tcp=tcp)
         except Exception:
             _log.exception("DNS query failed", extra=fields(name=format_name(query.name), type=query.type))
             response = encode_error(packet, SERVFAIL)
@@ -406,6 +443,11 @@ class DnsServer:
         metrics = self._metrics
         series = metrics.dns_ptr_query if isinstance(lookup, ReverseLookup) else metrics.dns_domain_query
         series.observe(self._clock.perf_counter() - started)
+        if budget.uses is not None:
+            if token is None:
+                self._count(budget.uses.found, client, self._identity)
+            else:
+                await self._count_with_token(budget.uses.found, client, token)
 
     async def _wait_for_turn(self, client: str) -> bool:
         """Wait until the scheduler gives this client processor time, and return True.
@@ -484,21 +526,33 @@ class DnsServer:
         The response lacks its id. Its name is in lower case, unless compression is disabled.
         """
         # An equal query that arrived in the same loop iteration may have filled the cache.
-        response = cache.get(normalized.key, asyncio.get_running_loop().time())
-        if response is None:
-            if not config.options.disable_compression:
-                query = msgspec.structs.replace(query, name=lowercase(query.name))
-            result = await config.resolver.resolve(query, lookup, budget)
-            if result.watch is None:
-                return self._encode(config.options, query, result.record_set, tcp=tcp)[2:]
-            response = self._cache_response(config, cache, normalized.key, query, result, tcp=tcp)
-        return response
+        now = asyncio.get_running_loop().time()
+        if cached := cache.get(normalized.key, now):
+            if budget.uses is None:
+                return cached.next_variant(now)
+            if cached.uses is not None:
+                budget.uses.found |= cached.uses
+                return cached.next_variant(now)
+        if not config.options.disable_compression:
+            query = msgspec.structs.replace(query, name=lowercase(query.name))
+        result = await config.resolver.resolve(query, lookup, budget)
+        if result.watch is None:
+            return self._encode(config.options, query, result.record_set, tcp=tcp)[2:]
+        return self._cache_response(config, cache, normalized.key, query, result, budget.uses, tcp=tcp)
 
     def _encode(self, options: DnsOptions, query: Query, record_set: RecordSet, *, tcp: bool) -> bytes:
         return build_response(query, record_set, options, self._rng, tcp=tcp)
 
     def _cache_response(
-        self, config: _Configuration, cache: ResponseCache, key: bytes, query: Query, result: LookupResult, *, tcp: bool
+        self,
+        config: _Configuration,
+        cache: ResponseCache,
+        key: bytes,
+        query: Query,
+        result: LookupResult,
+        uses: Uses | None,
+        *,
+        tcp: bool,
     ) -> bytes:
         """Cache the response for `result`, and return one encoding of it, without the query id, for the current query."""
         assert result.watch is not None
@@ -514,6 +568,7 @@ class DnsServer:
             has_variants=result.record_set.has_variants,
             leader_only=not config.options.allows_stale_reads,
             valid_until=asyncio.get_running_loop().time() + min(MAX_AGE_SECONDS, result.valid_seconds),
+            uses=uses.found if uses else None,
         )
         cache.add(key, cached)
         return encoded[2:]

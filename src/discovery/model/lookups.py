@@ -4,8 +4,14 @@
 then costs no further call.
 """
 
+import re
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
+
+from .identifiers import fold
+from .requests import PreparedQueryExecuteResponse
+
+_QUERY_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Use(NamedTuple):
@@ -27,8 +33,8 @@ class Use(NamedTuple):
 class LookupCounter(Protocol):
     """Receives the lookups of services.
 
-    `address` is the client's IP address, and `accessor` the AccessorID of the token in effect, which is empty without ACLs. `found`
-    says that the name is known to have instances, healthy or not.
+    `address` is the client's IP address, and `accessor` the AccessorID of the token in effect, which is empty without ACLs.
+    `found` says that the name is known to have instances, healthy or not.
     """
 
     def count(self, use: Use, address: str, accessor: str, found: bool) -> None:
@@ -36,3 +42,23 @@ class LookupCounter(Protocol):
 
     def hold(self, use: Use, address: str, accessor: str, found: bool) -> Callable[[], None]:
         """Count one lookup, which is open until the result is called."""
+
+
+def list_query_uses(query: str, reply: PreparedQueryExecuteResponse | None, datacenter: str, own: str) -> dict[Use, bool]:
+    """Return the uses of one execution of a prepared query in `datacenter`, each with whether it has found instances.
+
+    After a failover, the service counts both where the query looked first and where it ended. Without a `reply`, the service is
+    unknown, so the query counts under its own name. `own` is the agent's datacenter. An ID is never recorded, because it lets
+    any client execute the query with the token that is stored in it.
+    """
+    name = "" if _QUERY_ID.fullmatch(fold(query)) else fold(query)
+    service = fold(reply.service) if reply else name
+    # A template can put the text of the request into the name of the service.
+    if not service or (not name and fold(query) in service):
+        return {}
+    first = Use(service, "query", detail=name, datacenter="" if datacenter == own else datacenter)
+    if reply is None:
+        return {first: False}
+    ended_in = first.datacenter if reply.peer_name else reply.datacenter
+    last = first._replace(datacenter="" if ended_in == own else ended_in, peer=reply.peer_name)
+    return ({first: False} if reply.failovers else {}) | {last: bool(reply.nodes)}

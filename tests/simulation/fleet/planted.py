@@ -140,9 +140,9 @@ def _report_failure_late(syncer: Syncer, change: Change) -> None:
         _ON_CHANGE(syncer, change)
 
 
-def _keep_response_until_it_expires(cache: dns_cache.ResponseCache, key: bytes, now: float) -> bytes | None:
+def _keep_response_until_it_expires(cache: dns_cache.ResponseCache, key: bytes, now: float) -> dns_cache.CachedResponse | None:
     cached = cache._entries.get(key)
-    return cached.next_variant(now) if cached is not None and now < cached.valid_until else None
+    return cached if cached is not None and now < cached.valid_until else None
 
 
 async def _publish_late(subscription: Subscription) -> None:
