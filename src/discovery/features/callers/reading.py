@@ -1,14 +1,133 @@
-"""The RPC method `Callers.Read`. Any server executes it, even without a leader."""
+"""The RPC method `Callers.Read`, which collects the inputs of `answer.py`.
 
+Any server executes it, even without a leader. A server that keeps no records tries the other servers in turn.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.acl.identity import Identity
+from discovery.model.errors import DiscoveryError, get_client_status
+from discovery.model.identifiers import fold
+from discovery.model.mesh_peers import EXPORTED_SERVICES
+from discovery.model.records import CONSUL_SERVICE, SERF_CHECK_ID
+from discovery.model.server_members import ALIVE, FAILED, ServerMember, is_current
 from discovery.server.access.call import SELF_CHECKED
 from discovery.server.context import ServerContext
+from discovery.tasks import in_batches, run_in_steps, runtime
 
+from .answer import Cluster, compute, to_key
+from .record import Record
 from .schema import CALLERS_READ, ReadReply, ReadRequest
 
+_DATACENTER_SECONDS: Final = 3.0
+"""Maximum time to wait for another datacenter. Without its reply, the answer names it as lacking."""
+_SERVER_SECONDS: Final = 10.0
+"""Maximum time to wait for another server, whose process may be suspended."""
 
-def install(server: ServerContext) -> None:
-    async def read(request: ReadRequest) -> ReadReply:
-        await server.identities.resolve(request.token)
+
+class Reader:
+    """Handler of `Callers.Read` on one server."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        self.load_records: Callable[[], Awaitable[Iterable[Record]]] | None = None
+        """Returns the records of all nodes, or raises `DiscoveryError`. It is None unless this server keeps records."""
+
+    async def read(self, request: ReadRequest) -> ReadReply:
+        """Return the reply of the first server that keeps records. Raises `DiscoveryError` for an invalid token."""
+        server = self._server
+        identity = await server.identities.resolve(request.token)
+        unreachable = []
+        if self.load_records is not None:
+            # With an outdated catalog, registered services would look missing.
+            if server.dispatcher.may_read("stale"):
+                with suppress(DiscoveryError):
+                    return await self._answer(request, identity, await self.load_records())
+            unreachable.append(server.agent_options.node_name)
+        for other in [] if request.forwarded else self._find_others():
+            reply = await self._forward(other, request)
+            if reply.answer is not None:
+                return reply
+            unreachable += reply.unreachable
+        return ReadReply(unreachable=unreachable)
+
+    async def _answer(self, request: ReadRequest, identity: Identity, records: Iterable[Record]) -> ReadReply:
+        own = self._server.dispatcher.datacenter
+        known = [] if request.origin or request.node else self._server.datacenters.list_by_distance()
+        names = [name for name in known if name != own]
+        replies = await asyncio.gather(*(self._ask_datacenter(name, request) for name in names))
+        cluster = await self._describe_cluster()
+        return await run_in_steps(compute(request, identity, cluster, records, dict(zip(names, replies, strict=True))))
+
+    async def _ask_datacenter(self, name: str, request: ReadRequest) -> ReadReply:
+        dispatcher = self._server.dispatcher
+        request = replace(request, datacenter=name, origin=dispatcher.datacenter, forwarded=False)
+        with suppress(DiscoveryError, TimeoutError):
+            async with asyncio.timeout(_DATACENTER_SECONDS):
+                return await dispatcher.call_datacenter(name, CALLERS_READ, request)
         return ReadReply()
 
-    server.add_endpoint(CALLERS_READ, read, rule=SELF_CHECKED, any_server=True)
+    async def _describe_cluster(self) -> Cluster:
+        server, store = self._server, self._server.store
+        catalog, instances = store.catalog, store.catalog.services
+        agents: dict[str, str] = {}
+        addresses: dict[str, str] = {}
+        async for nodes in in_batches(list(catalog.nodes.rows.values())):
+            for node in nodes:
+                if has_agent := catalog.find_check(node.node, SERF_CHECK_ID) is not None:
+                    agents[to_key(node.node)] = node.node
+                if node.address and (has_agent or node.address not in addresses):
+                    addresses[node.address] = node.node
+        services = {to_key(name): name for name in instances.by_connect_name}
+        applications: set[str] = set()
+        async for names in in_batches(list(instances.by_name)):
+            for name in names:
+                if instance := instances.any_instance(name):
+                    services[to_key(name)] = instance.service
+                if name != CONSUL_SERVICE and any(not instances.rows[key].kind for key in instances.by_name[name]):
+                    applications.add(to_key(name))
+        exports = (store.config_entries.find(EXPORTED_SERVICES, "default") or {}).get("Services") or ()
+
+        def describe_token(accessor: str) -> str:
+            token = store.acl.tokens.rows.get(fold(accessor))
+            return "" if token is None else token.description
+
+        return Cluster(
+            datacenter=server.dispatcher.datacenter,
+            now=runtime.time_ns() // 10**9,
+            # Names can differ only in case, and the member that runs must win.
+            members={to_key(each.name): each for each in sorted(server.members(), key=lambda each: each.status == ALIVE)},
+            agents=agents,
+            addresses=addresses,
+            services=services,
+            applications=applications,
+            exported={to_key(each["Name"]) for each in exports if each.get("Consumers")},
+            describe_token=describe_token,
+        )
+
+    def _find_others(self) -> list[ServerMember]:
+        server = self._server
+        peers = server.replica.configuration.ids()
+        others = (each for each in server.list_servers() if each.id != server.options.node_id)
+        return [each for each in others if each.status in (ALIVE, FAILED) and is_current(each, peers)]
+
+    async def _forward(self, other: ServerMember, request: ReadRequest) -> ReadReply:
+        try:
+            if other.status == ALIVE:
+                async with asyncio.timeout(_SERVER_SECONDS):
+                    return await self._server.leader_link.call(other.rpc_address, CALLERS_READ, replace(request, forwarded=True))
+        except (DiscoveryError, TimeoutError) as error:
+            if get_client_status(error):
+                raise
+        return ReadReply(unreachable=[other.name])
+
+
+def install(server: ServerContext) -> Reader:
+    reader = Reader(server)
+    server.add_endpoint(CALLERS_READ, reader.read, rule=SELF_CHECKED, any_server=True)
+    return reader

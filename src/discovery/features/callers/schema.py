@@ -60,12 +60,12 @@ class Lack(Record, frozen=True, kw_only=True):
     `node` is empty if the token may not read it, and for the last two of these values of `reason`:
 
     - `down`: the agent has failed or left.
-    - `off`: the agent runs, but has never reported. It has the feature off, is too old, or its token lacks `node:write`.
+    - `off`: the agent has the feature off, or runs an older release.
     - `consul`: the agent is Consul's.
     - `dropped`: the agent had to drop entries.
-    - `silent`: the agent runs, but its reports have stopped.
+    - `silent`: the agent counts, but its reports do not arrive, for example because its token lacks `node:write`.
     - `gap`: the agent did not count for a time, or has lost counts in a crash.
-    - `datacenter`: that datacenter does not answer, has the feature off, or has counted only for a part of the period.
+    - `datacenter`: that datacenter does not answer, has the feature off, or refuses the token.
     - `peers`: the service is exported to cluster peers, whose lookups this cluster does not see.
     """
 
@@ -112,11 +112,14 @@ class ReadRequest(Request, frozen=True, kw_only=True):
 class ReadReply(Record, frozen=True, kw_only=True):
     """Reply to a `ReadRequest`. `answer` is None if no server with the feature has replied.
 
-    `unreachable` then has the servers that may have the feature.
+    `unreachable` then has the servers that may have the feature. The other fields are for the datacenter `origin`: `used` has
+    its services that were looked up, if it asked for the unused ones. `is_short` says that the period is shorter than requested.
     """
 
     answer: Answer | None = None
     unreachable: list[str] = always(new_list)
+    used: list[str] = always(new_list)
+    is_short: bool = False
 
 
 CALLERS_READ: Final = Method("Callers.Read", ReadRequest, ReadReply, crosses_datacenters=True)

@@ -17,9 +17,9 @@ Older releases of Consul accept this separator. Reading it as part of a value wo
 _UINT64_MAX: Final = 2**64 - 1
 FLAGS: Final = frozenset({
     "cached", "connect", "consistent", "delete", "expanded", "explain", "fold", "global", "keys", "leader", "local-only",
-    "logjson", "maintenance", "merge-central-config",
+    "logjson", "maintenance", "merge-central-config", "missing",
     "node-checks", "optional", "passing", "pem", "pretty", "prune", "raw", "recurse", "replace-existing-checks",
-    "samples", "stale", "status-times", "wan", "with-start",
+    "samples", "stale", "status-times", "unused", "wan", "with-start",
 })  # fmt: skip
 """Names of the boolean query parameters (flags), such as `?stale`."""
 _ON_IN_READS: Final = frozenset(

@@ -1,0 +1,317 @@
+"""Answers to questions about callers, computed from the records of one datacenter. The module is pure.
+
+An answer must never suggest that a service has no callers where it cannot know. So each time in which an agent may have had
+lookups that its record lacks becomes a `Lack`. Times are whole seconds since 1970 until they enter the answer.
+"""
+
+import heapq
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from functools import cache
+from itertools import count
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.acl.identity import Identity
+from discovery.acl.permissions import ACL, NODE, QUERY, SERVICE, Access
+from discovery.model.config_entries import WILDCARD
+from discovery.model.identifiers import fold
+from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, Member
+from discovery.model.timestamp import Timestamp
+from discovery.state.lookup import is_uuid
+
+from . import schema as s
+from .record import ANY, CLOCK_TOLERANCE_SECONDS, RETENTION_SECONDS, SILENT_SECONDS, TAG, Entry, Record, shorten
+
+MIN_PERIOD_SECONDS: Final = 300
+"""Shortest period of an answer. An agent reports a repeated lookup late, so a shorter period could miss a steady caller."""
+RESTART_SECONDS: Final = 120
+"""Longest time between an orderly stop and the next start that is no gap. In a longer one, the feature may have been off."""
+GONE_SECONDS: Final = 24 * 3600
+"""Time for which an agent counts as down after its last report, even if gossip and the catalog have forgotten it."""
+
+_IDENTITY: Final = attrgetter(
+    "service", "datacenter", "peer", "node_datacenter", "node", "address", "via", "tag", "detail", "accessor_id"
+)
+
+
+class Cluster(msgspec.Struct, frozen=True, kw_only=True):
+    """What a server knows about its datacenter apart from the records. Keys and sets have the names as `to_key` returns them."""
+
+    datacenter: str
+    now: int
+    members: Mapping[str, Member] = {}
+    agents: Mapping[str, str] = {}
+    """Name of each node of the catalog that has an agent. A server that has just started does not know all members yet."""
+    addresses: Mapping[str, str] = {}
+    """Name of the node with each IP address."""
+    services: Mapping[str, str] = {}
+    """Registered spelling of each name that has an instance or a proxy."""
+    applications: Collection[str] = ()
+    """The services that are neither proxies nor gateways, nor `consul`."""
+    exported: Collection[str] = ()
+    """The services that cluster peers may use. `*` stands for all."""
+    describe_token: Callable[[str], str] = lambda accessor: ""
+
+
+class _Period(NamedTuple):
+    reason: str
+    start: int
+    end: int
+
+
+def to_key(name: str) -> str:
+    """Return a name as the entries of a record spell it."""
+    return shorten(fold(name))
+
+
+def format_time(seconds: int) -> str:
+    return str(Timestamp(seconds * 10**9))
+
+
+def compute(
+    request: s.ReadRequest,
+    identity: Identity,
+    cluster: Cluster,
+    records: Iterable[Record],
+    others: Mapping[str, s.ReadReply] | None = None,
+) -> Generator[None, None, s.ReadReply]:
+    """Return the reply to `request`, in steps. `others` has the reply of each other datacenter, which is empty if it failed."""
+    builder = _Builder(request, identity, cluster)
+    if builder.may_ask:
+        unseen = {*cluster.members, *cluster.agents}
+        for record in records:
+            unseen.discard(to_key(record.node))
+            builder.add_record(record)
+            yield
+        for key in sorted(unseen):
+            builder.add_record(Record(cluster.members[key].name if key in cluster.members else cluster.agents[key]))
+            yield
+        for datacenter, reply in (others or {}).items():
+            yield from builder.add_datacenter(datacenter, reply)
+    return (yield from builder.finish())
+
+
+def _find_reason(record: Record, cluster: Cluster) -> str:
+    """Return why the agent of a record does not report now. The text is empty if it does, or if it is gone for good."""
+    key = to_key(record.node)
+    member = cluster.members.get(key)
+    if member is None:
+        return s.DOWN if key in cluster.agents or cluster.now - record.time < GONE_SECONDS else ""
+    if member.status != ALIVE:
+        return s.DOWN
+    if CAPABILITIES_TAG not in member.tags:
+        return s.CONSUL
+    if TAG not in member.tags:
+        return s.OFF
+    return "" if record.periods and cluster.now - record.periods[-1].end <= SILENT_SECONDS else s.SILENT
+
+
+def _find_gaps(record: Record, *, is_gone: bool) -> Iterator[_Period]:
+    """Yield the earlier times in which an agent ran without counting, or lost its counts, oldest first."""
+    end, tolerance = record.first, CLOCK_TOLERANCE_SECONDS
+    for period in record.periods:
+        if period.start - end > tolerance:
+            yield _Period(s.GAP, end, period.start)
+        end, tolerance = period.end, RESTART_SECONDS if period.is_stopped else 0
+    if is_gone and (not record.periods or not record.periods[-1].is_stopped or record.time > end + CLOCK_TOLERANCE_SECONDS):
+        # It may have counted until its next report was due.
+        yield _Period(s.GAP, end, record.time + SILENT_SECONDS)
+
+
+class _Builder:
+    """Parts of one answer, to which the records and the replies of other datacenters are added."""
+
+    def __init__(self, request: s.ReadRequest, identity: Identity, cluster: Cluster) -> None:
+        self._request, self._cluster = request, cluster
+        self._service, self._node = to_key(request.service), to_key(request.node)
+        self._may_read = cache(lambda resource, name: identity.authorizer.allows(resource, Access.READ, name))
+        # The actual rules decide, or the ACLs' report mode would list `acl:read` as missing for every reader.
+        self._sees_tokens = identity.authorizer.actual.allows(ACL, Access.READ, "")
+        self._format_time = cache(format_time)
+        seconds = max(request.seconds, MIN_PERIOD_SECONDS) if request.seconds > 0 else RETENTION_SECONDS
+        self._asked_start = max(cluster.now - seconds, 0)
+        self._oldest = max(self._asked_start, cluster.now - RETENTION_SECONDS)
+        self._first = cluster.now
+        """Start of the first period of any agent."""
+        self._others_start = 0
+        """Time since which all other datacenters have counted."""
+        self._rows: list[tuple[str, int, s.Caller]] = []
+        """Heap with the earliest last use at its top."""
+        self._numbers = count()
+        self._used: set[str] = set()
+        self._lacking: list[tuple[str, str, list[_Period]]] = []
+        """Node, datacenter, and the periods that it lacks for one reason."""
+        self._lacking_elsewhere: list[s.Lack] = []
+        self._is_truncated = False
+        rules = identity.authorizer
+        sees_service = self._sees_service(request.service) if request.service else rules.allows_any(Access.READ, (SERVICE,))
+        self.may_ask = sees_service and (not request.node or self._may_read(NODE, request.node))
+        """Whether the token may read what the request names. If not, the answer must not depend on the records."""
+        # The anonymous token must not learn whether hidden objects exist, but must know that the answer may lack some.
+        resources = [NODE] * (not request.unused) + [SERVICE] * (not request.service) if identity.is_anonymous else []
+        self._is_hidden = not (self.may_ask and all(rules.allows_all(resource, Access.READ) for resource in resources))
+
+    def add_record(self, record: Record) -> None:
+        cluster, reason = self._cluster, _find_reason(record, self._cluster)
+        is_gone = not reason and to_key(record.node) not in cluster.members
+        if record.periods:
+            self._first = min(self._first, record.periods[0].start)
+        counted_until = record.periods[-1].end if record.periods else record.first
+        self._add_lack(record.node, _find_gaps(record, is_gone=is_gone))
+        if reason:
+            self._add_lack(record.node, [_Period(reason, counted_until, cluster.now)])
+        is_registered = self._request.unused or (self._service in cluster.services and not self._request.origin)
+        if dropped := max(record.dropped_known, 0 if is_registered else record.dropped_other):
+            self._add_lack(record.node, [_Period(s.DROPPED, 0, dropped)])
+
+        rows: dict[object, s.Caller] = {}
+        for entry in filter(self._selects, record.entries):
+            is_open = entry.is_open and not reason and not is_gone
+            last = cluster.now if is_open else min(max(entry.last, counted_until if entry.is_open else 0), cluster.now)
+            if last < self._oldest:
+                continue
+            if self._request.unused:
+                self._used.add(entry.service)
+            elif row := self._show(record.node, entry, last, is_open=is_open):
+                # Entries may differ only in what the token may not see.
+                key = _IDENTITY(row)
+                rows[key] = _combine(rows[key], row) if key in rows else row
+        for row in rows.values():
+            self._add_row(row)
+
+    def _selects(self, entry: Entry) -> bool:
+        """Return whether the question is about the service of `entry`."""
+        request, cluster = self._request, self._cluster
+        if self._service and entry.service != self._service:
+            return False
+        if not (request.service or request.unused or request.missing or request.origin):
+            return True
+        if entry.peer or fold(entry.datacenter or cluster.datacenter) != fold(request.origin or cluster.datacenter):
+            return False
+        return not (request.missing and not request.origin and entry.service in cluster.services)
+
+    def _sees_service(self, name: str) -> bool:
+        return self._may_read(SERVICE, self._cluster.services.get(to_key(name), name))
+
+    def _show(self, node: str, entry: Entry, last: int, *, is_open: bool) -> s.Caller | None:
+        """Return the row for an entry, or None if it is about another node than the requested one, or hidden from the token."""
+        cluster = self._cluster
+        address_node = cluster.addresses.get(entry.address, "")
+        if self._node and self._node not in (to_key(node), to_key(address_node)):
+            return None
+        service = cluster.services.get(entry.service) or self._request.service or entry.service
+        if not (self._may_read(SERVICE, service) and self._may_read(NODE, node) and self._may_read(NODE, address_node or node)):
+            self._is_hidden = True
+            return None
+        accessor = entry.accessor if self._sees_tokens else ""
+        return s.Caller(
+            service=service,
+            datacenter=entry.datacenter or ("" if entry.peer else cluster.datacenter),
+            peer=entry.peer,
+            node=node,
+            node_datacenter=cluster.datacenter,
+            address=entry.address,
+            address_node=address_node,
+            via=entry.via,
+            tag=entry.tag,
+            detail=entry.detail if self._sees_detail(entry) else "",
+            accessor_id=accessor,
+            token_description=accessor and cluster.describe_token(accessor),
+            count=entry.count,
+            first=self._format_time(min(entry.first, last)),
+            last=self._format_time(last),
+            open=is_open,
+        )
+
+    def _sees_detail(self, entry: Entry) -> bool:
+        if entry.detail in ("", ANY):
+            return True
+        if entry.via == "upstream":
+            return self._sees_service(entry.detail)
+        # The ID of a prepared query is enough to execute it with its stored token.
+        return self._sees_tokens or (not is_uuid(entry.detail) and self._may_read(QUERY, entry.detail))
+
+    def _add_row(self, row: s.Caller) -> None:
+        heapq.heappush(self._rows, (row.last, next(self._numbers), row))
+        if len(self._rows) > s.MAX_ROWS:
+            heapq.heappop(self._rows)
+            self._is_truncated = True
+
+    def _add_lack(self, node: str, periods: Iterable[_Period], datacenter: str = "") -> None:
+        if recent := [period for period in periods if period.end >= self._oldest]:
+            shown = node if node and self._may_read(NODE, node) else ""
+            self._lacking.append((shown, datacenter or self._cluster.datacenter, recent))
+
+    def add_datacenter(self, datacenter: str, reply: s.ReadReply) -> Iterator[None]:
+        """Add the lookups that the agents of another datacenter have seen."""
+        answer = reply.answer
+        # If that datacenter hides a service from the token, the service would look unused.
+        if answer is None or (answer.hidden and self._request.unused):
+            self._add_lack("", [_Period(s.DATACENTER, 0, self._cluster.now)], datacenter)
+        if answer is None:
+            return
+        self._is_hidden |= answer.hidden
+        self._is_truncated |= answer.truncated
+        self._used.update(reply.used)
+        self._lacking_elsewhere += answer.lacking
+        if reply.is_short:
+            self._others_start = max(self._others_start, Timestamp.parse(answer.start) // 10**9)
+        for row in answer.callers:
+            registered = self._cluster.services.get(to_key(row.service))
+            if self._request.missing and registered:
+                continue
+            if self._sees_service(row.service):
+                self._add_row(replace(row, service=registered or row.service))
+            else:
+                self._is_hidden = True
+            yield
+
+    def finish(self) -> Generator[None, None, s.ReadReply]:
+        request, cluster = self._request, self._cluster
+        names = self._used if request.origin else set(cluster.applications) - self._used if request.unused else set()
+        visible = sorted(cluster.services.get(name, name) for name in names if self._sees_service(name))
+        self._is_hidden |= len(visible) < len(names)
+        if self._concerns_peers(visible):
+            self._add_lack("", [_Period(s.PEERS, 0, cluster.now)])
+        start = min(max(self._oldest, self._first, self._others_start), cluster.now)
+        start_text = format_time(start)
+        lacking = [replace(lack, start=max(lack.start, start_text)) for lack in self._lacking_elsewhere if lack.end >= start_text]
+        for node, datacenter, periods in self._lacking:
+            # A gap that ends with the start of the answer's period lies before it.
+            if within := [each for each in periods if each.end > start or each.reason != s.GAP]:
+                times = (self._format_time(min(max(time, start), cluster.now)) for time in (within[0].start, within[-1].end))
+                lacking.append(
+                    s.Lack(node=node, datacenter=datacenter, reason=within[0].reason, start=next(times), end=next(times))
+                )
+            yield
+        callers = sorted((row for _, _, row in self._rows), key=_IDENTITY)
+        yield
+        is_short = start > self._asked_start
+        answer = s.Answer(
+            callers=callers,
+            unused=[] if request.origin else visible,
+            start=start_text,
+            end=format_time(cluster.now),
+            # The order must not reveal a hidden name.
+            lacking=sorted(lacking, key=attrgetter("datacenter", "node", "start", "reason", "end")),
+            complete=not (lacking or self._is_hidden or self._is_truncated or (is_short and request.seconds > 0)),
+            hidden=self._is_hidden,
+            truncated=self._is_truncated,
+        )
+        return s.ReadReply(answer=answer, used=visible if request.origin else [], is_short=is_short and self.may_ask)
+
+    def _concerns_peers(self, unused: list[str]) -> bool:
+        """Return whether cluster peers may use a service that the question is about."""
+        request, exported = self._request, self._cluster.exported
+        if request.origin or request.node:
+            return False
+        names = unused if request.unused else [request.service] if request.service else exported
+        return any((WILDCARD in exported or to_key(name) in exported) and self._sees_service(name) for name in names)
+
+
+def _combine(one: s.Caller, other: s.Caller) -> s.Caller:
+    first, last = min(one.first, other.first), max(one.last, other.last)
+    return replace(one, count=one.count + other.count, first=first, last=last, open=one.open or other.open)
