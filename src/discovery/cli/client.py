@@ -15,7 +15,7 @@ import re
 import socket
 import ssl
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
 from types import MappingProxyType
@@ -89,13 +89,15 @@ class ProtocolError(OSError):
 
 
 class Response:
-    def __init__(self, status: int, index: int, body: bytes, date: str) -> None:
+    def __init__(self, status: int, index: int, body: bytes, date: str, headers: Container[str] = ()) -> None:
         self.status = status
         self.index = index
         """`X-Consul-Index`, or 0 if the header is missing."""
         self.body = body
         self.date = date
         """Text of the header `Date`. Empty if it is missing."""
+        self.headers = headers
+        """Names of the headers."""
 
     def json(self) -> Any:
         """Decode the body. Raise `RequestError` if it is not JSON: the other side may not be an agent."""
@@ -171,8 +173,8 @@ class Client(NamedTuple):
         if response.status not in accept:
             raise self._create_status_error(path, response.status, data)
         self._record(method, params, response, data)
-        index = response.headers.get("x-consul-index", "0")
-        return Response(response.status, int(index) if index.isdecimal() else 0, data, response.headers.get("date", ""))
+        index, date = response.headers.get("x-consul-index", "0"), response.headers.get("date", "")
+        return Response(response.status, int(index) if index.isdecimal() else 0, data, date, response.headers)
 
     def _record(self, method: str, params: Params, response: "ResponseReader", body: bytes) -> None:
         if self.empty_results is None or self.endpoint.token_source is None:

@@ -57,7 +57,7 @@ _TASKS: Final = {
         "troubleshoot",
         "debug",
     ),
-    "Register and find services": ("services", "catalog", "check", "maint", "watch"),
+    "Register and find services": ("services", "catalog", "callers", "check", "maint", "watch"),
     "Store keys and coordinate programs": ("kv", "lock", "event", "range"),
     "Run an agent": ("agent", "validate", "reload", "join", "leave", "etcd"),
     "Set up and operate a cluster": ("init", "operator", "snapshot", "force-leave", "peering", "migrate"),

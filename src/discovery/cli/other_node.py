@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from .client import Client, create_client, error_context
+from .client import Client, Response, create_client, error_context
 from .errors import CommandError
 from .flags import Arguments, Flag
 
@@ -19,9 +19,9 @@ def create_node_client(args: Arguments) -> Client:
     return create_client(args)
 
 
-def send_command(client: Client, node: str, action: str, **fields: str) -> Any:
-    """Let the agent of a node execute a command, and return its result. Raises `RequestError`."""
-    return client.put(f"/v1/agent-command/{node}", {"Action": action, **fields}).json()
+def send_command(client: Client, node: str, action: str, **fields: str) -> Response:
+    """Let the agent of a node execute a command. Raises `RequestError`."""
+    return client.put(f"/v1/agent-command/{node}", {"Action": action, **fields})
 
 
 def read_node(client: Client, node: str) -> Any:

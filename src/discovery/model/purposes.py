@@ -10,3 +10,6 @@ WATCH: Final = "watch"
 """The request belongs to a watch, even if it does not wait."""
 UPSTREAM: Final = "upstream"
 """A proxy looks up an upstream. A space and the percent-encoded name of the proxy's service follow."""
+
+COUNTING_HEADER: Final = "X-Discovery-Counts-Lookups"
+"""Header of the responses to `maint` and `services drain` while callers are recorded. Only then do they ask for callers."""

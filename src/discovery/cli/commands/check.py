@@ -16,7 +16,7 @@ def _run(args: Arguments) -> int:
     client, check_id = create_node_client(args), args.positional[0]
     with error_context(f'Error running check "{check_id}"'):
         if node := args.text("node"):
-            result = send_command(client, node, "run-check", CheckID=check_id)["Check"]
+            result = send_command(client, node, "run-check", CheckID=check_id).json()["Check"]
         else:
             result = client.put(f"/v1/agent/check/run/{check_id}").json()
     text = f"{result['CheckID']}: {result['Status']}"

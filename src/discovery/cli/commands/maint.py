@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from discovery.cli.action import Action
+from discovery.cli.callers import warn_of_last_instances
 from discovery.cli.client import Client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
@@ -39,12 +40,14 @@ def _change_maintenance(args: Arguments, client: Client) -> None:
     with error_context(f"Error {verb} {kind} maintenance"):
         if node := args.text("node"):
             action = "enable-maintenance" if enable else "disable-maintenance"
-            send_command(client, node, action, ServiceID=service, Reason=args.text("reason"))
+            response = send_command(client, node, action, ServiceID=service, Reason=args.text("reason"))
         else:
-            client.put(path, params=params)
+            response = client.put(path, params=params)
     target = f' for "{service}"' if service else ""
     text = f"{kind.capitalize()} maintenance is now {'enabled' if enable else 'disabled'}{target}"
     print_result(args, text, {kind.capitalize(): service or True, "Maintenance": enable, "Reason": args.text("reason")})
+    if enable:
+        warn_of_last_instances(client, response, node, [service] if service else [], names=())
 
 
 def _read_checks(client: Client, node: str) -> tuple[str, dict[str, Any]]:
@@ -85,6 +88,7 @@ MAINT: Final = Action(
         Flag("reason", help="Reason for the maintenance, shown to other users."),
         Flag("service", help="ID of the service. Default: the node with all services.", refuses_empty=True),
     ),
-    "Without options, it shows the node and the services in maintenance mode.",
+    "Without options, it shows the node and the services in maintenance mode. If callers are recorded, -enable warns "
+    "when it takes the last healthy instance of a service that is in use.",
     examples=("-enable -reason='New disk'", "-disable"),
 )

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery.cli.action import Action
+from discovery.cli.callers import warn_of_last_instances
 from discovery.cli.client import Client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
@@ -22,15 +23,17 @@ def _drain(args: Arguments) -> None:
     require_arguments(1, args.positional, "Missing SERVICE argument: the name of a service or the ID of an instance")
     client, wait = create_node_client(args), args.duration("wait")
     node, reason = args.text("node"), args.text("reason")
-    ids = _find_instances(client, node, args.positional[0])
+    names = _find_instances(client, node, args.positional[0])
+    ids = sorted(names)
     for service_id in ids:
         with error_context(f'Error draining "{service_id}"'):
             if node:
-                send_command(client, node, "drain", ServiceID=service_id, Wait=f"{wait}", Reason=reason)
+                response = send_command(client, node, "drain", ServiceID=service_id, Wait=f"{wait}", Reason=reason)
             else:
-                client.put(f"/v1/agent/service/drain/{service_id}", params={"wait": f"{wait}", "reason": reason})
+                response = client.put(f"/v1/agent/service/drain/{service_id}", params={"wait": f"{wait}", "reason": reason})
         if not is_json(args):
             print(f"Draining: {service_id} (deregistered in {wait})", flush=True)
+    warn_of_last_instances(client, response, node, ids, names.values())
     if not args.flag("detach"):
         _wait_until_deregistered(client, node, ids)
     if is_json(args):
@@ -47,15 +50,13 @@ def _read_services(client: Client, node: str) -> Any:
         return client.get("/v1/agent/services").json()
 
 
-def _find_instances(client: Client, node: str, name: str) -> list[str]:
-    """Return the IDs of the agent's instances of a service, or the one instance with this ID."""
-    services = _read_services(client, node)
-    ids = sorted(
-        service_id for service_id, service in services.items() if fold(name) in (fold(service["Service"]), fold(service_id))
-    )
-    if not ids:
+def _find_instances(client: Client, node: str, name: str) -> dict[str, str]:
+    """Find the agent's instances of a service, or the one instance with this ID. Return the name of the service for each ID."""
+    names = {service_id: service["Service"] for service_id, service in _read_services(client, node).items()}
+    found = {service_id: service for service_id, service in names.items() if fold(name) in (fold(service), fold(service_id))}
+    if not found:
         raise CommandError(f'The agent has no service "{name}"')
-    return ids
+    return found
 
 
 def _wait_until_deregistered(client: Client, node: str, ids: Sequence[str]) -> None:
@@ -92,6 +93,7 @@ DRAIN: Final = _DrainAction(
         Flag("reason", help="Reason for the draining, shown to other users."),
         Flag("detach", FlagType.BOOL, "Whether to return immediately. The agent completes the draining in either case."),
     ),
-    "To cancel the draining, disable the maintenance mode of the service with `maint -disable`.",
+    "To cancel the draining, disable the maintenance mode of the service with `maint -disable`. If callers are recorded, "
+    "the command warns when it takes the last healthy instance of a service that is in use.",
     examples=("web",),
 )

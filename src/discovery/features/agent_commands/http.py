@@ -9,7 +9,7 @@ from discovery.features.agent_commands.schema import (
     validate_command,
 )
 from discovery.http.endpoints.access import server_decides
-from discovery.http.endpoints.agent import CHECK_RUN_ORIGINALS, DRAIN_ORIGINALS
+from discovery.http.endpoints.agent import CHECK_RUN_ORIGINALS, DRAIN_ORIGINALS, counting_header
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
@@ -42,7 +42,7 @@ async def send_command(context: RequestContext) -> Reply:
         ) from None
     if result.error:
         raise DiscoveryError(result.error, status=result.status if result.status in _ERROR_STATUSES else 500)
-    return context.json_reply({"Check": result.check} if result.check is not None else {})
+    return context.json_reply({"Check": result.check} if result.check is not None else {}, headers=counting_header(context))
 
 
 ROUTES: Final = (

@@ -22,4 +22,5 @@ FEATURE: Final = Feature(
     paths=("/v1/callers",),
     methods=schema.METHODS,
     capabilities=(Capability("callers", methods=schema.METHODS, disposable=True),),
+    cli={"callers": "Shows which nodes look up a service"},
 )

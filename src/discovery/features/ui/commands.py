@@ -11,13 +11,14 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias
 
+from discovery.cli import callers
 from discovery.cli.action import Action
 from discovery.cli.client import Client, RequestError, StatusError, create_client
 from discovery.cli.commands.operator import describe_problems
 from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
+from discovery.cli.output import FORMAT, escape_unprintable, format_names, format_seconds, format_table, is_json, print_result
 from discovery.cli.terminal import Colour, colourize
 from discovery.model.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.model.records import PING_CHECK_ID, SERF_CHECK_ID
@@ -34,10 +35,9 @@ _COLOURS: Final = {_WELL: Colour.GREEN, _UNKNOWN: Colour.YELLOW, DOWN: Colour.RE
 _ORDER: Final = (DOWN, DEGRADED, "warning", "maintenance")
 _COUNTS: Final = ("Passing", "Warning", "Critical", "Maintenance")
 _TIMEOUT_SECONDS: Final = 15.0
+_CALLERS_SECONDS: Final = 5.0
 _WATCH_SECONDS: Final = 2.0
-_MAX_NAMES: Final = 3
 _MAX_REASON_CHARACTERS: Final = 120
-_AGE_UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
 
 
 def _show_status(args: Arguments) -> int:
@@ -51,6 +51,9 @@ def _show_status(args: Arguments) -> int:
     if args.flag("watch"):
         _watch(args, read, format_report)
     report = read()
+    # -watch omits the callers, which would make each report differ from the previous one.
+    if report.get("Service"):
+        report |= _read_callers(client, report)
     print_result(args, format_report(report), report)
     return _EXIT_CODES[report["Status"]]
 
@@ -94,10 +97,22 @@ def _read_dns_report(client: Client, name: str) -> _Json:
     return {"Status": DOWN, "Summary": summary, **reply}
 
 
+def _read_callers(client: Client, report: _Json) -> _Json:
+    """Return the field `Callers` with the response of `/v1/callers` and a `Summary`, or no field while that feature is off."""
+    client = client._replace(timeout_seconds=_CALLERS_SECONDS, empty_results=None)
+    try:
+        answer = client.get(callers.PATH, {"service": report["Service"], "dc": report["Datacenter"]}).json()
+    except RequestError as error:
+        is_off = isinstance(error, StatusError) and error.status == 404
+        return {} if is_off else {"Callers": {"Summary": f"unknown. {error}"}}
+    found = callers.describe_callers(answer) if answer["Callers"] else "none seen"
+    return {"Callers": {"Summary": f"{found}. {callers.describe_coverage(answer)}", **answer}}
+
+
 def _describe_presence(name: str, reply: _Json) -> str:
     start = f"{name} is in DNS" if name == reply["DNSName"] else f"{name} is in DNS as {reply['DNSName']}"
     if answers := reply.get("Answers"):
-        return f"{start}, and leads to {_format_names(answers)}."
+        return f"{start}, and leads to {format_names(answers)}."
     source = f" of {reply['Source']}" if reply.get("Source") else ""
     return f"{start}, with {reply['Returned']} of {_count(reply['Instances'], 'instance', 'instances')}{source}."
 
@@ -109,6 +124,8 @@ def _format_dns_report(report: _Json) -> str:
     if (unlisted := report.get("Instances", 0) - report.get("Returned", 0) - len(obstacles)) > 0:
         lines.append(f"Left out: {_count(unlisted, 'further instance', 'further instances')}.")
     lines += [f"Not examined: {each}" for each in report.get("NotExamined", [])]
+    if "Callers" in report:
+        lines.append(f"Callers: {report['Callers']['Summary']}")
     headline = colourize(escape_unprintable(report["Summary"]), _COLOURS[report["Status"]], sys.stdout)
     return "\n".join([headline, *map(escape_unprintable, lines)])
 
@@ -249,7 +266,7 @@ def _format_report(report: _Json) -> str:
         for each in report["Services"]
     ]
     nodes = [
-        (each["Name"], _format_since(each), _format_names(each["Services"]) or "-", _format_reason(each["Check"]))
+        (each["Name"], _format_since(each), format_names(each["Services"]) or "-", _format_reason(each["Check"]))
         for each in report["FailedNodes"]
     ]
     parts = ["\n".join([headline, *map(escape_unprintable, remarks)])]
@@ -273,9 +290,9 @@ def _list_sentences(report: _Json) -> Iterator[str]:
     if report["Unknown"]:
         yield "The state is unknown."
     if down:
-        yield f"{_format_names(down)} {'is' if len(down) == 1 else 'are'} down."
+        yield f"{format_names(down)} {'is' if len(down) == 1 else 'are'} down."
     if closed := sorted({each["Name"] for each in report["ClosedProxies"]}):
-        yield f"{_format_names(closed)} {'refuses' if len(closed) == 1 else 'refuse'} all traffic."
+        yield f"{format_names(closed)} {'refuses' if len(closed) == 1 else 'refuse'} all traffic."
     if degraded:
         yield f"{_count(len(degraded), 'service is', 'services are')} degraded."
     failed = sum(each["Check"]["CheckID"] in (SERF_CHECK_ID, PING_CHECK_ID) for each in report["FailedNodes"])
@@ -284,7 +301,7 @@ def _list_sentences(report: _Json) -> Iterator[str]:
     if others := len(report["FailedNodes"]) - failed:
         yield f"{_count(others, 'node has', 'nodes have')} a critical check."
     if peers := [each["Name"] for each in report["FailingPeers"]]:
-        yield f"Services that are shared with {_format_names(peers)} may be out of date."
+        yield f"Services that are shared with {format_names(peers)} may be out of date."
     if not (report["Unknown"] or down or degraded or closed):
         yield f"No service is down or degraded ({report['TotalServices']} registered)."
 
@@ -293,7 +310,7 @@ def _format_cluster(cluster: _Json) -> str:
     if cluster["Servers"] is None:
         return f"Cluster: {cluster['Leader']} leads. The health of the servers needs operator:read."
     unhealthy, total = cluster["UnhealthyServers"], cluster["Servers"]
-    servers = f"{total - len(unhealthy)} of {total}" + (f" (not {_format_names(unhealthy)})" if unhealthy else "")
+    servers = f"{total - len(unhealthy)} of {total}" + (f" (not {format_names(unhealthy)})" if unhealthy else "")
     return (
         f"Cluster: {cluster['Leader']} leads. Healthy servers: {servers}. Servers that may fail: {cluster['FailureTolerance']}."
     )
@@ -303,7 +320,7 @@ def _format_cause(service: _Json) -> str:
     check = service["Check"]
     if not check.get("ServiceID"):
         nodes = sorted(service["OnFailedNodes"])
-        return f"nodes {_format_names(nodes)}" if len(nodes) > 1 else f"node {check['Node']}: {_format_reason(check)}"
+        return f"nodes {format_names(nodes)}" if len(nodes) > 1 else f"node {check['Node']}: {_format_reason(check)}"
     return f"{check['ServiceID']} on {check['Node']}: {_format_reason(check)}"
 
 
@@ -320,14 +337,7 @@ def _format_since(item: _Json) -> str:
     """Return the age, such as `5 min`."""
     if not item["Since"]:
         return "-"
-    seconds = max(0, int((datetime.now(UTC) - datetime.fromisoformat(item["Since"])).total_seconds()))
-    return next((f"{seconds // size} {unit}" for unit, size in _AGE_UNITS if seconds >= 2 * size), f"{seconds} s")
-
-
-def _format_names(names: list[str]) -> str:
-    if len(names) > _MAX_NAMES:
-        return f"{', '.join(names[:_MAX_NAMES])} and {len(names) - _MAX_NAMES} more"
-    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
+    return format_seconds((datetime.now(UTC) - datetime.fromisoformat(item["Since"])).total_seconds())
 
 
 def _count(number: int, one: str, many: str) -> str:
@@ -348,6 +358,6 @@ STATUS: Final = Action(
     "down or a proxy refuses all traffic, 3 if a service is degraded or a node, server or peering is unhealthy, and otherwise 0. "
     "It is 1 if the state is unknown: after an error, without a leader, or if the token may not read all services and nodes. "
     "NAME is a service or any DNS name. The command then says why it is not in the DNS of the agent, and what to do. The exit "
-    "code is then 0 if it is in DNS, 2 if it is not, and 1 if that is unknown.",
+    "code is then 0 if it is in DNS, 2 if it is not, and 1 if that is unknown. A further line names the recorded callers.",
     examples=("", "web", "green.web.service.consul"),
 )

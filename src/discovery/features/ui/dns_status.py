@@ -128,6 +128,9 @@ class DnsStatus(Record, frozen=True):
     `is_partial`: the token may not read all that the name could mean. `not_examined` has complete sentences. A name without
     instances, such as that of a node, has its addresses or target names in `answers`, and these are counted instead. `source`
     names the service and the datacenter that a prepared query has chosen.
+
+    `service` and `datacenter` say whose callers belong to the name. They are empty unless the name stands for a service
+    of this cluster, and this agent counts lookups.
     """
 
     dns_name: str
@@ -138,6 +141,8 @@ class DnsStatus(Record, frozen=True):
     not_examined: list[str]
     answers: list[str]
     source: str
+    service: str = ""
+    datacenter: str = ""
 
 
 class _Findings(NamedTuple):
@@ -238,6 +243,8 @@ class _Examination:
         obstacles = sorted(found.obstacles, key=lambda each: -_STEPS[each.cause])[:_MAX_LISTED]
         # The target of an alias may be any service or node.
         self._is_partial |= not self._reads_all and any(each.cause is Cause.ALIAS for each in obstacles)
+        service = self._lookup.service if isinstance(self._lookup, ServiceLookup) and not self._peer else ""
+        has_callers = bool(service) and "callers" in self._api.options.enabled_features
         return DnsStatus(
             dns_name=dns_name,
             instances=found.instances,
@@ -247,6 +254,8 @@ class _Examination:
             not_examined=list(self._list_limits(found.hosts)),
             answers=list(found.answers),
             source=found.source,
+            service=service if has_callers else "",
+            datacenter=self._datacenter if has_callers else "",
         )
 
     # --- Reads ---

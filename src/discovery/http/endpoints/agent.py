@@ -27,6 +27,7 @@ from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.model.filters.evaluation import compile_filter
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
+from discovery.model.purposes import COUNTING_HEADER
 from discovery.model.records import CRITICAL, NODE_MAINTENANCE, PASSING, WARNING, Coordinate, HealthCheck, Record
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import parse_level
@@ -268,7 +269,13 @@ async def reload(context: RequestContext) -> Reply:
 @documented("Starts or ends the maintenance mode of the agent's node.", params=("enable", "reason"))
 async def set_node_maintenance(context: RequestContext) -> Reply:
     context.api.services.set_node_maintenance(_parse_enable(context), context.params.get("reason"), _name_token(context))
-    return await _reply_when_stored(context, check_id=NODE_MAINTENANCE)
+    await _reply_when_stored(context, check_id=NODE_MAINTENANCE)
+    return Reply(headers=counting_header(context))
+
+
+def counting_header(context: RequestContext) -> bytes:
+    """Return the header line that tells a command to warn of the callers of a service, or nothing while that feature is off."""
+    return header(COUNTING_HEADER, "true") if "callers" in context.api.options.enabled_features else b""
 
 
 async def _reply_when_stored(context: RequestContext, *, service_id: str = "", check_id: str = "") -> Reply:
@@ -389,7 +396,8 @@ async def set_service_maintenance(context: RequestContext) -> Reply:
     service_id = context.require_subpath("Missing service ID")
     enable = _parse_enable(context)
     context.api.services.set_service_maintenance(service_id, enable, context.params.get("reason"), _name_token(context))
-    return await _reply_when_stored(context, service_id=service_id)
+    await _reply_when_stored(context, service_id=service_id)
+    return Reply(headers=counting_header(context))
 
 
 # --- Checks --------------------------------------------------------------------------------------------------------
@@ -486,7 +494,7 @@ async def drain_service(context: RequestContext) -> Reply:
     wait = parse_drain_seconds(context.params.get("wait"))
     context.api.services.drain_service(service_id, wait, context.params.get("reason"), _name_token(context))
     await context.api.services.wait_until_stored(service_id=service_id)
-    return DONE
+    return Reply(headers=counting_header(context))
 
 
 CHECK_RUN_ORIGINALS: Final = ("/v1/agent/checks", "/v1/agent/check/register", "/v1/agent/check/update/")

@@ -1,0 +1,113 @@
+"""`callers`: who uses a service, what a node uses, and which services or names are left over."""
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from discovery.cli import callers
+from discovery.cli.action import Action
+from discovery.cli.callers import Json
+from discovery.cli.client import create_client, error_context
+from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType
+from discovery.cli.output import FORMAT, escape_unprintable, format_table, print_result
+
+_MAX_LISTED_LACKS: Final = 20
+
+
+def _show_callers(args: Arguments) -> None:
+    if len(args.positional) > 1:
+        raise CommandError(f"Too many arguments (expected 0 or 1, got {len(args.positional)})")
+    if "" in args.positional:
+        raise CommandError("The name of the service is empty")
+    question: dict[str, str | bool] = {
+        "service": "".join(args.positional),
+        "node": args.text("node"),
+        "unused": args.flag("unused"),
+        "missing": args.flag("missing"),
+    }
+    if sum(map(bool, question.values())) > 1:
+        raise CommandError("Only one of SERVICE, -node, -unused or -missing may be provided")
+    # The answer itself says what the token hides.
+    client = create_client(args)._replace(empty_results=None)
+    with error_context("Error reading the callers"):
+        answer = client.get(callers.PATH, {**question, "since": args.text("since")}).json()
+    parts = [_format_findings(args, answer), escape_unprintable(callers.describe_coverage(answer)), _format_lacking(answer)]
+    print_result(args, "\n\n".join(filter(None, parts)), answer)
+
+
+def _format_findings(args: Arguments, answer: Json) -> str:
+    if args.flag("unused"):
+        if not answer["Unused"]:
+            return "No registered service is without a lookup."
+        return "\n".join(["No lookup of these services was seen:", *(f"  {escape_unprintable(one)}" for one in answer["Unused"])])
+    if answer["Callers"]:
+        rows = sorted(callers.sort_by_last_use(answer["Callers"]), key=lambda caller: caller["Service"])
+        return _format_columns([_describe_row(caller, answer) for caller in rows])
+    if args.flag("missing"):
+        return "No lookup of a name without an instance was seen."
+    subject = f" of {args.positional[0]}" if args.positional else f" at {args.text('node')}" if args.text("node") else ""
+    return escape_unprintable(f"No lookup{subject} was seen.")
+
+
+def _describe_row(caller: Json, answer: Json) -> dict[str, str]:
+    is_remote = caller["Datacenter"] != caller["NodeDatacenter"]
+    place = f" of peer {caller['Peer']}" if caller["Peer"] else f" in {caller['Datacenter']}" if is_remote else ""
+    description = f" ({caller['TokenDescription']})" if caller["TokenDescription"] else ""
+    return {
+        "Service": caller["Service"] + place,
+        "Caller": callers.name_caller(caller),
+        "Agent": caller["Node"] if caller["Address"] else "",
+        "Via": f"{caller['Via']} {caller['Detail']}".rstrip(),
+        "Tag": caller["Tag"],
+        "Lookups": str(caller["Count"]),
+        "Last": callers.format_last_use(caller, answer),
+        "Token": caller["AccessorID"] + description,
+    }
+
+
+def _format_lacking(answer: Json) -> str:
+    rows = [
+        {
+            "Lacking": callers.name_lack(lack),
+            "Datacenter": lack["Datacenter"],
+            "From": lack["From"],
+            "To": lack["To"],
+            "Reason": callers.explain_lack(lack),
+        }
+        for lack in answer["Lacking"]
+    ]
+    if (further := len(rows) - _MAX_LISTED_LACKS) > 0:
+        return f"{_format_columns(rows[:_MAX_LISTED_LACKS])}\n-format=json lists {further} more."
+    return _format_columns(rows) if rows else ""
+
+
+def _format_columns(rows: Sequence[Mapping[str, str]]) -> str:
+    """Return a table without the columns that are empty in all rows."""
+    titles = [title for title in rows[0] if any(row[title] for row in rows)]
+    return format_table([titles, *([row[title] or "-" for title in titles] for row in rows)])
+
+
+CALLERS: Final = Action(
+    "callers [options] [SERVICE]",
+    "Shows which nodes look up a service, how, and when last",
+    _show_callers,
+    (
+        *AGENT_FLAGS,
+        *(flag for flag in SERVER_FLAGS if flag.name == "datacenter"),
+        FORMAT,
+        Flag("node", help="Node whose lookups are shown.", refuses_empty=True),
+        Flag("unused", FlagType.BOOL, "Whether to list the registered services without a lookup."),
+        Flag("missing", FlagType.BOOL, "Whether to show the lookups of names that have no instance."),
+        Flag(
+            "since",
+            help="Length of the period, such as 90m or 30d. Default: 7d with -unused, and otherwise all that is recorded.",
+            metavar="age",
+            refuses_empty=True,
+        ),
+    ),
+    "Without SERVICE or a question, it shows all lookups. Each answer ends with the period that it covers, and the agents that "
+    "it lacks. Behind a forwarding resolver, the caller is that resolver's machine, and a client that keeps an address does not "
+    "ask again. The agents need callers { enabled = true }.",
+    examples=("db", "-node=web1", "-unused", "-missing -since=1h"),
+)
