@@ -64,6 +64,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
             queries=queries,
             query_counts=query_counts,
             stream_counts=stream_counts,
+            lookups=agent.lookups,
         )
         await sessions.serve(server, stream)
 

@@ -68,6 +68,7 @@ from discovery.model.config_entries import WILDCARD
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import get_kind, lacks_path
 from discovery.model.identifiers import fold
+from discovery.model.lookups import Use, list_query_uses
 from discovery.model.mesh_peers import MeshPeer
 from discovery.model.records import CONSUL_SERVICE, AccessLogs, NodeService, Proxy, Upstream
 from discovery.state.config_entries import SERVICE_DEFAULTS
@@ -76,6 +77,7 @@ from discovery.tasks import Pauses
 from . import reads
 from .budget import TargetBudget, TooManyTargets
 from .queries import Query, QuerySet
+from .uses import describe_upstream
 
 T = TypeVar("T")
 E = TypeVar("E", bound=ConfigEntry)
@@ -127,6 +129,11 @@ class Collector:
         """Whether a result that needs no server is about to arrive."""
         self.is_complete = True
         self.problems: list[str] = []
+        self.uses: dict[Use, bool] | None = None
+        """If this is set, it gets the services to which the proxy may send traffic, each with whether it has instances.
+
+        Terminating and mesh gateways only pass on the connections of other proxies, so their services are not among them.
+        """
 
     async def collect(self, dns_domains: Sequence[str], checks: CheckPaths) -> Build | None:
         """Return the function that builds the resources, or None while a required input is unknown."""
@@ -157,6 +164,16 @@ class Collector:
     def _get_valid(self, query: Query[T]) -> T | None:
         """Return a value like `_get_value`, but do not mark the pass as incomplete if the servers have reported it as invalid."""
         return None if query.is_invalid else self._get_value(query)
+
+    def _add_use(self, service: str, datacenter: str = "", peer: str = "", *, found: bool = False) -> None:
+        if self.uses is not None and service:
+            use = describe_upstream(self._caller.datacenter, service, datacenter, peer, source=self._name)
+            self.uses[use] = found or self.uses.get(use, False)
+
+    def _add_targets(self, destination: Destination) -> None:
+        if self.uses is not None:
+            for key, target in destination.chain.targets.items():
+                self._add_use(target.service, target.datacenter, target.peer, found=bool(destination.endpoints.get(key)))
 
     def _read_entry(self, record: type[E], name: str) -> StoredEntry[E]:
         return self._get_value(self._watch(reads.read_entry, self._caller, record, name)) or StoredEntry(record())
@@ -225,6 +242,10 @@ class Collector:
     # --- Sidecars -----------------------------------------------------------------------------------------------------
 
     async def _collect_sidecar(self, checks: CheckPaths) -> Build | None:
+        # The service depends on its upstreams even if they are closed, or no server can be reached.
+        for upstream in self._service.proxy.upstreams or ():
+            if upstream.destination_type != "prepared_query" and not upstream.centrally_configured:
+                self._add_use(upstream.destination_name, upstream.datacenter, upstream.destination_peer)
         query = self._watch(reads.read_intentions, self._caller, self._name)
         intentions = Intentions([]) if query.is_refused else query.value
         common = self._collect_common(())
@@ -331,6 +352,7 @@ class Collector:
             try:
                 if destination := self._collect_upstream(upstream, common.roots.trust_domain):
                     found.append((upstream, destination))
+                    self._add_targets(destination)
             except ValueError as error:
                 self.problems.append(f"the upstream {upstream.destination_name} is closed: {error}")
         return found
@@ -349,7 +371,14 @@ class Collector:
                 raise ValueError("a prepared query has no DestinationPeer, set Service.Peer in the query")
             query = self._watch(reads.read_prepared_query, self._caller, name, overrides, trust_domain)
             result = None if get_kind(query.error) is ErrorKind.QUERY_NOT_FOUND else self._get_value(query)
+            if result:
+                # After a failover, the target is not the place where the query looks first.
+                self._add_use(result.chain.targets[name].service, upstream.datacenter)
+            elif query.error:
+                for use in list_query_uses(name, None, "", ""):
+                    self._add_use(use.service, upstream.datacenter)
             return self._collect_targets(result.chain) if result and result.chain.targets[name].peer else result
+        self._add_use(name, upstream.datacenter, upstream.destination_peer)
         if upstream.destination_peer:
             found = self._collect_targets(reads.build_peer_chain(name, upstream.destination_peer, overrides))
             return found and _apply_import(found)
@@ -502,9 +531,11 @@ class Collector:
         destinations, overrides = {}, reads.Overrides(gateway_mode=self._service.proxy.mesh_gateway.mode)
         for name in sorted(names - {WILDCARD}):
             await self._pauses.pause_if_due()
+            self._add_use(name)
             try:
                 if destination := self._collect_chain(name, overrides):
                     destinations[name] = destination
+                    self._add_targets(destination)
             except TooManyTargets as error:
                 self.problems.append(f"the service {name} is closed: {error}")
         return destinations if self.is_complete or common.refusals else None
@@ -641,6 +672,9 @@ class Collector:
             for key, target in chain.targets.items():
                 is_local = target.datacenter == datacenter
                 endpoints[key] = self._route_to(target, has_choice=len(chain.targets) > 1) if is_local else []
+                if is_local and fold(target.service) != fold(name):
+                    # Nothing else shows that the peers reach this service, since it need not be exported.
+                    self._add_use(target.service, found=bool(endpoints[key]))
                 if not is_local:
                     self.problems.append(f"peers that call {name} do not reach {key}, because it is not in this datacenter")
             exports.append(ExportedService(name, Destination(chain, endpoints), consumers[name]))

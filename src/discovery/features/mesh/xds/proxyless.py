@@ -36,6 +36,7 @@ from discovery.features.mesh.envoy.inputs import Destination, Endpoint
 from discovery.features.mesh.envoy.proxyless import build_closed_resources, build_cluster, build_resources, get_timeout_margin
 from discovery.model.dns_name import parse_name
 from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.lookups import Use
 from discovery.tasks import BackgroundTasks, Pauses
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.grpc.calls import Call
@@ -62,6 +63,7 @@ from .queries import Query, QuerySet
 from .server import SESSION_BYTES, TOKEN_CHECK_SECONDS, XdsServer, decrement, receive_requests
 from .sources import RETENTION_SECONDS
 from .turns import build_in_thread
+from .uses import OpenUses, describe_upstream
 
 _log = RateLimitedLog(logging.getLogger("discovery.xds"), burst=10)
 
@@ -116,6 +118,8 @@ class _Resolution(NamedTuple):
     snapshot: Snapshot
     empty: frozenset[str] = frozenset()
     problems: frozenset[str] = frozenset()
+    uses: tuple[tuple[Use, bool], ...] = ()
+    """Targets of the chain, each with whether it has instances."""
 
 
 def parse_lookup(name: str, domain: str, alt_domain: str = "") -> ServiceLookup:
@@ -174,7 +178,12 @@ async def _resolve(
         for query in targets.values():
             query.get()
         return None
-    return resolution._replace(problems=frozenset(problems))
+    uses = tuple(
+        (describe_upstream(caller.datacenter, each.service, each.datacenter, "", tag=lookup.tag), bool(endpoints[key]))
+        for key, each in chain.targets.items()
+        if key in targets
+    )
+    return resolution._replace(problems=frozenset(problems), uses=uses)
 
 
 def _build(name: str, destination: Destination, timeout_margin: float, previous: _Resolution | None) -> _Resolution:
@@ -212,6 +221,8 @@ class _Session:
         self._server = server
         self._stream = stream
         self._queries = QuerySet(server.queries)
+        self._uses = None if server.lookups is None else OpenUses(server.lookups, stream.client)
+        self._accessor = ""
         self._subscriptions = {kind: _Subscription() for kind in (LISTENERS, CLUSTERS, ENDPOINTS)}
         self._resolutions: dict[str, _Resolution] = {}
         self._errors: dict[str, DiscoveryError] = {}
@@ -234,6 +245,8 @@ class _Session:
             await next(asyncio.as_completed([tasks.spawn(loop, expected=(GrpcError,)) for loop in loops]))
         finally:
             self._queries.close(RETENTION_SECONDS if self._resolutions else 0)
+            if self._uses is not None:
+                self._uses.close()
             await tasks.cancel_all()
 
     def _count_memory(self) -> None:
@@ -372,8 +385,12 @@ class _Session:
         except DiscoveryError as error:
             if is_lasting_refusal(error):
                 self._queries.close()
+                if self._uses is not None:
+                    self._uses.close()
                 if not self._has_resources:
                     raise GrpcError(_get_status(error), error.text) from None
+            elif self._uses is not None:
+                self._update_uses(self._uses)
             return dict.fromkeys(self._subscriptions[LISTENERS].versions, error.with_traceback(None))
         authorizer, rules = identity.authorizer, server.dns()
         caller = server.caller._replace(token=token, permissions=authorizer.key)
@@ -405,7 +422,21 @@ class _Session:
             elif query.error is not None:
                 errors[name] = query.error
         self._queries.release_unused()
+        if self._uses is not None:
+            self._accessor = identity.known_accessor
+            self._update_uses(self._uses)
         return errors
+
+    def _update_uses(self, open_uses: OpenUses) -> None:
+        """Count each name that the client asks for, even if it cannot be resolved, and the targets to which it leads."""
+        uses: dict[Use, bool] = {}
+        for name in self._subscriptions[LISTENERS].versions:
+            with suppress(InvalidRequest):
+                lookup = parse_lookup(name, *self._server.dns().domains)
+                asked = describe_upstream(self._server.caller.datacenter, lookup.service, lookup.datacenter, "", tag=lookup.tag)
+                for use, found in ((asked, False), *(self._resolutions[name].uses if name in self._resolutions else ())):
+                    uses[use] = found or uses.get(use, False)
+        open_uses.update(uses, self._accessor, is_loading=self._queries.is_loading(), is_complete=True)
 
 
 def _get_status(error: DiscoveryError) -> Status:

@@ -24,6 +24,7 @@ from discovery.features.mesh.support import find_kind_refusal
 from discovery.local.services import LocalState
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import fold
+from discovery.model.lookups import LookupCounter
 from discovery.model.records import NodeService
 from discovery.tasks import BackgroundTasks, Pauses
 from discovery.telemetry import fields
@@ -49,6 +50,7 @@ from .reads import Caller, DnsRules
 from .sources import CatalogSource, CatalogStreams, LocalSource, Source, counting
 from .subscriptions import Subscriptions
 from .turns import build_in_thread, charge_to_xds, wait_for_turn
+from .uses import OpenUses
 
 _log = logging.getLogger("discovery.xds")
 _limited_log = RateLimitedLog(_log, burst=10)
@@ -84,6 +86,7 @@ class XdsServer(NamedTuple):
     """Number of queries that gRPC clients have started, by the accessor of their token."""
     stream_counts: Counter[Hashable]
     """Number of authorized streams, by the node and ID of their proxy."""
+    lookups: LookupCounter | None
 
 
 async def serve(server: XdsServer, stream: Call) -> None:
@@ -119,6 +122,7 @@ class _Session:
         self._server = server
         self._stream = stream
         self._queries = QuerySet(server.queries)
+        self._uses = None if server.lookups is None else OpenUses(server.lookups, stream.client)
         self._subscriptions = Subscriptions()
         self._snapshot: Snapshot = {}
         self._is_complete = False
@@ -156,6 +160,8 @@ class _Session:
                 await wait_for_turn()
             finally:
                 self._queries.close(retention_seconds)
+                if self._uses is not None:
+                    self._uses.close()
 
     def _count_memory(self) -> None:
         self._stream.hold(self._own_bytes + self._subscriptions.measure_unknown(self._snapshot))
@@ -267,7 +273,14 @@ class _Session:
     async def _update(self, caller: Caller, identity: Identity, *, may_wait: bool) -> None:
         self._queries.mark_unused()
         collector = Collector(self._queries, caller, identity.authorizer, self._service, access=self._server.access)
+        if self._uses is not None:
+            collector.uses = {}
         build = await collector.collect(self._server.dns().domains, self._source.find_checks(self._service))
+        if self._uses is not None and collector.uses is not None:
+            is_complete = build is not None and collector.is_complete
+            self._uses.update(
+                collector.uses, identity.known_accessor, is_loading=self._queries.is_loading(), is_complete=is_complete
+            )
         problems = {*collector.problems, *(f"query failed, will retry: {error}" for error in self._queries.list_errors())}
         if build is not None and not (may_wait and self._is_loading(collector)):
             self._queries.release_unused()
