@@ -23,17 +23,18 @@ _DASHBOARD = 'ui_config { dashboard_url_templates { service = "https://example.c
 
 
 @pytest.fixture(scope="package")
-def npm_packages(tmp_path_factory: pytest.TempPathFactory) -> None:
+def npm_packages() -> None:
     if not shutil.which("npm"):
         pytest.skip("needs npm")
     with package_registries():
-        subprocess.run([ROOT / "scripts/support/vendor-ui", tmp_path_factory.mktemp("vendor")], check=True)
+        subprocess.run([ROOT / "scripts/support/install-ui-packages"], check=True)
 
 
 # Playwright occupies the event loop of the thread, so it must stop before asynchronous tests of other folders run.
 @pytest.fixture(scope="package")
 def browser(npm_packages: None) -> Iterator[BrowserContext]:
-    chromium = shutil.which("chromium") or pytest.skip("needs chromium")
+    # The shell has the same engine, but builds no window with toolbars for each tab.
+    chromium = shutil.which("chromium-headless-shell") or shutil.which("chromium") or pytest.skip("needs chromium")
     expect.set_options(timeout=_TIMEOUT_MS)
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium, args=_FLAGS) as process:
         context = process.new_context(viewport={"width": 1440, "height": 900}, reduced_motion="reduce")
