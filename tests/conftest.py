@@ -1,5 +1,6 @@
 """Settings of the process that all tests run in."""
 
+import gc
 import os
 import shlex
 import signal
@@ -24,6 +25,9 @@ from tests.support.steady_clock import use_steady_clock
 settings.register_profile("same", derandomize=True, deadline=None)
 settings.register_profile("explore", derandomize=False, deadline=None)
 settings.load_profile("same")
+
+# The collected tests are a million objects. With Python's default of 700, the collector would visit them too often.
+gc.set_threshold(10_000)
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell has started the tests in the background. Programs that tests start would inherit this, and ignore interrupts.

@@ -32,6 +32,7 @@ START_SECONDS = 90.0
 """Time limit for a start. If a gossip message is lost, agents learn of each other only at their next full exchange."""
 SHORT_TIMEOUTS = "-hcl=performance { raft_multiplier = 1 }"
 """Flag for a test whose subject is an election. With it, a busy machine can cause further elections."""
+_MIN_PAUSE_SECONDS = 0.05
 
 T = TypeVar("T")
 _numbers = itertools.count(1)
@@ -61,6 +62,10 @@ class BackEnd:
 
     def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
+
+    def choose_pause(self, waited_seconds: float) -> float:
+        """Return the seconds until the next probe of `until`."""
+        return _MIN_PAUSE_SECONDS
 
     def create_executor(self, workers: int) -> Executor:
         return ThreadPoolExecutor(workers)
@@ -112,12 +117,12 @@ def until(probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -
 
     `what` completes the error message "waited 30 s for ...". `timeout` is in seconds.
     """
-    deadline = _back_end.now() + timeout
+    started = _back_end.now()
     last: object = None
     is_last = False
     while not is_last:
         # The last call begins after the deadline, so that a pause of this process cannot use up the time.
-        is_last = _back_end.now() >= deadline
+        is_last = _back_end.now() >= started + timeout
         try:
             result = probe()
             if result:
@@ -125,7 +130,8 @@ def until(probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -
             last = result
         except (OSError, ValueError) as error:
             last = error
-        _back_end.sleep(0.05)
+        waited = _back_end.now() - started
+        _back_end.sleep(max(_MIN_PAUSE_SECONDS, min(_back_end.choose_pause(waited), timeout - waited)))
     body = f" {last.read(2000)!r}" if isinstance(last, urllib.error.HTTPError) else ""
     raise AssertionError(f"waited {timeout:.0f} s for {what}; last result: {last!r}{body}")
 

@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import cache
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
@@ -33,6 +34,12 @@ SHORT_COMMANDS = (
 GRPC_PORT = 8502
 
 
+@cache
+def list_installed_packages() -> set[str]:
+    """Return the names under which the libraries are imported. This reads the list of files of each one, which is slow."""
+    return set(packages_distributions())
+
+
 @pytest.fixture
 def agent(tmp_path: Path) -> Iterator[Agent]:
     config = '{"telemetry": {"prometheus_retention_time": "1m"}}'
@@ -48,7 +55,7 @@ def list_libraries(agent: Agent, thread: str = "") -> set[str]:
     """Return the installed libraries that a thread has imported. Empty: any thread."""
     imported = set(re.findall(rf"imported (\w+)\S* {thread}", agent.log()))
     # Libraries use `typing_extensions` depending on the version of Python.
-    return (imported & packages_distributions().keys()) - {"discovery", "typing_extensions"}
+    return (imported & list_installed_packages()) - {"discovery", "typing_extensions"}
 
 
 def assert_loaded_in_thread(agent: Agent, library: str) -> None:
@@ -79,7 +86,7 @@ def list_modules_of_command(agent: Agent, command: str) -> set[str]:
 def test_short_command_loads_few_modules(agent: Agent, command: str) -> None:
     assert agent.put("key", b"value")
     modules = list_modules_of_command(agent, command)
-    assert modules & packages_distributions().keys() == {"discovery"}
+    assert modules & list_installed_packages() == {"discovery"}
     assert not modules & {"asyncio", "dataclasses", "inspect", "logging", "subprocess"}
     assert {module.split(".")[1] for module in modules if module.startswith("discovery.")} == {"__main__", "cli", "model"}
     assert ("http.client" in modules) == (command != "version")

@@ -58,6 +58,8 @@ _ROUND_SECONDS: Final = 0.0001
 """Time that passes after each agent with work has had a turn. Gossip would ignore round trips that take no time."""
 _CHILD_START_SECONDS: Final = 0.3
 """Time in which a real child process imports its modules."""
+_MAX_PAUSE_SECONDS: Final = 0.5
+"""Longest time between two probes of `until`."""
 
 
 class _Globals(NamedTuple):
@@ -74,10 +76,12 @@ class _Globals(NamedTuple):
         return _Globals(logging.root.handlers, logging.root.level, sys.stdout, sys.stderr, threading.excepthook)
 
     def install(self) -> None:
-        logging.root.handlers, level, sys.stdout, sys.stderr, threading.excepthook = self
-        # This empties the caches of all loggers, which is slow.
-        if level != logging.root.level:
-            logging.root.setLevel(level)
+        logging.root.handlers, logging.root.level, sys.stdout, sys.stderr, threading.excepthook = self
+
+
+def _is_enabled_for(logger: logging.Logger, level: int) -> bool:
+    """Replace `Logger.isEnabledFor`, which has a cache. Each change of turn would have to empty it in hundreds of loggers."""
+    return not logger.disabled and level > logger.manager.disable and level >= logger.getEffectiveLevel()
 
 
 @contextlib.contextmanager
@@ -533,6 +537,10 @@ class VirtualBackEnd(BackEnd):
     def sleep(self, seconds: float) -> None:
         self.run_until(lambda: False, seconds)
 
+    def choose_pause(self, waited_seconds: float) -> float:
+        """Let the pause grow with the wait, because the probes would cost more processor time than the agents' own work."""
+        return min(waited_seconds / 40, _MAX_PAUSE_SECONDS)
+
     def create_executor(self, workers: int) -> Executor:
         return _VirtualExecutor(self, workers)
 
@@ -629,6 +637,7 @@ def run_virtual_agents(seed: int) -> Iterator[VirtualBackEnd]:
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
         stack.enter_context(mock.patch.object(socket, "create_connection", back_end.connect))
         stack.enter_context(mock.patch.object(ssl.SSLContext, "sslsocket_class", _WaitingTlsSocket))
+        stack.enter_context(mock.patch.object(logging.Logger, "isEnabledFor", _is_enabled_for))
         stack.enter_context(back_end.links.intercept_sockets())
         stack.enter_context(use_back_end(back_end))
         try:
