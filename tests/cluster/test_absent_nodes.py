@@ -10,7 +10,7 @@ from .agents import SHORT_TIMEOUTS, Agent, Cluster, current_back_end, running, u
 _NEW_ID = "11111111-1111-4111-8111-111111111111"
 
 
-@pytest.mark.parametrize("min_quorum", [0, 3], ids=["removed", "kept"])
+@pytest.mark.parametrize("min_quorum", [0, pytest.param(3, marks=pytest.mark.long)], ids=["removed", "kept"])
 def test_server_that_misses_a_restart_of_all_is_not_healthy(tmp_path: Path, min_quorum: int) -> None:
     flags = [SHORT_TIMEOUTS, f"-hcl=autopilot {{ min_quorum = {min_quorum} }}"]
     with running(Cluster(tmp_path, 3, flags=flags)) as cluster:

@@ -112,7 +112,7 @@ def test_only_server_needs_no_entry_that_a_snapshot_covers(tmp_path: Path, numbe
         assert "no data is lost" in only.log()
 
 
-@pytest.mark.parametrize("has_started", [False, True], ids=["stopped", "set aside"])
+@pytest.mark.parametrize("has_started", [pytest.param(False, marks=pytest.mark.long), True], ids=["stopped", "set aside"])
 def test_recovery_combines_the_intact_entries_of_all_servers(cluster: Cluster, tmp_path: Path, has_started: bool) -> None:
     stop(*cluster.servers)
     for number, server in enumerate(cluster.servers):

@@ -63,7 +63,8 @@ def count_elections(cluster: Cluster) -> int:
     return sum(server.log().count("cluster leadership acquired") for server in cluster.servers)
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+# The next test has a slow disk with ranges, and a later one with the main group.
+@pytest.mark.parametrize("fault", split_cases(short=["nearly full"], long=["much slower"]))
 def test_leadership_of_both_groups_leaves_the_bad_disk(tmp_path: Path, fault: str) -> None:
     with run_ranges(SecureCluster(tmp_path), "r/") as cluster:
         bad = gather_leaders(cluster)

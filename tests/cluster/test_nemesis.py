@@ -48,6 +48,7 @@ def test_history_is_linearizable_during_network_partitions(tmp_path: Path) -> No
         assert_converged(cluster.servers)
 
 
+@pytest.mark.long  # The tests above already kill servers, and cut two of five off.
 @needs_namespaces
 def test_cluster_survives_failure_of_any_zone(tmp_path: Path) -> None:
     with running_on_network(tmp_path, 5) as cluster:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.tiers import split_cases
 from tests.transport.certificates import Authority
 from tests.wire.test_archive import make_archive, member
 
@@ -57,7 +58,8 @@ def test_archive_is_restored_through_any_agent_but_not_if_cut_off(cluster: Clust
     assert (agent.get("before"), agent.get("after")) == (b"1", None)
 
 
-@pytest.mark.parametrize("role", ["leader", "client"])
+# The next test shows that a client agent passes an archive on without keeping it.
+@pytest.mark.parametrize("role", split_cases(short=["leader"], long=["client"]))
 @pytest.mark.processes("memory")
 def test_small_archive_with_much_content_needs_little_memory(cluster: Cluster, role: str) -> None:
     agent = roles(cluster)[role]

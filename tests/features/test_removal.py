@@ -32,10 +32,11 @@ sys.exit(main())
 """
 
 
+# For single features, `test_architecture.py` already shows that no other one imports them.
 @pytest.mark.parametrize(
     "names",
     [
-        *(feature.name for feature in FEATURES if feature.name not in REQUIRED),
+        *(pytest.param(feature.name, marks=pytest.mark.long) for feature in FEATURES if feature.name not in REQUIRED),
         pytest.param(",".join(feature.name for feature in FEATURES), id="all"),
     ],
 )

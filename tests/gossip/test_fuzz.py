@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from discovery.gossip.codec import add_crc, compress_message, make_compound
 from discovery.gossip.messages import Kind
 from discovery.gossip.security import Keyring
-from tests.support.tiers import split_examples
+from tests.support.tiers import split_cases, split_examples
 
 from . import vectors
 from .fuzzing import fuzz
@@ -122,10 +122,11 @@ def test_deeply_nested_msgpack_does_not_break_core() -> None:
     assert_core_works(rig)
 
 
+@pytest.mark.parametrize("inputs", split_cases(short=[5000], long=[20_000]))
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "encrypted"])
-def test_fuzzed_pool_keeps_its_state(encrypted: bool) -> None:
-    counted = fuzz(1, 20_000, encrypted=encrypted)
-    assert counted["packets"] + counted["streams"] >= 20_000
+def test_fuzzed_pool_keeps_its_state(encrypted: bool, inputs: int) -> None:
+    counted = fuzz(1, inputs, encrypted=encrypted)
+    assert counted["packets"] + counted["streams"] >= inputs
     assert counted["bad packets"] > counted["packets"] / 2
     assert counted["bad streams"] > counted["streams"] / 2
 

@@ -237,7 +237,7 @@ def reset_agent(agent: Agent) -> None:
         assert send(agent, "agent/service/register", ROOT, {"ID": key, "Name": name, "Check": {"TTL": "1h"}}) == 200
 
 
-@pytest.mark.parametrize("seed", split_cases(short=range(3), long=range(3, 6)))
+@pytest.mark.parametrize("seed", split_cases(short=range(2), long=range(2, 6)))
 def test_agent_and_server_decide_alike(cluster: Cluster, server: Agent, seed: int) -> None:
     rng, agent = random.Random(seed), cluster.clients[0]
     token = generate_token(rng)
@@ -268,7 +268,7 @@ def test_agent_and_server_decide_alike(cluster: Cluster, server: Agent, seed: in
         assert not list(find_forbidden(token, before, state)), (token, kind, key)
 
 
-@pytest.mark.parametrize("seed", split_cases(short=range(4), long=range(4, 10)))
+@pytest.mark.parametrize("seed", split_cases(short=range(2), long=range(2, 10)))
 def test_accepted_requests_change_only_what_the_token_may_write(server: Agent, seed: int) -> None:
     rng = random.Random(seed)
     token = generate_token(rng)

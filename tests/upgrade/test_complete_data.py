@@ -23,7 +23,7 @@ def current_recording(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return work / "recording"
 
 
-@pytest.fixture(params=["current", "previous"])
+@pytest.fixture
 def recorded(request: pytest.FixtureRequest) -> tuple[Release, Path]:
     """Return a release, and the folder of its recording."""
     if request.param == "previous":
@@ -50,6 +50,7 @@ def test_data_directories_survive_upgrade_and_rollback(recorded: tuple[Release, 
             complete_data.verify(cluster.servers[0], json.loads((recording / RESPONSES.name).read_text()))
 
 
+@pytest.mark.parametrize("recorded", split_cases(short=["previous"], long=["current"]), indirect=True)
 def test_backup_is_restored_into_new_cluster(recorded: tuple[Release, Path], tmp_path: Path) -> None:
     _, recording = recorded
     with complete_data.run_servers(CURRENT, tmp_path, recording) as cluster:

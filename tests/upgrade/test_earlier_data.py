@@ -11,11 +11,12 @@ import pytest
 
 from tests.cluster.agents import Agent
 from tests.features.ranges.cluster import SETTLE_SECONDS
+from tests.support.tiers import split_cases
 
 from . import complete_data, sample_data
 from .releases import BACKUP, COMPLETE, CURRENT, DATA_DIR, EARLIER, RESPONSES, Release, unpack_data_dirs
 
-SINGLE_RECORDINGS = pytest.mark.parametrize("recording", sorted(EARLIER.iterdir()), ids=lambda folder: folder.name)
+RECORDINGS = sorted(EARLIER.iterdir())
 COMPLETE_RECORDINGS = pytest.mark.parametrize(
     "recording", sorted(EARLIER.glob(f"*/{COMPLETE.name}")), ids=lambda folder: folder.parent.name
 )
@@ -51,13 +52,14 @@ def verify(server: Agent, recording: Path, *, local: bool) -> None:
     complete_data.verify(server, json.loads((recording / RESPONSES.name).read_text()), local=local, compare=compare)
 
 
-@SINGLE_RECORDINGS
+# The data directories of the later releases are loaded below, with all kinds of data.
+@pytest.mark.parametrize("recording", split_cases(short=RECORDINGS[:1], long=RECORDINGS[1:]), ids=lambda folder: folder.name)
 def test_data_directory_survives_two_upgrades(server: Agent, previous: Release, recording: Path) -> None:
     unpack_data_dirs(recording / DATA_DIR.name, server.data_dir.parent)
     verify(CURRENT.start(previous.start(server)), recording, local=True)
 
 
-@SINGLE_RECORDINGS
+@pytest.mark.parametrize("recording", RECORDINGS, ids=lambda folder: folder.name)
 def test_backup_is_restored(server: Agent, recording: Path) -> None:
     CURRENT.start(server).http("PUT", "/v1/snapshot", (recording / BACKUP.name).read_bytes())
     verify(server, recording, local=False)

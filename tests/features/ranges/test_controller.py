@@ -1,4 +1,4 @@
-"""The controller with real servers and range processes: moves under writes, repair, drain, leave and recovery."""
+"""The controller with whole servers and range processes: moves under writes, repair, drain, leave and recovery."""
 
 import contextlib
 import itertools
@@ -165,6 +165,7 @@ def test_ranges_split_and_merge_under_writes(cluster: RangeCluster) -> None:
 
 
 @pytest.mark.effect_of("ranges.repair_after")
+@pytest.mark.usefixtures("both_back_ends")
 def test_replicas_are_replaced_after_each_kind_of_loss(tmp_path: Path) -> None:
     """One cluster serves all steps, because its start takes most of the time."""
     with run_ranges(RangeCluster(tmp_path, 5, settings='repair_after = "2s"'), "vault/") as cluster:

@@ -10,6 +10,7 @@ import pytest
 from discovery.model.server_members import FAILED
 from tests.cli.programs import Result, run
 from tests.cluster.agents import HTTP_PORT, Agent, fresh_address, until
+from tests.support.tiers import split_cases
 
 from .cluster import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, list_range_processes, run_ranges
 from .test_controller import count_voters, get_range, list_replica_ids, wait_for_holders
@@ -30,7 +31,8 @@ def lose(server: Agent) -> None:
     shutil.rmtree(server.data_dir)
 
 
-@pytest.mark.parametrize("way", ["autopilot", "remove-peer", "force-leave"])
+# Each way ends with the removal from the main group, which is what the controller reacts to.
+@pytest.mark.parametrize("way", split_cases(short=["autopilot"], long=["remove-peer", "force-leave"]))
 def test_replica_of_a_removed_server_is_replaced_at_once(tmp_path: Path, way: str) -> None:
     flags = ["-hcl=autopilot { min_quorum = 3 }" if way == "autopilot" else NO_CLEANUP]
     with run_ranges(RangeCluster(tmp_path, 4, flags=flags, settings=NO_REPAIR), PREFIX) as cluster:
@@ -49,7 +51,7 @@ def test_replica_of_a_removed_server_is_replaced_at_once(tmp_path: Path, way: st
         assert leader.get(PREFIX + "key", "&consistent") == b"value"
 
 
-@pytest.mark.parametrize("identity", ["old ID", "new ID", "new ID and address"])
+@pytest.mark.parametrize("identity", split_cases(short=["old ID", "new ID"], long=["new ID and address"]))
 def test_server_without_its_data_gets_a_new_replica_at_once(tmp_path: Path, identity: str) -> None:
     with run_ranges(RangeCluster(tmp_path, flags=[NO_CLEANUP], settings=NO_REPAIR), PREFIX) as cluster:
         server, old_ids = cluster.followers()[0], list_replica_ids(cluster)

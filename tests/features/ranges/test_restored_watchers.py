@@ -12,8 +12,15 @@ from .cluster import SETTLE_SECONDS, RangeCluster, run_ranges
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 
-@pytest.mark.parametrize("changed", ["a/key", "main"])
-@pytest.mark.parametrize("is_range_saved", [True, False], ids=["saved with range", "saved without range"])
+@pytest.mark.parametrize(
+    ("changed", "is_range_saved"),
+    [
+        pytest.param("main", True, id="main, saved with range"),
+        pytest.param("a/key", False, id="a/key, saved without range"),
+        pytest.param("a/key", True, id="a/key, saved with range", marks=pytest.mark.long),
+        pytest.param("main", False, id="main, saved without range", marks=pytest.mark.long),
+    ],
+)
 def test_watcher_that_missed_a_restore_gets_the_restored_keys(tmp_path: Path, changed: str, is_range_saved: bool) -> None:
     with run_ranges(RangeCluster(tmp_path)) as cluster:
         if is_range_saved:

@@ -27,25 +27,24 @@ from .peers import Peers
 from .planted import ALL_BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, PEERING_BUGS, plant
 
 
-def list_seeds(first: int, short: int, long: int) -> list[object]:
-    return [pytest.param(first + number, marks=[pytest.mark.long] * (number >= short)) for number in range(short + long)]
+def list_seeds(first: int, count: int) -> range:
+    return range(first, first + count)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(2400)  # Some seeds need 200 s of processor time, and get a fraction of a core.
 @pytest.mark.parametrize(
     "seed",
     [
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in range(60) if seed not in CI_SEEDS),
-        *list_seeds(FIRST_FEDERATION_SEED, 0, 5),
-        # No datacenter of this seed loses its data, after which the checks may wait for minutes.
-        *list_seeds(FIRST_FEDERATION_SEED + 5, 1, 8),
-        *list_seeds(FIRST_MESH_SEED, 0, 6),
-        *list_seeds(FIRST_HOSTILE_SEED, 0, 1),
-        *list_seeds(FIRST_UNAPPLIED_SEED, 0, 2),
-        *list_seeds(FIRST_RECOVERY_SEED, 0, 2),
-        *list_seeds(FIRST_DISK_SEED, 0, 2),
-        *list_seeds(FIRST_HALF_APPLIED_SEED + 1, 0, 1),
-        *list_seeds(FIRST_PEERING_SEED, 0, 6),
+        *(seed for seed in range(60) if seed not in CI_SEEDS),
+        *list_seeds(FIRST_FEDERATION_SEED, 14),
+        *list_seeds(FIRST_MESH_SEED, 6),
+        *list_seeds(FIRST_HOSTILE_SEED, 1),
+        *list_seeds(FIRST_UNAPPLIED_SEED, 2),
+        *list_seeds(FIRST_RECOVERY_SEED, 2),
+        *list_seeds(FIRST_DISK_SEED, 2),
+        *list_seeds(FIRST_HALF_APPLIED_SEED + 1, 1),
+        *list_seeds(FIRST_PEERING_SEED, 6),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
@@ -61,6 +60,16 @@ def test_hostile_members_change_nothing_in_a_healthy_fleet() -> None:
     names += ["send_hostile_messages"] * 4
     result = simulate(FIRST_HOSTILE_SEED, [Step(name, number) for number, name in enumerate(names)])
     assert not result.failure, result.describe()
+
+
+@pytest.mark.timeout(600)
+def test_datacenters_agree_through_a_short_history() -> None:
+    names = ["write_policy", "write_role", "write_token", "log_in", "write_entry", "change_intention", "watch_copies"]
+    names += ["watch_with_token", "read_with_tokens", "separate_datacenters", "write_entry", "read_with_tokens"]
+    names += ["end_faults_of_datacenter", "revoke_rights", "rotate_root", "delete_entry", "try_bootstrap", "read_with_tokens"]
+    result = simulate(FIRST_FEDERATION_SEED + 5, [Step(name, number) for number, name in enumerate(names)])
+    assert not result.failure, result.describe()
+    assert result.counts.keys() >= set(names)
 
 
 @pytest.mark.timeout(600)

@@ -17,6 +17,7 @@ from discovery.model.virtual_ips import VirtualIp
 from discovery.state.digest import compute_digests
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA
+from tests.support.tiers import split_cases
 
 NAMES = ("a", "A", "b", "c", "d", "e")
 GATEWAYS = ("out", "exit")
@@ -86,7 +87,7 @@ def digest(store: StateStore) -> Any:
             return end.value
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", split_cases(short=range(6), long=range(6, 12)))
 def test_generated_history_keeps_addresses_unique_stable_and_complete(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """`older` skips the commands, which are disposable. `late` skips them at first, as a server that was rolled back."""
     count = 7 if seed % 2 else virtual_ips.ADDRESS_COUNT
