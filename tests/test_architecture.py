@@ -48,7 +48,7 @@ PACKAGES: dict[str, set[str]] = {
 LAYERS: dict[str, tuple[str, ...]] = {
     "http": (
         "server", "router", "browser_requests", "parameter_rules", "connection", "guard", "audit", "fastpath", "endpoints",
-        "openapi", "request_log", "routes", "request", "response", "request_metrics", "options",
+        "lookups", "openapi", "request_log", "routes", "request", "response", "request_metrics", "options",
     ),
     "server": (
         "server", "group", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",

@@ -16,6 +16,7 @@ import msgspec
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
 from discovery.model.identifiers import fold
+from discovery.model.lookups import Use
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -29,6 +30,8 @@ Rule = Callable[[RequestContext], Awaitable[None]]
 
 See `endpoints/access.py`.
 """
+ListUses = Callable[[RequestContext], dict[Use, bool]]
+"""Function that returns the services that a request looks up, each with whether the handler has found instances of it."""
 
 CATALOG_READS: Final = (
     "/v1/catalog/nodes", "/v1/catalog/node/", "/v1/catalog/services", "/v1/catalog/service/", "/v1/catalog/node-services/",
@@ -65,6 +68,8 @@ class Route(msgspec.Struct, frozen=True):
 
     Blocking one of these paths with `block_endpoints` blocks this route too.
     """
+    uses: ListUses | None = None
+    """For a route from which a client can learn the instances of a service that it names: a function of `lookups.py`."""
 
     @property
     def allow(self) -> str:

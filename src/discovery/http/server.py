@@ -6,7 +6,7 @@ import asyncio
 import re
 import socket
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -49,6 +49,8 @@ from .audit import AuditLog
 from .browser_requests import BrowserRequests
 from .fastpath.key_requests import KeyRequests
 from .guard import SAFE_METHODS, RequestGuard
+from .lookups import count_lookup
+from .openapi.operation import find_operation
 from .options import HttpOptions
 from .parameter_rules import check_parameters
 from .request.parser import create_get_request
@@ -94,7 +96,6 @@ class HttpServer:
     ) -> None:
         """Create the server, with the routes of the features of `schema`. `request_limit` is the limit of `delegate`."""
         self.api = ApiServices(schema, delegate, services, agent, metrics, options, identities=identities, access=access)
-        self.lookups: LookupCounter | None = None
         self._router = Router(schema.features)
         self._guard = RequestGuard(options, request_limit, AuditLog(self.api, write_audit_event) if write_audit_event else None)
         self._direct_keys = direct_keys
@@ -160,6 +161,17 @@ class HttpServer:
         """Number of blocking queries that wait for a cached response to change."""
         return self._fast_path.blocking_queries
 
+    @property
+    def lookups(self) -> LookupCounter | None:
+        """Receiver of the lookups of services, which a feature may set."""
+        return self._fast_path.lookups
+
+    @lookups.setter
+    def lookups(self, counter: LookupCounter | None) -> None:
+        self._fast_path.lookups = counter
+        # A cached response has its uses only if they were counted when it was stored.
+        self._fast_path.cache = self._new_cache(self.api.options)
+
     def reconfigure(self, options: HttpOptions) -> None:
         """Use `options` for all further requests, including those on open connections."""
         self.api.options = options
@@ -204,20 +216,23 @@ class HttpServer:
 
     # --- Requests ----------------------------------------------------------------------------------------------------
 
-    async def read(self, path: str, query: str) -> tuple[int, int, bytes]:
+    async def read(self, path: str, query: str, holds: ExitStack | None = None) -> tuple[int, int, bytes]:
         """Execute a GET request of the agent itself, and return status, index (0: none) and body. `path` is not escaped.
 
-        The request needs no listener, but its token needs the usual permissions. Its route must not stream.
+        The request needs no listener, but its token needs the usual permissions. Its route must not stream. If it looks up a
+        service, that lookup is open until `holds` is closed.
         """
-        reply = await self._get(path, query)
+        reply = await self._get(path, query, holds)
         if reply.status == 301:
-            reply = await self._get(self._clean(path), query)
+            reply = await self._get(self._clean(path), query, holds)
         index = _INDEX_HEADER.search(reply.headers)
         body = await asyncio.to_thread(b"".join, reply.parts) if reply.parts else reply.body
         return reply.status, int(index[1]) if index else 0, body
 
-    async def _get(self, path: str, query: str) -> Reply:
-        reply = await self._process(create_get_request(f"{quote(path)}?{query}"), None)
+    async def _get(self, path: str, query: str, holds: ExitStack | None = None) -> Reply:
+        request = create_get_request(f"{quote(path)}?{query}")
+        request.holds, request.is_lookup_counted = holds, holds is None
+        reply = await self._process(request, None)
         assert isinstance(reply, Reply)
         return reply
 
@@ -275,7 +290,7 @@ class HttpServer:
         if reply.cache_policy is not None and keep_alive and not reply.parts:
             # The contact to the leader is part of a cached response, except for stale reads: they state the current one.
             start = status_line if reply.cache_policy.stale else status_line + reply.leader_headers
-            cached = CachedResponse(start, rest + large_body, reply.cache_policy, reply.index, reply.sample)
+            cached = CachedResponse(start, rest + large_body, reply.cache_policy, reply.index, reply.sample, request.uses)
         data = status_line + date_header() + reply.leader_headers + rest
         return EncodedResponse(data, keep_alive, (large_body,) if large_body else reply.parts if with_body else (), cached)
 
@@ -353,10 +368,21 @@ class HttpServer:
                 return None
         return text_reply(403, text)
 
-    async def _call(self, route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:
+    async def _call(
+        self, route: Route, handler: Handler, context: RequestContext, *, is_probe: bool = False
+    ) -> Reply | StreamResponse:
         if self.api.identities.enabled:
             await route.rule(context)
         is_blocking = context.params and _is_blocking(route, context)
+        if (
+            (counter := self._fast_path.lookups) is not None
+            and route.uses is not None
+            and context.method == "GET"
+            and not is_probe
+        ):
+            run = partial(self._wait, route, handler, context) if is_blocking else partial(handler, context)
+            waits = route.streams or bool(context.params.get("index").strip("0") and "index" in find_operation(handler).params)
+            return await count_lookup(counter, context, route.uses, run, waits=waits)
         return await (self._wait(route, handler, context) if is_blocking else handler(context))
 
     async def _call_with_unclean_path(
@@ -378,7 +404,7 @@ class HttpServer:
         for name in ("index", "hash", "filter"):
             probe.params.pop(name, None)
         try:
-            reply = await self._call(route, handler, probe)
+            reply = await self._call(route, handler, probe, is_probe=True)
         except DiscoveryError as error:
             reply = error_reply(error, with_meta=False)
         if isinstance(reply, Reply) and not _has_result(reply) and not _is_temporary(reply.status):

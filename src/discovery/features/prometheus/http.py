@@ -16,6 +16,7 @@ from discovery.acl.permissions import NODE, SERVICE, Access, Permission
 from discovery.http.endpoints.access import server_decides
 from discovery.http.endpoints.agent_health import find_status, find_worst_status
 from discovery.http.endpoints.health import read_services
+from discovery.http.lookups import services_in_parameters
 from discovery.http.openapi.operation import CATALOG, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
@@ -109,5 +110,6 @@ ROUTES: Final = (
         refuses_namespace=True,
         lists=("service",),
         originals=("/v1/catalog/services", "/v1/health/service/"),
+        uses=services_in_parameters,
     ),
 )

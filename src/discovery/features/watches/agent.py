@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import Final
 from urllib.parse import urlencode
 from zlib import crc32
@@ -121,10 +121,13 @@ class WatchRunner:
         if earlier := [task for task, handled in self._handled.items() if handled == watch]:
             await asyncio.wait(earlier)
         progress = WatchProgress(watch.query)
+        # The watch also uses its service between two requests, while its handler runs or it waits after a failure.
+        holds = ExitStack()
 
         async def read(_version: int) -> int:
+            holds.close()
             try:
-                index, result = await self._query(watch.query, progress)
+                index, result = await self._query(watch.query, progress, holds)
             except (OSError, ValueError) as error:
                 raise RequestFailed(describe_error(error)) from None
             if result is not None:
@@ -139,11 +142,12 @@ class WatchRunner:
             progress.record_failure()
             _log.warning("watch failed, will retry", extra=fields(watch=watch.query.path, retry_seconds=seconds, error=error))
 
-        await follow(read, _PACING, on_error)
+        with holds:
+            await follow(read, _PACING, on_error)
 
-    async def _query(self, query: WatchQuery, progress: WatchProgress) -> tuple[int, str | None]:
+    async def _query(self, query: WatchQuery, progress: WatchProgress, holds: ExitStack) -> tuple[int, str | None]:
         """Wait for the next response. Return its index, and its result if that has changed."""
-        status, index, body = await self._agent.http.read(query.path, urlencode(progress.params, doseq=True))
+        status, index, body = await self._agent.http.read(query.path, urlencode(progress.params, doseq=True), holds)
         if status not in query.statuses:
             raise RequestFailed(f"status {status}: {body.decode(errors='replace')}")
         return index, await asyncio.to_thread(progress.record_response, status, index, body)

@@ -30,6 +30,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import ExitStack
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -172,7 +173,7 @@ class Connection(BaseConnection):
 
     __slots__ = (
         "_aiohttp", "_aiohttp_busy", "_blocking_query", "_body", "_body_bytes", "_body_paused", "_event", "_fast_path", "_guard",
-        "_is_admitted", "_is_answered", "_is_counted", "_is_deferred", "_quota", "_refreshing_for", "_request",
+        "_holds", "_is_admitted", "_is_answered", "_is_counted", "_is_deferred", "_quota", "_refreshing_for", "_request",
         "_response_started", "_shared", "_task",
     )  # fmt: skip
 
@@ -209,6 +210,8 @@ class Connection(BaseConnection):
         self._body: SizedBody | ChunkedBody | None = None
         """Decoder for the body of the current request, while that body is still arriving."""
         self._blocking_query: BlockingQuery | None = None
+        self._holds: ExitStack | None = None
+        """Open lookups of a blocking query that began in the fast path. They last until its end, whichever path answers."""
         self._refreshing_for: Subscribers | None = None
         """Blocking queries of other connections that wait for the same data, and will share the current response."""
         self._aiohttp: AiohttpBridge | None = None
@@ -245,6 +248,8 @@ class Connection(BaseConnection):
         if self._blocking_query is not None:
             self._blocking_query.end()
             self._blocking_query = None
+        if self._holds is not None:
+            self._holds.close()
         if (subscribers := self._take_subscribers()) is not None:
             subscribers.refresh()
         # A complete write continues without its client, and its event gets the result.
@@ -389,6 +394,8 @@ class Connection(BaseConnection):
                 # A large response is sent in parts, for which there must be a request in progress.
                 response = None if cached is None or len(cached.rest) > LARGE_BYTES else fast_path.encode(cached)
                 if cached is not None and response is not None and self.admit():
+                    if cached.uses:
+                        fast_path.count_lookup(cached.uses, self.remote)
                     self.send_cached(cached, response, data)
                     return
                 if key_requests is not None:
@@ -640,6 +647,9 @@ class Connection(BaseConnection):
         """Continue with the next request."""
         self._request = None
         self._response_started = self._is_answered = self._aiohttp_busy = self._is_counted = False
+        if self._holds is not None:
+            self._holds.close()
+            self._holds = None
         if self._accepts_requests:
             self._await_request()
         if self._body_bytes:
@@ -722,6 +732,10 @@ class Connection(BaseConnection):
         headers = fast_path.encode_headers(cached.policy)
         if headers is None or not self.admit():
             return False
+        if cached.uses and not request.is_lookup_counted:
+            request.is_lookup_counted = True
+            self._holds = ExitStack() if query.index else None
+            fast_path.count_lookup(cached.uses, self.remote, self._holds)
         if query.index and query.index == cached.index:
             self._blocking_query = BlockingQuery(fast_path, self, request, query, cached)
         elif cached.policy.consistent:

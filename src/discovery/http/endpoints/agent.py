@@ -14,6 +14,7 @@ import msgspec
 
 from discovery import __version__
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.http.lookups import services_in_filter
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
@@ -514,13 +515,13 @@ ROUTES: Final = (
     Route("/v1/agent/maintenance", {"PUT": set_node_maintenance}, NODE_WRITE),
     Route("/v1/agent/token/", {"PUT": set_token}, AGENT_WRITE),
     *without_namespaces(
-        Route("/v1/agent/services", {"GET": list_services}, handler_decides),
+        Route("/v1/agent/services", {"GET": list_services}, handler_decides, uses=services_in_filter),
         Route("/v1/agent/service/", {"GET": read_service}, READ_SERVICE),
         Route("/v1/agent/service/register", {"PUT": register_service}, handler_decides),
         Route("/v1/agent/service/deregister/", {"PUT": deregister_service}, on_removed_service),
         Route("/v1/agent/service/maintenance/", {"PUT": set_service_maintenance}, WRITE_SERVICE),
         Route("/v1/agent/service/drain/", {"PUT": drain_service}, on_service_and_sidecars, originals=DRAIN_ORIGINALS),
-        Route("/v1/agent/checks", {"GET": list_checks}, handler_decides),
+        Route("/v1/agent/checks", {"GET": list_checks}, handler_decides, uses=services_in_filter),
         Route("/v1/agent/check/register", {"PUT": register_check}, handler_decides),
         Route("/v1/agent/check/deregister/", {"PUT": deregister_check}, on_removed_check),
         Route("/v1/agent/check/pass/", {"PUT": set_check_passing}, on_check_id),

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from discovery.http.lookups import service_in_path
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import JSON, Reply, header, to_json
@@ -118,6 +119,7 @@ async def read_by_name(context: RequestContext) -> Reply:
         if _accepts_text(context):
             return Reply(404, reason.encode(), _TEXT, _reason_header(reason))
         return context.json_reply([], status=404, headers=_reason_header(reason))
+    context.found = (context.subpath,)
     healths = await _compute_healths(context, services)
     return await _health_reply(context, find_worst_status(health.aggregated_status for health in healths), healths)
 
@@ -173,5 +175,5 @@ def _to_service_health_check(check: HealthCheck) -> ServiceHealthCheck:
 
 ROUTES: Final = (
     Route("/v1/agent/health/service/id/", {"GET": read_by_id}, READ_SERVICE, refuses_namespace=True),
-    Route("/v1/agent/health/service/name/", {"GET": read_by_name}, on_service_name, refuses_namespace=True),
+    Route("/v1/agent/health/service/name/", {"GET": read_by_name}, on_service_name, refuses_namespace=True, uses=service_in_path),
 )

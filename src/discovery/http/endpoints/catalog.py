@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.http.lookups import service_in_path, services_in_filter
 from discovery.http.openapi.operation import CATALOG, COMMON, CONSISTENCY, INSTANCES, READ, documented
 from discovery.http.request.cached_reads import read_cached
 from discovery.http.request.context import RequestContext
@@ -159,6 +160,7 @@ async def list_connect_instances(context: RequestContext) -> Reply:
 async def _query_instances(context: RequestContext, *, connect: bool) -> Reply:
     result = await read_cached(context, methods.CATALOG_SERVICE_NODES, build_service_request(context, connect=connect))
     reply: IndexedServiceNodes = result.reply
+    context.found = (context.subpath,) if reply.service_nodes else ()
     items = await apply_filter(context.params.get("filter"), ServiceNode, reply.service_nodes)
     return await result.to_reply(await sort_by_distance(context, items, lambda instance: instance.node))
 
@@ -274,11 +276,13 @@ ROUTES: Final = (
             server_decides,
             originals=("/v1/catalog/deregister", "/v1/agent/service/deregister/"),
         ),
-        Route("/v1/catalog/services", {"GET": list_services}, server_decides, meta_on_error=True),
-        Route("/v1/catalog/service/", {"GET": list_instances}, server_decides, meta_on_error=True),
-        Route("/v1/catalog/connect/", {"GET": list_connect_instances}, server_decides, meta_on_error=True),
-        Route("/v1/catalog/node/", {"GET": read_node}, server_decides, meta_on_error=True),
-        Route("/v1/catalog/node-services/", {"GET": read_node_services}, server_decides, meta_on_error=True),
+        Route("/v1/catalog/services", {"GET": list_services}, server_decides, meta_on_error=True, uses=services_in_filter),
+        Route("/v1/catalog/service/", {"GET": list_instances}, server_decides, meta_on_error=True, uses=service_in_path),
+        Route("/v1/catalog/connect/", {"GET": list_connect_instances}, server_decides, meta_on_error=True, uses=service_in_path),
+        Route("/v1/catalog/node/", {"GET": read_node}, server_decides, meta_on_error=True, uses=services_in_filter),
+        Route(
+            "/v1/catalog/node-services/", {"GET": read_node_services}, server_decides, meta_on_error=True, uses=services_in_filter
+        ),
         Route("/v1/catalog/gateway-services/", {"GET": list_gateway_services}, server_decides, meta_on_error=True),
     ),
 )

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from discovery.acl.identity import is_refusal
+from discovery.http.lookups import services_in_parameters
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import consistency_options, parse_uint
@@ -136,5 +137,12 @@ def _encode_event(name: str, data: Change | dict[str, object], index: int | None
 
 
 ROUTES: Final = (
-    Route("/v1/events/stream", {"GET": stream}, server_decides, streams=True, originals=("/v1/kv/", *CATALOG_READS)),
+    Route(
+        "/v1/events/stream",
+        {"GET": stream},
+        server_decides,
+        streams=True,
+        originals=("/v1/kv/", *CATALOG_READS),
+        uses=services_in_parameters,
+    ),
 )

@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.http.lookups import service_in_path, services_in_filter
 from discovery.http.openapi.operation import CATALOG, CHECKS, INSTANCES, documented
 from discovery.http.request.cached_reads import ReadResult, read_cached
 from discovery.http.request.context import QueryT, RequestContext
@@ -62,6 +63,8 @@ async def list_checks_in_state(context: RequestContext) -> Reply:
 
 async def _query_checks(context: RequestContext, method: methods.Method[QueryT, IndexedHealthChecks], request: QueryT) -> Reply:
     reply, cache_policy = await context.read(method, request)
+    if method == methods.HEALTH_SERVICE_CHECKS and reply.health_checks:
+        context.found = (context.subpath,)
     items = await apply_filter(context.params.get("filter"), HealthCheck, reply.health_checks)
     items = await sort_by_distance(context, items, lambda check: check.node)
     return await context.query_reply(items, reply, consistency=True, cache_policy=cache_policy)
@@ -107,6 +110,7 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
     only_passing = "passing" in context.params
     result = await read_cached(context, methods.HEALTH_SERVICE_NODES, request)
     reply: IndexedCheckServiceNodes = result.reply
+    context.found = (context.subpath,) if reply.nodes else ()
     key = context.find_list_key(result.cache_policy) if only_passing or "filter" in context.params else None
     is_shared = key is not None or context.shared is not None
 
@@ -173,6 +177,7 @@ async def read_services(
         for item in batch:
             if not folded_names or fold(item.service.service) in folded_names:
                 by_name.setdefault(item.service.service, []).append(item)
+    context.found = list(by_name)
     return result, by_name, await _remove_failing(by_name) if only_passing else []
 
 
@@ -200,17 +205,18 @@ def _matches(item: CheckServiceNode, tags: list[str], node_meta: dict[str, str])
 
 
 ROUTES: Final = without_namespaces(
-    Route("/v1/health/node/", {"GET": list_node_checks}, server_decides, meta_on_error=True),
-    Route("/v1/health/checks/", {"GET": list_service_checks}, server_decides, meta_on_error=True),
-    Route("/v1/health/state/", {"GET": list_checks_in_state}, server_decides, meta_on_error=True),
-    Route("/v1/health/service/", {"GET": list_instances}, server_decides),
+    Route("/v1/health/node/", {"GET": list_node_checks}, server_decides, meta_on_error=True, uses=services_in_filter),
+    Route("/v1/health/checks/", {"GET": list_service_checks}, server_decides, meta_on_error=True, uses=service_in_path),
+    Route("/v1/health/state/", {"GET": list_checks_in_state}, server_decides, meta_on_error=True, uses=services_in_filter),
+    Route("/v1/health/service/", {"GET": list_instances}, server_decides, uses=service_in_path),
     Route(
         "/v1/health/services",
         {"GET": list_services},
         server_decides,
         meta_on_error=True,
         originals=("/v1/catalog/services", "/v1/health/service/"),
+        uses=services_in_filter,
     ),
-    Route("/v1/health/connect/", {"GET": list_connect_instances}, server_decides),
-    Route("/v1/health/ingress/", {"GET": list_ingress_instances}, server_decides),
+    Route("/v1/health/connect/", {"GET": list_connect_instances}, server_decides, uses=service_in_path),
+    Route("/v1/health/ingress/", {"GET": list_ingress_instances}, server_decides, uses=service_in_path),
 )

@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.http.lookups import services_of_query
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder
@@ -141,6 +142,7 @@ async def execute(context: RequestContext) -> Reply:
         reply, cache_headers = cached.reply, cached.headers()
     else:
         reply, cache_headers = await context.call(methods.PREPARED_QUERY_EXECUTE, request), b""
+    context.query_result = reply
     # As in Consul, the instances of a cluster peer count as remote ones.
     origin = f"{reply.peer_name}.peer" if reply.peer_name else reply.datacenter
     body = QueryExecuteReply(
@@ -179,6 +181,13 @@ ROUTES: Final = (
     Route(
         "/v1/query/", {"GET": read, "PUT": update, "DELETE": delete, "OPTIONS": list_methods}, server_decides, meta_on_error=True
     ),
-    Route("/v1/query/", {"GET": execute, "OPTIONS": list_read_methods}, server_decides, suffix="/execute", meta_on_error=True),
+    Route(
+        "/v1/query/",
+        {"GET": execute, "OPTIONS": list_read_methods},
+        server_decides,
+        suffix="/execute",
+        meta_on_error=True,
+        uses=services_of_query,
+    ),
     Route("/v1/query/", {"GET": explain, "OPTIONS": list_read_methods}, server_decides, suffix="/explain", meta_on_error=True),
 )

@@ -14,13 +14,16 @@ import asyncio
 import functools
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from typing import Final, Protocol
 
 import msgspec
 from msgspec.structs import replace
 
+from discovery.acl.identity import EVERYONE
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
+from discovery.http.lookups import hold_uses
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import parse_wait
 from discovery.http.response.cache_policy import CachePolicy, leader_headers
@@ -28,6 +31,7 @@ from discovery.http.response.reply import encode_date_header
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import LeaderContact
 from discovery.model.errors import DiscoveryError, InvalidRequest
+from discovery.model.lookups import LookupCounter, Use
 from discovery.tasks import runtime
 
 from .response_cache import CachedResponse, ResponseCache, Subscribers
@@ -55,6 +59,8 @@ class RequestPermissions:
     def __init__(self, identities: Identities, tokens: TokenSlots) -> None:
         self._identities = identities
         self._tokens = tokens
+        self.latest = EVERYONE
+        """Identity that `find_key` has found last. Counting a lookup needs it, and should not search for it again."""
 
     def find_key(self, token: str) -> str | None:
         """Return a key for the permissions of `token` (`Identity.sharing_key`). An empty `token` means the agent's default token.
@@ -62,9 +68,10 @@ class RequestPermissions:
         Return None if the permissions are not known here, so that the request must take the normal path.
         """
         try:
-            return self._identities.find(token or self._tokens.default).sharing_key
+            self.latest = self._identities.find(token or self._tokens.default)
         except DiscoveryError:
             return None
+        return self.latest.sharing_key
 
     def on_change(self, token: str, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` when the permissions of a request change. Return a function that cancels this."""
@@ -90,6 +97,7 @@ class FastPath(msgspec.Struct):
     With ACLs, the bytes cannot lead directly to a response, because the token's permissions must be checked each time.
     """
     clock: runtime.Clock = msgspec.field(default_factory=lambda: runtime.current().clock)
+    lookups: LookupCounter | None = None
     hits: int = 0
     """Number of requests served from the cache."""
     blocking_queries: int = 0
@@ -137,6 +145,16 @@ class FastPath(msgspec.Struct):
         if contact is None or 0 < policy.max_stale < contact.age:
             return None
         return encode_date_header(int(self.clock.time())) + leader_headers(contact.known, contact.age)
+
+    def count_lookup(self, uses: dict[Use, bool], address: str, holds: ExitStack | None = None) -> None:
+        """Count the request whose response `find_key` or `find_repeated` has just found. With `holds`, it is a blocking query."""
+        assert self.lookups is not None
+        accessor = "" if self.permissions is None else self.permissions.latest.known_accessor
+        if holds is not None:
+            hold_uses(self.lookups, uses, address, accessor, holds)
+            return
+        for use in uses:
+            self.lookups.count(use, address, accessor, uses[use])
 
     def count_hit(self, cached: CachedResponse) -> None:
         self.hits += 1

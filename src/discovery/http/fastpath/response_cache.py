@@ -10,10 +10,12 @@ import msgspec
 from discovery.http.response.cache_policy import CachePolicy
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.delegate import NotifyingWatch
+from discovery.model.lookups import Use
 from discovery.telemetry import Sample
 
 _NOTIFIED_AT_ONCE: Final = 64
 _MAX_CANDIDATES: Final = 4096
+_USE_BYTES: Final = 256
 CacheKey = bytes | str
 """Complete bytes of a request, or the parts of it that affect the response."""
 
@@ -29,6 +31,8 @@ class CachedResponse(msgspec.Struct, gc=False):
     policy: CachePolicy
     index: int = 0
     sample: Sample | None = None
+    uses: dict[Use, bool] | None = None
+    """Services that each request for this response looks up, if lookups are counted (`http/lookups.py`)."""
     subscribers: "Subscribers | None" = None
 
     def subscribe(self, subscriber: "Subscriber") -> "Subscribers":
@@ -88,7 +92,7 @@ class ResponseCache:
 
         An existing valid response for `key` is not replaced, because blocking queries may be waiting on it.
         """
-        size = len(key) + len(cached.start) + len(cached.rest)
+        size = len(key) + len(cached.start) + len(cached.rest) + _USE_BYTES * len(cached.uses or ())
         if size <= self._entries.max_bytes // 8 and not cached.policy.watch.fired and self.get(key) is None:
             self._entries.put(key, cached, size)
 

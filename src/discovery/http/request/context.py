@@ -33,7 +33,7 @@ from discovery.model.filters.syntax import FilterError
 from discovery.model.go_text import clean_text, go_quote
 from discovery.model.methods import Method, Request
 from discovery.model.methods import Reply as ReplyT
-from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
+from discovery.model.requests import PreparedQueryExecuteResponse, QueryMeta, QueryOptions, QuerySource
 from discovery.tasks import Pauses, find_long_lists, runtime
 from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.transport.filtering import apply_filter
@@ -124,8 +124,8 @@ class RequestContext:
     """
 
     __slots__ = (
-        "api", "ignored", "long_replies", "method", "params", "path", "request", "server_seconds", "shared", "streaming",
-        "subpath", "warnings",
+        "api", "found", "ignored", "long_replies", "method", "params", "path", "query_result", "request", "server_seconds",
+        "shared", "streaming", "subpath", "warnings",
     )  # fmt: skip
 
     def __init__(
@@ -155,6 +155,10 @@ class RequestContext:
 
         They then share the work of encoding it.
         """
+        self.found: Iterable[str] = ()
+        """Names of the services of which the handler has seen instances, healthy or not (`http/lookups.py`)."""
+        self.query_result: PreparedQueryExecuteResponse | None = None
+        """Result of the prepared query that the handler has executed, which tells the service."""
         self.warnings: dict[str, None] = {}
         self.ignored: list[str] = []
         """Parameters that would narrow the result, but have had no effect so far. Each one causes a warning."""

@@ -1,9 +1,12 @@
 """HTTP request, as all handlers receive it."""
 
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 import msgspec
 from multidict import CIMultiDictProxy
+
+from discovery.model.lookups import Use
 
 if TYPE_CHECKING:
     from aiohttp import StreamReader
@@ -53,6 +56,11 @@ class HttpRequest(msgspec.Struct):
     """Method and route, such as `GET /v1/kv/`, under which the scheduler records this request's processor time."""
     certificate_end: str = ""
     """End of the validity of the client's certificate, as OpenSSL writes it. Empty if no certificate was verified."""
+    uses: dict[Use, bool] | None = None
+    """Services that the request has looked up, for its cached response (`http/lookups.py`)."""
+    is_lookup_counted: bool = False
+    holds: ExitStack | None = None
+    """For a configured watch: keeps the lookup open after the response, until the watch closes it."""
 
     @property
     def content(self) -> "StreamReader":
