@@ -6,6 +6,7 @@ all nodes outside the Raft log. An *answer* selects entries from these records, 
 Where to find what:
 
 - `schema.py` has the answer and the RPC methods, and `record.py` the record.
+- `counter.py` counts in an agent, and `agent.py` saves and reports. `collector.py` and `store.py` keep the records on a server.
 - `answer.py` computes an answer from the records. `reading.py` collects its inputs on a server, and asks other datacenters.
 """
 

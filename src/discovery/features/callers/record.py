@@ -10,9 +10,10 @@ All times are whole seconds since 1970, by the clock of the servers.
 """
 
 import hashlib
+import zlib
 from collections.abc import Callable, Container, Iterable
 from itertools import chain
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -38,6 +39,9 @@ MAX_OTHER_ENTRIES: Final = 256
 MAX_PERIODS: Final = 256
 MAX_TEXT_BYTES: Final = 128
 _MAX_OTHER_NAME_ENTRIES: Final = 32
+MAX_ENTRIES: Final = MAX_KNOWN_SERVICES + MAX_EXACT_ENTRIES + MAX_OTHER_ENTRIES
+_MAX_BYTES: Final = 5 << 20
+_REST_SECONDS: Final = 120
 _MAX_COUNT: Final = 1 << 53
 _STALE_SECONDS: Final = 7 * 86_400
 """Time without use after which an entry gives way to newer ones."""
@@ -89,8 +93,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     node: str = ""
     time: int = 0
     """Time of the last report."""
-    entries: tuple[Entry, ...] = ()
-    periods: tuple[Period, ...] = ()
+    entries: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=MAX_ENTRIES)] = ()
+    periods: Annotated[tuple[Period, ...], msgspec.Meta(max_length=MAX_PERIODS)] = ()
     """The latest periods, oldest first. They do not overlap."""
     first: int = 0
     """Start of the first period ever, which `periods` may no longer have."""
@@ -100,10 +104,22 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Last use among the dropped entries of other names, or 0."""
 
 
-encode: Final[Callable[[Record], bytes]] = msgspec.msgpack.encode
-decode: Final[Callable[[bytes], Record]] = msgspec.msgpack.Decoder(Record).decode
-"""Decodes a record. Raises one of `DECODE_ERRORS`."""
-DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
+_decoder: Final = msgspec.msgpack.Decoder(Record)
+DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeError, RecursionError, zlib.error)
+
+
+def encode(record: Record) -> bytes:
+    """Return a record as compressed MessagePack, with a checksum."""
+    return zlib.compress(msgspec.msgpack.encode(record), 1)
+
+
+def decode(data: bytes) -> Record:
+    """Return an encoded record. Raises one of `DECODE_ERRORS`, also for a record that is larger than `limit` makes it."""
+    stream = zlib.decompressobj()
+    plain = stream.decompress(data, _MAX_BYTES)
+    if not stream.eof:
+        raise zlib.error("the record is incomplete or too large")
+    return _decoder.decode(plain)
 
 
 def digest(text: str) -> str:
@@ -146,9 +162,30 @@ def merge(one: Record, other: Record) -> Record:
     )
 
 
-def add(record: Record, entries: Iterable[Entry]) -> Record:
-    """Return a record with further uses, which `record` has not counted yet."""
-    return replace(record, entries=_combine(chain(record.entries, entries), int.__add__))
+def add(record: Record, entries: Iterable[Entry], period: Period) -> Record:
+    """Return a record at the end of `period`, with uses that `record` has not counted yet. Only these can be open."""
+    closed = (replace(entry, is_open=False) if entry.is_open else entry for entry in record.entries)
+    return replace(
+        record,
+        time=period.end,
+        entries=_combine(chain(closed, entries), int.__add__),
+        periods=_join((*record.periods, period)),
+        first=record.first or period.start,
+    )
+
+
+def has_news(old: Record, new: Record) -> bool:
+    """Return whether an entry is new, has opened, has closed or is used again after a rest, or whether drops have begun."""
+    before = {entry.key: entry for entry in old.entries}
+    return (
+        any(
+            (known := before.get(entry.key)) is None
+            or known.is_open != entry.is_open
+            or (not entry.is_open and entry.last > known.last + _REST_SECONDS)
+            for entry in new.entries
+        )
+        or max(new.dropped_known - old.dropped_known, new.dropped_other - old.dropped_other) > _REST_SECONDS
+    )
 
 
 def mark_known(record: Record, names: Container[str]) -> Record:
@@ -183,8 +220,11 @@ def admit(record: Record, now: int) -> Record:
     return move_times(replace(record, entries=_combine(entries, max)), lambda time: min(max(time, 0), latest))
 
 
-def limit(record: Record, now: int, max_exact: int = MAX_EXACT_ENTRIES) -> Record:
-    """Return a record within the limits, and without what is older than `RETENTION_SECONDS`."""
+def limit(record: Record, now: int, max_exact: int = MAX_EXACT_ENTRIES, count: Callable[[int, int], int] = max) -> Record:
+    """Return a record within the limits, and without what is older than `RETENTION_SECONDS`.
+
+    `count` combines the counts of folded entries. Only the agent may add them: a server sees the same entries in each report.
+    """
     oldest, stale = now - RETENTION_SECONDS, now - _STALE_SECONDS
     services: dict[Key, list[Entry]] = {}
     for entry in record.entries:
@@ -198,13 +238,13 @@ def limit(record: Record, now: int, max_exact: int = MAX_EXACT_ENTRIES) -> Recor
         if any(entry.is_known for entry in entries):
             known.append([entry if entry.is_known else replace(entry, is_known=True) for entry in entries])
         else:
-            others += _fold(entries, _MAX_OTHER_NAME_ENTRIES)
+            others += _fold(entries, _MAX_OTHER_NAME_ENTRIES, count)
     known.sort(key=lambda entries: -max(entry.last for entry in entries))
     # An invented name is seldom repeated, and a forgotten caller repeats its name.
     others.sort(key=lambda entry: (entry.last < stale, entry.count < 2 and not entry.is_open, -entry.last))
     known, dropped = known[:MAX_KNOWN_SERVICES], chain.from_iterable(known[MAX_KNOWN_SERVICES:])
     share = _find_share([sum(entry.address != ANY for entry in entries) for entries in known], max_exact)
-    kept = chain(others[:MAX_OTHER_ENTRIES], *(_fold(entries, share) for entries in known))
+    kept = chain(others[:MAX_OTHER_ENTRIES], *(_fold(entries, share, count) for entries in known))
     return replace(
         record,
         entries=_combine(kept, max),
@@ -224,12 +264,12 @@ def _find_share(sizes: list[int], total: int) -> int:
     return MAX_SERVICE_ENTRIES
 
 
-def _fold(entries: list[Entry], keep: int) -> list[Entry]:
+def _fold(entries: list[Entry], keep: int, count: Callable[[int, int], int]) -> list[Entry]:
     """Return the first `keep` entries of one service, and one entry for all the others."""
     exact = [entry for entry in entries if entry.address != ANY]
     surplus = [entry for entry in entries if entry.address == ANY] + exact[keep:]
     folded = (replace(entry, tag=ANY, detail=ANY, address=ANY, accessor=ANY) for entry in surplus)
-    return [*exact[:keep], *_combine(folded, int.__add__)] if surplus else exact
+    return [*exact[:keep], *_combine(folded, count)] if surplus else exact
 
 
 def _combine(entries: Iterable[Entry], count: Callable[[int, int], int]) -> tuple[Entry, ...]:

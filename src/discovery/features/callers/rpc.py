@@ -2,8 +2,10 @@
 
 from discovery.server.context import ServerContext
 
-from . import reading
+from . import collector, reading
 
 
-def install(server: ServerContext) -> None:
+def install(server: ServerContext) -> collector.Collector:
+    records = collector.install(server)
     reading.install(server)
+    return records

@@ -8,7 +8,7 @@ from typing import Final
 from discovery.model.methods import Method
 from discovery.model.naming import always, new_list
 from discovery.model.records import Record
-from discovery.model.requests import Request
+from discovery.model.requests import QueryMeta, QueryOptions, Request
 
 MAX_ROWS: Final = 25_000
 """Maximum number of callers in one answer."""
@@ -122,6 +122,47 @@ class ReadReply(Record, frozen=True, kw_only=True):
     is_short: bool = False
 
 
+class Report(Request, frozen=True, kw_only=True):
+    """Report of an agent. `record` is the result of `record.encode`. Without one, the agent asks for the server's copy."""
+
+    node: str = ""
+    secret: str = ""
+    """Random text of this run of the agent, whose digest is in its gossip tag. No server stores it."""
+    record: bytes = b""
+    forwarded: bool = False
+    """Whether another server has forwarded the report, so that the receiver must not forward it again."""
+
+
+class ReportReply(Record, frozen=True, kw_only=True):
+    time: float = 0.0
+    """The server's clock, in seconds since 1970."""
+    is_stored: bool = False
+    """False if the time of the record is too far from `time`."""
+    record: bytes = b""
+    """The server's copy, if the agent has asked for it and there is one."""
+
+
+class ChangesRequest(QueryOptions, frozen=True, kw_only=True):
+    """Request for the records that have changed after the sequence number `after`, or for all if `store_id` is outdated.
+
+    With a `min_query_index`, the server waits for changes.
+    """
+
+    store_id: str = ""
+    after: int = 0
+
+
+class Changes(QueryMeta, frozen=True, kw_only=True):
+    """Encoded records, and the `store_id` and `after` of the next request."""
+
+    records: list[bytes] = always(new_list)
+    store_id: str = ""
+    end: int = 0
+    has_more: bool = False
+
+
+CALLERS_REPORT: Final = Method("Callers.Report", Report, ReportReply)
+CALLERS_CHANGES: Final = Method("Callers.Changes", ChangesRequest, Changes, servers_only=True)
 CALLERS_READ: Final = Method("Callers.Read", ReadRequest, ReadReply, crosses_datacenters=True)
 
-METHODS: Final = (CALLERS_READ,)
+METHODS: Final = (CALLERS_READ, CALLERS_REPORT, CALLERS_CHANGES)

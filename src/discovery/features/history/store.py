@@ -1,15 +1,13 @@
-"""The history's SQLite file: opening it, and access from the event loop. `tables.py` describes its content."""
+"""The history's SQLite file. `tables.py` describes its content."""
 
 import asyncio
-import os
 import sqlite3
-import threading
 from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Final, TypeVar
 
-from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat, RequestFailed
+from discovery.model.errors import NewerFormat, RequestFailed
+from discovery.storage.sqlite_file import SqliteFile
 
 from . import tables
 from .records import Gap
@@ -17,8 +15,6 @@ from .records import Gap
 T = TypeVar("T")
 
 FILE_NAME: Final = "history.db"
-_LOG_BYTES: Final = 4 << 20
-"""Size to which SQLite's write-ahead log returns after a large transaction."""
 
 
 class HistoryUnavailable(RequestFailed):
@@ -40,11 +36,11 @@ class DamagedVersion(RequestFailed):
         )
 
 
-class HistoryStore:
-    """History in the file `path`, or in memory if that is None. One thread at a time uses its only connection."""
+class HistoryStore(SqliteFile):
+    """History in the file `path`, or in memory if that is None."""
 
     def __init__(self, path: Path | None) -> None:
-        self.path = path
+        super().__init__(path, tables.FORMAT_VERSION, f"move the files {FILE_NAME}* away, which loses the recorded history")
         self.id = ""
         """Random secret that identifies the file, and changes with each erasure. Empty until it has been opened."""
         self.open_gap: Gap | None = None
@@ -52,8 +48,6 @@ class HistoryStore:
         self.may_show_keys = asyncio.Event()
         """Event for which reads of keys wait. The recorder clears it while the file may have values that must be erased."""
         self.may_show_keys.set()
-        self._connection: sqlite3.Connection | None = None
-        self._lock = threading.Lock()
 
     async def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Return the result of `function`, which runs in a thread. Raises `HistoryUnavailable`."""
@@ -62,53 +56,8 @@ class HistoryStore:
         except (sqlite3.Error, OSError, NewerFormat) as error:
             raise HistoryUnavailable(f"the history of this agent cannot be read, see its log: {error}") from None
 
-    async def run(self, function: Callable[[sqlite3.Connection], T]) -> T:
-        """Open the file if necessary, and call `function` in a thread. Raises `sqlite3.Error`, `OSError` and `NewerFormat`."""
-        return await asyncio.to_thread(self._run, function)
-
-    async def close(self) -> None:
-        """Close the file. The next access opens it again. A history in memory remains, because it would be lost."""
-        if self.path is not None:
-            await asyncio.to_thread(self._close)
-
-    def _run(self, function: Callable[[sqlite3.Connection], T]) -> T:
-        with self._lock:
-            self._connection = self._connection or self._open()
-            return function(self._connection)
-
-    def _close(self) -> None:
-        with self._lock:
-            connection, self._connection = self._connection, None
-            if connection is not None:
-                connection.close()
-
-    def _open(self) -> sqlite3.Connection:
-        if self.path is not None:
-            # SQLite would use a wider mode, and would silently open a protected file for reading only.
-            os.close(os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600))
-        # Statements differ in their number of rows, so a cache of them would only take memory.
-        connection = sqlite3.connect(self.path or ":memory:", isolation_level=None, check_same_thread=False, cached_statements=16)
-        with ExitStack() as on_error:
-            on_error.callback(connection.close)
-            self._prepare(connection)
-            on_error.pop_all()
-        return connection
-
-    def _prepare(self, connection: sqlite3.Connection) -> None:
-        (version,) = connection.execute("PRAGMA user_version").fetchone()
-        if version not in (0, tables.FORMAT_VERSION):
-            problem = f"the file has format {version}, expected {tables.FORMAT_VERSION}"
-            if version > tables.FORMAT_VERSION:
-                raise NewerFormat(f"{problem}; {NEWER_FORMAT_ADVICE}")
-            raise sqlite3.DatabaseError(f"{problem}; move the files {FILE_NAME}* away, which loses the recorded history")
-        if version == 0:
-            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
-        # A power failure may undo the last transactions, but each has its rows and its position.
-        connection.executescript(
-            "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY;"
-            f"PRAGMA journal_size_limit = {_LOG_BYTES}; PRAGMA secure_delete = ON;"
-        )
-        if version == 0:
+    def prepare(self, connection: sqlite3.Connection, *, is_new: bool) -> None:
+        if is_new:
             connection.executescript(tables.build_script())
         tables.add_columns(connection)
         self.load_id(connection)

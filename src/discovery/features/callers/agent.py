@@ -1,0 +1,232 @@
+"""Start of the feature in an agent, and the task that saves and reports its record.
+
+| what has happened since the last report | next report                                                      |
+|-----------------------------------------|------------------------------------------------------------------|
+| news (`record.has_news`)                | within seconds; less often after many, and for a large record    |
+| only further lookups                    | after a minute                                                   |
+| nothing                                 | after `record.IDLE_SECONDS`, which shows that the agent counts   |
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from discovery.config.interfaces import list_interfaces
+from discovery.daemon.features import AgentContext
+from discovery.model.errors import DiscoveryError
+from discovery.model.identifiers import fold
+from discovery.model.methods import CATALOG_LIST_SERVICES
+from discovery.model.requests import DCSpecificRequest
+from discovery.model.server_members import ALIVE, parse_server
+from discovery.storage.files import atomic_write
+from discovery.tasks import runtime
+from discovery.telemetry import fields
+
+from . import FEATURE
+from . import record as r
+from .counter import Counter
+from .schema import CALLERS_REPORT, Report, ReportReply
+
+if TYPE_CHECKING:
+    from .collector import Collector
+
+FILE_NAME: Final = "callers.record"
+_NEWS_SECONDS: Final = 3.0
+_BUSY_SECONDS: Final = 60.0
+_AVERAGE_SECONDS: Final = 20.0
+"""Average time between reports while news does not end."""
+_BURST_SECONDS: Final = 15 * _AVERAGE_SECONDS
+_BYTES_PER_SECOND: Final = 4000
+_ENTRIES_PER_SECOND: Final = 200
+"""Rate at which the counter may revisit the entries of its record."""
+_STOP_SECONDS: Final = 2.0
+_QUIET_FAILURES: Final = 6
+"""Number of failed reports before a warning. The first ones may fail because the servers do not know the new gossip tag yet."""
+
+_log = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def run(agent: AgentContext) -> AsyncIterator[None]:
+    path = None if agent.options.dev_mode else Path(agent.options.data_dir, FILE_NAME)
+    record, confirmed = await asyncio.to_thread(_load, path, agent.options.node_name)
+    own = {agent.gossip.lan.local_member().address, *await asyncio.to_thread(_list_own_addresses)}
+    counter = Counter(record, confirmed, own)
+    collector: Collector | None = None
+    if agent.server is not None:
+        collector = await agent.server.load_feature(FEATURE.name)
+    reporter = Reporter(agent, counter, path, collector)
+    agent.lookups = agent.http.lookups = agent.dns.lookups = counter
+    agent.start_task(reporter.run)
+    if collector is not None:
+        agent.start_task(collector.copy_from_others)
+    try:
+        yield
+    finally:
+        await reporter.stop()
+        if collector is not None and collector.store is not None:
+            await collector.store.close()
+
+
+def _list_own_addresses() -> list[str]:
+    try:
+        return [str(interface.address) for interface in list_interfaces()]
+    except OSError as error:
+        _log.warning("cannot list the interfaces, local callers may be shown with an address", extra=fields(error=error))
+        return []
+
+
+def _load(path: Path | None, node: str) -> tuple[r.Record, int]:
+    """Return the saved record, and the time up to which its times are right. The file has that time in its first eight bytes."""
+    try:
+        if path is not None and (record := r.decode((data := path.read_bytes())[8:])).node == node:
+            return record, min(int.from_bytes(data[:8]), record.time)
+    except FileNotFoundError:
+        pass
+    except (OSError, *r.DECODE_ERRORS) as error:
+        _log.warning("cannot read the counted lookups, continuing from the servers' copy", extra=fields(file=path, error=error))
+    return r.Record(node), 0
+
+
+class Reporter:
+    """Saves and reports the record of `counter`. `collector` is None on a client agent."""
+
+    def __init__(self, agent: AgentContext, counter: Counter, path: Path | None, collector: "Collector | None") -> None:
+        self._agent = agent
+        self._counter = counter
+        self._path = path
+        self._collector = collector
+        self._node = counter.record.node
+        self._secret = runtime.create_secret(16).hex()
+        agent.gossip.lan.set_tag(r.TAG, r.digest(self._secret))
+        self._sent: r.Record | None = None
+        """Record that a server has stored last. None until the agent has the servers' time and their copy."""
+        self._failures = 0
+        self._can_save = True
+
+    async def run(self) -> None:
+        counter, paid_until = self._counter, 0.0
+        while True:
+            size = await self._save_and_report()
+            now = runtime.monotonic()
+            paid_until = max(paid_until, now) + (0 if self._failures else _AVERAGE_SECONDS)
+            pause = max(_NEWS_SECONDS, size / _BYTES_PER_SECOND, paid_until - now - _BURST_SECONDS)
+            # Agents that have started together must not report together.
+            delay = r.IDLE_SECONDS * self._agent.rng.uniform(0.9, 1)
+            if self._failures:
+                delay = min(delay, 1.6 ** min(self._failures - 1, 12))
+                pause = min(delay, _AVERAGE_SECONDS)
+            while (remaining := now + delay - runtime.monotonic()) > 0:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(remaining):
+                        await counter.has_pending.wait()
+                        delay = min(delay, max(pause, _BUSY_SECONDS))
+                        await asyncio.sleep(1)
+                        if r.has_news(self._sent or r.Record(), counter.collect()):
+                            delay = min(delay, pause)
+                        await asyncio.sleep(len(counter.record.entries) / _ENTRIES_PER_SECOND)
+
+    async def stop(self) -> None:
+        record = self._counter.collect(is_stopped=True)
+        data = await self._save(record)
+        if self._sent is None or not self._has_servers():
+            return
+        try:
+            async with asyncio.timeout(_STOP_SECONDS):
+                await self._call(data)
+                if self._collector is not None:
+                    # The other servers may not ask for changes before this one has stopped.
+                    await self._collector.forward(self._create_report(data))
+        except (DiscoveryError, TimeoutError) as error:
+            _log.debug("last lookups not reported, the next start will do so", extra=fields(error=error))
+
+    async def _save_and_report(self) -> int:
+        """Return the size of the report in bytes."""
+        counter = self._counter
+        try:
+            if self._sent is None and self._has_servers():
+                await self._resume()
+        except DiscoveryError as error:
+            self._note_failure(error.text)
+        else:
+            if not self._has_servers():
+                self._note_failure("no server has callers.enabled, or one runs an earlier release")
+        record = counter.collect()
+        data = await self._save(record)
+        if self._sent is None or not self._has_servers():
+            return 0
+        try:
+            reply = await self._call(data)
+        except DiscoveryError as error:
+            self._note_failure(error.text)
+            return len(data)
+        counter.correct(reply.time)
+        if reply.is_stored:
+            self._sent, self._failures = record, 0
+            if 2 * sum(not entry.is_known for entry in record.entries) > r.MAX_OTHER_ENTRIES:
+                await self._read_registered()
+        else:
+            self._note_failure("the clocks of the servers differ")
+        return len(data)
+
+    async def _resume(self) -> None:
+        reply = await self._call(b"")
+        self._counter.collect()
+        self._counter.correct(reply.time)
+        try:
+            self._counter.resume(r.decode(reply.record) if reply.record else r.Record())
+        except r.DECODE_ERRORS as error:
+            _log.warning("cannot read the servers' copy of the counted lookups, check their releases", extra=fields(error=error))
+        self._sent = r.Record()
+
+    async def _read_registered(self) -> None:
+        """Protect the registered services from a flood. A lookup with a tag that matches nothing may not show that they exist."""
+        request = DCSpecificRequest(
+            datacenter=self._agent.options.datacenter, token=self._agent.tokens.node_token, allow_stale=True
+        )
+        try:
+            reply = await self._agent.delegate.call(CATALOG_LIST_SERVICES, request)
+        except DiscoveryError as error:
+            _log.debug("services not listed, will retry", extra=fields(error=error.text))
+        else:
+            self._counter.registered = {r.shorten(fold(name)) for name in reply.services or ()}
+
+    def _note_failure(self, reason: str) -> None:
+        self._failures += 1
+        if self._failures == _QUIET_FAILURES:
+            _log.warning("cannot report the counted lookups, will retry", extra=fields(reason=reason))
+
+    def _has_servers(self) -> bool:
+        """Return whether a report can succeed. Servers that do not know its method may log an error for each call."""
+        if self._collector is not None:
+            return True
+        servers = [
+            (each, server) for each in self._agent.gossip.members() if (server := parse_server(each)) and each.status == ALIVE
+        ]
+        return any(r.TAG in each.tags for each, _ in servers) and all(FEATURE.name in each.capabilities for _, each in servers)
+
+    def _create_report(self, data: bytes) -> Report:
+        datacenter, token = self._agent.options.datacenter, self._agent.tokens.node_token
+        return Report(datacenter=datacenter, token=token, node=self._node, secret=self._secret, record=data)
+
+    async def _call(self, data: bytes) -> ReportReply:
+        report = self._create_report(data)
+        return await (self._collector.accept(report) if self._collector else self._agent.delegate.call(CALLERS_REPORT, report))
+
+    async def _save(self, record: r.Record) -> bytes:
+        """Write a record to the file if possible, and return it encoded."""
+        data = await asyncio.to_thread(r.encode, record)
+        # The next start may have another clock, whose correction must not move the times of this run.
+        confirmed = self._counter.confirmed if self._sent is None else record.time
+        try:
+            if self._path is not None:
+                await asyncio.to_thread(atomic_write, self._path, confirmed.to_bytes(8) + data)
+            self._can_save = True
+        except OSError as error:
+            if self._can_save:
+                _log.warning("cannot save the counted lookups, check the disk", extra=fields(file=self._path, error=error))
+            self._can_save = False
+        return data

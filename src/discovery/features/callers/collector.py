@@ -1,0 +1,220 @@
+"""Collection of the records on a server: the reports of agents, and copies from the other servers.
+
+A report needs `node:write`. Agents often share a token, so it also needs the secret whose digest the member has in its gossip tag
+`record.TAG`. The address of the connection would not do: NAT changes it, and several agents may have the same one.
+
+Each server with the feature keeps one call of `Callers.Changes` open at each other one. The reply comes at once after a report
+with new lookups, and otherwise after `record.IDLE_SECONDS`. It also has the records that the server has copied itself, so a new
+server gets the records of all nodes from any other.
+"""
+
+import asyncio
+import hmac
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
+from discovery.model.identifiers import Address
+from discovery.model.server_members import ALIVE
+from discovery.server.access.call import SERVERS_ONLY, WRITE, Call, Rule
+from discovery.server.context import ServerContext
+from discovery.tasks import keep_running, runtime
+from discovery.tasks.ticks import sleep_until_tick
+from discovery.telemetry import fields
+
+from . import record as r
+from .schema import CALLERS_CHANGES, CALLERS_REPORT, Changes, ChangesRequest, Report, ReportReply
+from .store import FILE_NAME, RecordStore, StoreUnavailable
+
+T = TypeVar("T")
+
+_BURST_SECONDS: Final = 30.0
+"""How far a node may be ahead of its rate, which is one report and `_BYTES_PER_SECOND` in each second."""
+_BYTES_PER_SECOND: Final = 20_000
+_SEARCH_SECONDS: Final = 2.0
+"""Time between two searches for servers to copy from."""
+_PAUSE_SECONDS: Final = 1.0
+"""Time between two calls for changes, in which further changes collect."""
+_WAIT_SECONDS: Final = 5.0
+"""Maximum time to wait for another server, whose process may be suspended."""
+
+_log = logging.getLogger(__name__)
+
+
+class Collector:
+    """Records on one server. `store` is None if the server has the feature off. It then passes reports on."""
+
+    def __init__(self, server: ServerContext) -> None:
+        self._server = server
+        options = server.agent_options
+        path = None if options.dev_mode else Path(options.data_dir, FILE_NAME)
+        self.store = RecordStore(path) if options.callers.enabled else None
+        self._free_at: dict[str, float] = {}
+        self._urgent = 0
+        """Sequence number of the last report that the other servers should get at once."""
+        self._changed = asyncio.Condition()
+        self._copied: dict[Address, str] = {}
+        """Servers from which a task copies. The value is the `id` of the own store once that has got all their records."""
+
+    async def scan(self, function: Callable[[Iterator[r.Record]], T], node: str = "") -> T:
+        """Return the result of `function` for the records of all nodes, or of one. It runs in a thread.
+
+        After a start, first wait a few seconds for the records of the other servers. Raises `StoreUnavailable`.
+        """
+        store = self._require_store()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_WAIT_SECONDS), self._changed:
+                await self._changed.wait_for(lambda: all(self._copied.get(each) == store.id for each in self._find_others()))
+        return await store.scan(function, node)
+
+    def _require_store(self) -> RecordStore:
+        if self.store is None:
+            raise StoreUnavailable("no server with callers.enabled can be reached")
+        return self.store
+
+    def _find_others(self) -> list[Address]:
+        """Return the other live servers that have the feature on."""
+        others = self._server.find_other_servers()
+        names = {member.name for member in self._server.members() if r.TAG in member.tags and member.status == ALIVE}
+        return [other.rpc_address for other in others if other.name in names]
+
+    # --- Reports ---
+
+    async def receive(self, report: Report) -> ReportReply:
+        """Check the sender of a report, and accept it. Raises `DiscoveryError`."""
+        member = next((each for each in self._server.members() if each.name == report.node), None)
+        if member is None or not hmac.compare_digest(member.tags.get(r.TAG, "").encode(), r.digest(report.secret).encode()):
+            raise InvalidRequest(
+                f"the report does not match the gossip tag of {report.node!r} as this server knows it"
+            )
+        self._limit_rate(report)
+        return await self.accept(report)
+
+    async def accept(self, report: Report) -> ReportReply:
+        """Store a report whose sender is known, or pass it on to a server that can. Raises `DiscoveryError`."""
+        try:
+            return await self._store(report)
+        except StoreUnavailable:
+            if report.forwarded or (reply := await self.forward(report)) is None:
+                raise
+            return reply
+
+    def _limit_rate(self, report: Report) -> None:
+        now = runtime.monotonic()
+        free_at = max(now, self._free_at.pop(report.node, now))
+        is_refused = free_at > now + _BURST_SECONDS
+        self._free_at[report.node] = free_at if is_refused else free_at + 1 + len(report.record) / _BYTES_PER_SECOND
+        # The node that has reported least recently is first.
+        while self._free_at[oldest := next(iter(self._free_at))] < now:
+            del self._free_at[oldest]
+        if is_refused:
+            raise RequestFailed("the node reports its lookups too often, expected at most one report in a second")
+
+    async def forward(self, report: Report) -> ReportReply | None:
+        """Return the reply of the first other server that stores a report, or None."""
+        for address in self._find_others():
+            try:
+                async with asyncio.timeout(_WAIT_SECONDS):
+                    return await self._server.leader_link.call(address, CALLERS_REPORT, replace(report, forwarded=True))
+            except (DiscoveryError, TimeoutError) as error:
+                if get_client_status(error):
+                    raise
+        return None
+
+    async def _store(self, report: Report) -> ReportReply:
+        store = self._require_store()
+        if not report.record:
+            copy = await self.scan(lambda records: b"".join(map(r.encode, records)), report.node)
+            return ReportReply(time=runtime.time(), record=copy)
+        now = int(runtime.time())
+        record = await asyncio.to_thread(_decode, report, now)
+        if record is None:
+            return ReportReply(time=runtime.time())
+        find = self._server.store.catalog.services.any_instance
+        known = {each.service for each in record.entries if not each.is_known and find(each.service)}
+        if sequence := await store.put_report(r.mark_known(record, known) if known else record, now):
+            self._urgent = max(self._urgent, sequence)
+            await self._notify()
+        return ReportReply(time=runtime.time(), is_stored=True)
+
+    # --- Copies ---
+
+    async def _notify(self) -> None:
+        async with self._changed:
+            self._changed.notify_all()
+
+    async def read_changes(self, request: ChangesRequest) -> Changes:
+        store = self._require_store()
+        if request.store_id == store.id and request.min_query_index:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(r.IDLE_SECONDS), self._changed:
+                    await self._changed.wait_for(lambda: self._urgent > request.after)
+        store_id, urgent = store.id, self._urgent
+        page = await store.read_changes(request.after if request.store_id == store_id else 0)
+        end = page.end if page.has_more else max(page.end, urgent)
+        return Changes(store_id=store_id, records=page.records, end=end, has_more=page.has_more)
+
+    async def copy_from_others(self) -> None:
+        """Keep one task for each server to copy from."""
+        async with asyncio.TaskGroup() as group:
+            tasks: dict[Address, asyncio.Task[None]] = {}
+            while True:
+                others = self._find_others()
+                for address in [each for each in tasks if each not in others]:
+                    tasks.pop(address).cancel()
+                    self._copied.pop(address, None)
+                for address in [each for each in others if each not in tasks]:
+                    tasks[address] = group.create_task(keep_running(self._copy, address))
+                await sleep_until_tick(_SEARCH_SECONDS)
+
+    async def _copy(self, address: Address) -> None:
+        store, link = self._require_store(), self._server.leader_link
+        own_id, last, pause = store.id, Changes(), _PAUSE_SECONDS
+        while True:
+            if own_id != store.id:
+                own_id, last = store.id, Changes()
+            request = ChangesRequest(
+                store_id=last.store_id,
+                after=last.end,
+                min_query_index=int(self._copied.get(address) == own_id and not last.has_more),
+                max_query_time=r.IDLE_SECONDS * 10**9,
+            )
+            try:
+                reply = await link.call(address, CALLERS_CHANGES, request)
+                if reply.records:
+                    await store.put_copies(reply.records, int(runtime.time()))
+            except DiscoveryError as error:
+                _log.debug("records of callers not copied, will retry", extra=fields(server=address, error=error.text))
+                pause = min(2 * pause, r.IDLE_SECONDS)
+            else:
+                last, pause = reply, _PAUSE_SECONDS
+                if last.has_more:
+                    continue
+                self._copied[address] = own_id
+                await self._notify()
+            await asyncio.sleep(pause)
+
+
+def _decode(report: Report, now: int) -> r.Record | None:
+    """Return the record of a report, or None if the agent must correct its clock first. Raises `InvalidRequest`."""
+    try:
+        record = r.decode(report.record)
+    except r.DECODE_ERRORS as error:
+        raise InvalidRequest(f"the report has no valid record: {error}") from None
+    return r.admit(replace(record, node=report.node), now) if abs(record.time - now) <= r.CLOCK_TOLERANCE_SECONDS else None
+
+
+def check_report(call: Call) -> None:
+    call.require("node", WRITE, call.request.node)
+
+
+def install(server: ServerContext) -> Collector:
+    collector = Collector(server)
+    server.add_endpoint(CALLERS_REPORT, collector.receive, rule=Rule(check=check_report), any_server=True)
+    server.add_endpoint(CALLERS_CHANGES, collector.read_changes, rule=SERVERS_ONLY, any_server=True)
+    return collector
