@@ -23,7 +23,8 @@ class NodeTable(Table[str, Node]):
     """Table of nodes. The key is the node's name in lower case. A sorted index finds nodes by their id in lower case."""
 
     def __init__(self, changes: Changes) -> None:
-        self._names_by_id: OrderedMap[tuple[str, ...]] = OrderedMap()
+        self._names_by_id: OrderedMap[tuple[str] | dict[str, None]] = OrderedMap()
+        """A cluster peer can give one id to any number of nodes, so several names are a dict that is changed in place."""
         super().__init__(changes)
 
     def _set_row(self, key: str, old: Node | None, new: Node | None) -> None:
@@ -32,13 +33,21 @@ class NodeTable(Table[str, Node]):
         if old_id == new_id:
             return
         if old_id:
-            self._set_names(old_id, tuple(name for name in self._names_by_id.rows[old_id] if name != key))
+            self._remove_name(old_id, key)
         if new_id:
-            self._set_names(new_id, (*(self._names_by_id.rows.get(new_id) or ()), key))
+            self._add_name(new_id, key)
 
-    def _set_names(self, node_id: str, names: tuple[str, ...]) -> None:
-        if names:
-            self._names_by_id.put(node_id, names)
+    def _add_name(self, node_id: str, name: str) -> None:
+        names = self._names_by_id.rows.get(node_id)
+        if isinstance(names, dict):
+            names[name] = None
+        else:
+            self._names_by_id.put(node_id, (name,) if names is None else dict.fromkeys((*names, name)))
+
+    def _remove_name(self, node_id: str, name: str) -> None:
+        names = self._names_by_id.rows[node_id]
+        if isinstance(names, dict) and len(names) > 1:
+            del names[name]
         else:
             self._names_by_id.remove(node_id)
 

@@ -10,11 +10,12 @@ from msgspec.structs import replace
 
 from discovery.features.peering import schema as s
 from discovery.features.peering.state import Exports, State
-from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Proxy
+from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node, Proxy
 from discovery.model.sizes import measure_bytes
 from discovery.state.chunks import join_result
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import StateStore, verify_snapshot
+from tests.security.cost.counting import count_work
 from tests.state.store_helpers import StoreHarness, check, config_entry, encode_snapshot, service
 from tests.support.schema import SCHEMA
 
@@ -130,6 +131,23 @@ def test_large_import_and_deletion_pause_often_and_leave_nothing(harness: StoreH
     snapshot = store.capture()
     lasting = {row.topic for row in snapshot.rows("topics")} - {row.topic for row in snapshot.rows("topic_tombstones")}
     assert ([topic for topic in lasting if topic[0] == "peer"], store.usage().large_bytes) == ([], 0)
+
+
+def test_nodes_that_share_an_id_cost_no_more_than_others(harness: StoreHarness) -> None:
+    calls, reads = [], harness.store.reads_of("a")
+    for node_id in ("{:08}-91c4-4f0b-8a77-5b2e9c1d4f38", "00000000-91c4-4f0b-8a77-5b2e9c1d4f38"):
+        instances = [
+            replace(instance("api"), node=Node(id=node_id.format(number), node=f"n{number:03}")) for number in range(600)
+        ]
+        harness.apply(s.ServiceImport("a", "api", instances))
+        with count_work() as work:
+            harness.apply(s.ServiceImport("a", "api", instances[7:8]))
+        calls.append(work.calls)
+        found = reads.catalog.nodes.find_by_id(node_id.format(7))
+        assert (found and found.node) == "n007"
+        harness.apply(s.ListImport("a", []))
+        assert reads.catalog.nodes.find_by_id(node_id.format(7)) is None
+    assert calls[1] < 1.2 * calls[0]
 
 
 @pytest.mark.parametrize("is_deletion", [False, True])
