@@ -130,7 +130,10 @@ class Exporter:
         self._count = 0
         self._services: dict[Resource, None] = {}
         """Resources of the listed services, and of their sidecars."""
-        self._mesh_names: set[str] = set()
+        self._names: set[str] = set()
+        """Listed names, in lower case."""
+        self._sidecars: dict[str, str] = {}
+        """Mesh service for which each sidecar stands, by the sidecar's name in lower case."""
         self._gateways: list[CheckServiceNode] = []
 
     def handle(self, request: wire.Request) -> None:
@@ -227,21 +230,25 @@ class Exporter:
 
     async def _update_list(self) -> None:
         exports = self._store.feature(State).list_exports(self._peer_name)
-        names, mesh_names = exports.value.names, set(exports.value.mesh_services)
+        names, mesh_names = exports.value.names, exports.value.mesh_services
         gateways = self._store.catalog_reads.gateways("mesh-gateway") if mesh_names else None
         self._watch(_LIST, (*exports.topics, *(gateways.topics if gateways else ())))
         self._entry_watch = self._store.watches.watch((entry_topic("exported-services", "default"),))
         self._respond(_LIST, wire.encode_list(names))
 
         old_gateways, self._gateways = self._gateways, list(map(_hide_details, gateways.value)) if gateways else []
-        changed = mesh_names ^ self._mesh_names if old_gateways == self._gateways else mesh_names | self._mesh_names
-        old, self._mesh_names, pauses = self._services, mesh_names, Pauses()
-        self._services = {}
+        listed, sidecars = {fold(name): name for name in names}, {fold(name) + SIDECAR_SUFFIX: name for name in mesh_names}
+        changed = (listed.keys() ^ self._names) | {key for key, _ in sidecars.items() ^ self._sidecars.items()}
+        if old_gateways != self._gateways:
+            changed |= sidecars.keys()
+        old, pauses = self._services, Pauses()
+        self._services, self._names, self._sidecars = {}, set(listed), sidecars
         # A service outside the mesh gets an empty sidecar, which removes the one that an earlier stream may have sent.
         for name in names if wire.SERVICE in self._subscribed else ():
-            for resource in ((wire.SERVICE, name), (wire.SERVICE, name + SIDECAR_SUFFIX)):
+            sidecar = listed.get(fold(name) + SIDECAR_SUFFIX, name + SIDECAR_SUFFIX)
+            for resource in ((wire.SERVICE, name), (wire.SERVICE, sidecar)):
                 self._services[resource] = None
-                if resource not in old or name in changed:
+                if resource not in old or fold(resource[1]) in changed:
                     self._mark(resource)
             await pauses.pause_if_due()
         for resource in [each for each in old if each not in self._services]:
@@ -254,41 +261,44 @@ class Exporter:
             await pauses.pause_if_due()
 
     async def _update_service(self, resource: Resource) -> None:
+        """Send the instances with one name. It is that of a listed service, of a sidecar, or of both."""
         name, problem = resource[1], ""
-        is_sidecar = name.endswith(SIDECAR_SUFFIX)
+        is_listed, mesh_name = fold(name) in self._names, self._sidecars.get(fold(name), "")
+        topics: list[Topic] = [service_topic(fold(name))] if is_listed else []
+        if mesh_name:
+            topics += (CONFIG_ENTRIES, *self._store.feature(MeshState).connect_ca.roots().topics)
+        if topics:
+            self._watch(resource, topics)
         try:
-            instances = self._read_proxies(resource) if is_sidecar else await self._read_instances(resource)
+            instances = self._read_proxies(mesh_name) if mesh_name and self._gateways else []
         except InvalidRequest as error:
             instances, problem = [], f"the service {name!r:.100} is exported without instances: {error.text}"
+        if is_listed:
+            instances += await self._read_instances(name)
         encoded: list[bytes] = []
         size, pauses = 0, Pauses()
         for instance in instances:
-            data = encode_instance(instance if is_sidecar else _hide_details(instance))
+            data = encode_instance(instance if instance.service.kind else _hide_details(instance))
             if (size := size + len(data) + 8) > _MAX_CONTENT_BYTES or len(encoded) == wire.MAX_INSTANCES:
                 problem = f"only {len(encoded)} of the {len(instances)} instances of {name!r:.100} fit into a message to the peer"
                 break
             encoded.append(data)
             await pauses.pause_if_due()
         self._status.set_problem("export", name, problem)
-        # An instance that had another service's name for a moment has left this service at the peer, and must be sent again.
-        version = max((instance.service.modify_index for instance in instances), default=0)
+        # A change that was undone may have reached the peer with another service: the name of an instance, or a field of a node.
+        version = max((max(each.service.modify_index, each.node.modify_index) for each in instances), default=0)
         self._respond(resource, wire.encode_list(encoded), version)
 
-    async def _read_instances(self, resource: Resource) -> list[CheckServiceNode]:
-        name, reads = resource[1], self._store.catalog_reads
-        self._watch(resource, (service_topic(fold(name)),))
+    async def _read_instances(self, name: str) -> list[CheckServiceNode]:
+        reads = self._store.catalog_reads
         if self._store.service_is_large(name):
             instances = await join_in_steps(reads.large_service(name).value)
         else:
             instances = reads.check_service_nodes(name).value if name else []
         return [instance for instance in instances if not instance.service.kind]
 
-    def _read_proxies(self, resource: Resource) -> list[CheckServiceNode]:
-        name, datacenter = resource[1].removesuffix(SIDECAR_SUFFIX), self._server.options.datacenter
-        if name not in self._mesh_names or not self._gateways:
-            return []
-        mesh, domain = self._store.feature(MeshState), self._find_trust_domain()
-        self._watch(resource, (CONFIG_ENTRIES, *mesh.connect_ca.roots().topics))
+    def _read_proxies(self, name: str) -> list[CheckServiceNode]:
+        mesh, domain, datacenter = self._store.feature(MeshState), self._find_trust_domain(), self._server.options.datacenter
         chain = mesh.chains.compile(name, datacenter, ChainOverrides(), domain).value
         targets = [target for _, target in sorted(chain.targets.items()) if not target.peer]
         if not domain or any(target.service == records.CONSUL_SERVICE for target in targets):

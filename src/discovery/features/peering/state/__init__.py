@@ -130,8 +130,8 @@ class State(FeatureState):
     def list_exports(self, peer_name: str) -> QueryResult[Exports]:
         """Return what the entry `exported-services` gives to a peer. An unknown or terminated peer gets nothing.
 
-        `*` stands for all local services that are neither proxies nor gateways, and for all discovery chains. The service
-        `consul` is never exported.
+        `*` stands for all local services that are neither proxies nor gateways, and for all discovery chains. Services with
+        the name `consul` or `*` are never exported.
         """
         core, peering = self._core, self.find(peer_name)
         listed = list_exported_names(core.config_entries.find, peer_name)
@@ -157,7 +157,7 @@ class State(FeatureState):
             is_linked = name in linked or (WILDCARD in linked and reads.matches_wildcard(TERMINATING_GATEWAY, name))
             if name in chains or instances.by_connect_name[name] or is_linked:
                 mesh_names[name] = spelling
-        found = (sorted(each[name] for name in each if name != CONSUL_SERVICE) for each in (names, mesh_names))
+        found = (sorted(each[name] for name in each if name not in (CONSUL_SERVICE, WILDCARD)) for each in (names, mesh_names))
         return core.topics.read(Exports(*found), PEERINGS, CONFIG_ENTRIES, SERVICES)
 
     # --- Commands -----------------------------------------------------------------------------------------------------
