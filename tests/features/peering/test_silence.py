@@ -59,6 +59,22 @@ def test_status_works_while_peering_is_off(tmp_path: Path) -> None:
         assert read_status(west.agent) == (0, [])
 
 
+def test_remaining_peering_is_reported_and_can_be_deleted_while_peering_is_off(tmp_path: Path) -> None:
+    with run_peered(tmp_path) as (west, east):
+        west.register("api")
+        west.export("east", "api")
+        east.wait_for_health("west", "api", {"n1": "passing"})
+        east.agent.kill()
+        east.cluster.servers[0].flags += ("-hcl=peering { enabled = false }",)
+        east.cluster.start()
+        (peer,) = until(lambda: read_status(east.agent)[1], "the peer to be reported")
+        assert peer["Name"] == "west"
+        assert "until you delete" in east.read_peering("west")["Error"]
+        east.http("DELETE", "peering/west")
+        assert east.read_health("west", "api") == {}
+        assert east.agent.status_of("GET", "/v1/peerings")[0] == 500
+
+
 @pytest.mark.long
 @pytest.mark.processes("real clock")  # `doctor` runs its checks in threads.
 def test_doctor_tells_the_last_contact_and_the_next_step(tmp_path: Path) -> None:

@@ -42,6 +42,10 @@ REFRESH_SECONDS: Final = 300.0
 _OPEN_SECONDS: Final = 10.0
 _MAX_NAME_LENGTH: Final = 128
 _NOT_LEADER: Final = "cannot establish a peering stream on a follower node"
+_DISABLED: Final = (
+    "peering is disabled on the leader of this cluster. Set peering.enabled on all servers. "
+    "The peer's instances, and its access to the mesh, stay until you delete the peering"
+)
 _ADVICE: Final = {
     Status.INVALID_ARGUMENT: f"It may have deleted the peering, or restored a backup. {NEW_TOKEN_ADVICE}, or delete it here",
     Status.PERMISSION_DENIED: f"One side may have restored an older backup. {NEW_TOKEN_ADVICE}",
@@ -114,7 +118,7 @@ class Streams:
                 peer = self._peers[peering.id] = _Peer(tasks.spawn(keep_running(self._record, peering.id, status)), status)
             credentials = (peering.peer_id, state.get_secrets(peering.id).active)
             if not self._server.agent_options.peering.enabled:
-                peer.status.failure = "peering is disabled on the leader of this cluster. Set peering.enabled on all servers"
+                peer.status.failure = _DISABLED
             elif all(credentials) and credentials != peer.credentials:
                 if peer.dialer is not None:
                     peer.dialer.cancel()

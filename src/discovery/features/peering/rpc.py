@@ -47,11 +47,15 @@ def install(server: ServerContext) -> Streams:
     peerings = Peerings(server, streams)
     server.add_leader_task(streams.run)
 
-    async def refuse(_request: object) -> Any:
-        text = "peering must be enabled to use this endpoint: set peering.enabled on all servers"
-        raise RequestFailed(text, kind=ErrorKind.PEERING_DISABLED)
-
     def add(method: Method[Any, Any], handler: Callable[[Any], Awaitable[Any]], rule: Rule) -> None:
+        async def refuse(request: object) -> Any:
+            # The imports of earlier peerings are still served, so the operator must be able to see and to delete these.
+            await server.replica.finish_entry()
+            if method in (s.PEERING_LIST, s.PEERING_DELETE) and server.store.feature(State).peerings.rows:
+                return await handler(request)
+            text = "peering must be enabled to use this endpoint: set peering.enabled on all servers"
+            raise RequestFailed(text, kind=ErrorKind.PEERING_DISABLED)
+
         is_enabled = server.agent_options.peering.enabled
         server.add_endpoint(method, handler if is_enabled else refuse, rule=rule, allow_stale=not method.write)
 
