@@ -247,8 +247,7 @@ def test_lists_bundles_and_addresses_are_checked_before_the_log(side: Side, peer
     ]:
         assert peer.offer(wire.TRUST_BUNDLE, "roots", wire.encode_trust_bundle(domain, pems))
     assert peer.offer(wire.SERVER_ADDRESSES, "server-addrs", wire.encode_list(["10.0.0.1:1"]))
-    for names in ([""], ["*"], ["a" * 5000], map(str, range(importer.MAX_SERVICES + 1))):
-        assert peer.offer_list(*names)
+    assert peer.offer_list(*map(str, range(importer.MAX_SERVICES + 1)))
     assert peer.offer(wire.SERVICE, "api", None)
     # The reason of the refusals may have been written.
     assert read_last_index(side) <= index + 2
@@ -256,6 +255,14 @@ def test_lists_bundles_and_addresses_are_checked_before_the_log(side: Side, peer
     assert peer.offer(wire.TRUST_BUNDLE, "roots", wire.encode_trust_bundle("a.consul", [broken])) == ""
     peering = side.read_peering(NAME)
     assert (peering["PeerCAPems"], peering["StreamStatus"]["ImportedServices"]) == ([root], ["api"])
+
+
+def test_invalid_names_are_left_out_and_the_rest_of_the_list_applies(side: Side, peer: Peer) -> None:
+    assert peer.offer_service("api", build("api")) == ""
+    for number, name in enumerate(["", "*", "a" * 5000]):
+        assert "left out" in peer.offer_list(name, f"db{number}")
+        assert side.read_peering(NAME)["StreamStatus"]["ImportedServices"] == [f"db{number}"]
+        assert side.read_health(NAME, "api") == {}
 
 
 def test_unchanged_data_is_not_written(side: Side, peer: Peer) -> None:
@@ -290,6 +297,65 @@ def test_flood_of_changes_is_delayed_and_reported(side: Side, peer: Peer, monkey
     assert read_last_index(side) - index <= status.BURST_SECONDS + 5 + 3
     wait_for_error(side, "updates are delayed")
     until(lambda: side.http("GET", f"health/service/api?peer={NAME}")[0]["Service"]["Port"] == 60, "the last change", 60)
+
+
+@pytest.mark.parametrize("change", ["names", "node"])
+def test_small_message_is_charged_for_all_rows_that_it_changes(
+    side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    """A new name gets a virtual IP, and a change of a node visits all its instances."""
+    assert peer.offer_list("api", "db") + peer.offer_service("db", *(build("db", id=str(each)) for each in range(20))) == ""
+    monkeypatch.setattr(status, "ROWS_PER_SECOND", 4)
+    started = current_back_end().now()
+    for number in range(10):
+        if change == "names":
+            assert peer.offer_list(*(f"{number}-{each}" for each in range(10))) == ""
+        else:
+            instance = build("api")
+            assert peer.offer_service("api", replace(instance, node=replace(instance.node, address=f"10.0.0.{number}"))) == ""
+    assert current_back_end().now() - started > 10
+
+
+@pytest.mark.parametrize("is_termination", [False, True])
+def test_large_removal_takes_several_log_entries(
+    side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch, is_termination: bool
+) -> None:
+    """All reads wait while a server applies an entry."""
+    monkeypatch.setattr(importer, "MAX_REMOVALS", 4)
+    names = [f"s{number}" for number in range(8)]
+    assert peer.offer_list(*names) == ""
+    for name in names:
+        assert peer.offer_service(name, build(name), build(name, "n2")) == ""
+
+    def count_entries() -> int:
+        return int(side.http("GET", "agent/self")["Stats"]["raft"]["last_log_index"])
+
+    peer.take(1)
+    before = count_entries()
+    if is_termination:
+        peer.write(wire.encode(wire.Terminated()))
+        assert peer.wait_for_end() is Status.OK
+    else:
+        assert peer.offer_list("s3") == ""
+    assert count_entries() - before >= 4
+    assert list(side.http("GET", f"catalog/services?peer={NAME}")) == ([] if is_termination else ["s3"])
+
+
+def test_service_is_sent_again_if_another_one_may_have_carried_an_old_state_of_its_node(side: Side, peer: Peer) -> None:
+    side.register("small", "shared")
+    side.export(NAME, "big", "small")
+    peer.write(wire.encode(wire.Request(wire.SERVICE)))
+    peer.take_responses()
+    peer.set_window(0)
+    for port in range(1, 6):
+        side.register("big", "shared", Port=port, Tags=[f"{number:04000}" for number in range(30)])
+        peer.wait()
+    for address in ("10.0.0.2", "10.0.0.1"):
+        side.register("small", "shared", address)
+    peer.set_window(frames.MAX_31_BITS)
+    responses = peer.take_responses() + peer.take_responses()
+    side.http("PUT", "catalog/deregister", {"Node": "shared"})
+    assert "small" in [each.resource_id for each in responses]
 
 
 def test_slow_reader_gets_the_latest_state_and_nothing_that_is_no_longer_exported(side: Side, peer: Peer) -> None:

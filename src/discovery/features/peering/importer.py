@@ -5,6 +5,7 @@ of `status.py`. If only some instances of a service are refused, the others are 
 would keep all others at their old health.
 """
 
+import asyncio
 import re
 from collections.abc import Callable, Generator
 from typing import Final
@@ -43,6 +44,8 @@ MAX_SERVICES: Final = 10_000
 MAX_LIST_BYTES: Final = 2**20
 MAX_BUNDLE_BYTES: Final = 128 * 1024
 MAX_ADDRESSES: Final = 64
+MAX_REMOVALS: Final = 2000
+"""Number of instances that one log entry removes, unless one service has more. All reads wait while an entry is applied."""
 
 _MAX_EARLY_BYTES: Final = 8 * 2**20
 _PASSING_PROBLEM_SECONDS: Final = 60.0
@@ -128,20 +131,43 @@ class Importer:
             raise InvalidRequest("the peering has ended")
         return self._state.imports.rows[self._peering.name]
 
-    async def _write(self, command: object) -> None:
-        await self._status.spend(writes=1, size=measure_bytes(command))
+    async def _write(self, command: object, rows: int = 0) -> None:
+        await self._status.spend(writes=1, size=measure_bytes(command), rows=rows)
         await self._server.propose(command)
 
+    async def terminate(self) -> None:
+        """Remove all imports, and mark the peering as ended by the peer. Raises `DiscoveryError`."""
+        await self._remove_in_batches(set())
+        await self._server.propose(s.PeeringEnd(self._peering.id))
+
+    async def _remove_in_batches(self, kept: set[str]) -> None:
+        """Remove the services that are not `kept`, except for a last batch, which the caller's next command removes."""
+        await self._server.replica.finish_entry()
+        if self._state.find_open(self._peering.id) is None:
+            return
+        stored = self._get_imports().catalog.services.by_name
+        batch, count = list[s.ServiceImport](), 0
+        for name, size in [(name, len(stored[name])) for name in stored if name not in kept]:
+            if count + size > MAX_REMOVALS:
+                await asyncio.gather(*map(self._server.replica.propose, batch))
+                batch, count = [], 0
+            batch.append(s.ServiceImport(self._peering.id, name, []))
+            count += size
+
     async def _import_list(self, content: bytes) -> None:
-        names = await run_in_steps(read_names(content))
+        names, problem = await run_in_steps(read_names(content))
         allowed = await run_in_steps(list_allowed(names))
         stored = self._get_imports().catalog.services.by_name
-        if names != self._state.list_imported(self._peering.name) or not allowed.issuperset(stored):
-            await self._write(s.ListImport(self._peering.id, names))
+        changed = set(names).symmetric_difference(self._state.list_imported(self._peering.name))
+        if changed or not allowed.issuperset(stored):
+            await self._remove_in_batches(allowed)
+            await self._write(s.ListImport(self._peering.id, names), len(changed))
         self._allowed = allowed
         for name in self._status.list_subjects("import"):
             if name not in self._allowed:
                 self._status.set_problem("import", name, "")
+        if problem:
+            raise InvalidRequest(problem)
 
     async def _import_service(self, name: str, content: bytes) -> None:
         if fold(name) not in self._allowed:
@@ -158,7 +184,8 @@ class Importer:
             if growth is None:
                 break
             if growth <= 0 or imports.size_bytes + growth <= MAX_PEER_BYTES:
-                await self._write(s.ServiceImport(self._peering.id, name, attempt))
+                rows = await run_in_steps(imports.count_on_changed_nodes(attempt))
+                await self._write(s.ServiceImport(self._peering.id, name, attempt), rows)
                 break
             problem = f"instances are left out, because one peer may store at most {MAX_PEER_BYTES} bytes. Export fewer services"
         if problem:
@@ -196,19 +223,23 @@ class Importer:
             await self._write(s.AddressImport(self._peering.id, addresses))
 
 
-def read_names(content: bytes) -> Generator[None, None, list[str]]:
-    """Return the sorted names in a list of services. Raises `InvalidMessage` and `InvalidRequest`."""
+def read_names(content: bytes) -> Generator[None, None, tuple[list[str], str]]:
+    """Return the sorted valid names in a list of services, and the reason why others are left out.
+
+    Raises `InvalidMessage` and `InvalidRequest`.
+    """
     if len(content) > MAX_LIST_BYTES:
         raise InvalidRequest(f"the list has {len(content)} bytes, expected at most {MAX_LIST_BYTES}")
-    names = set()
+    names, problem = set(), ""
     for count, name in enumerate(map(wire.decode_text, wire.split_list(content)), 1):
         if count > MAX_SERVICES:
             raise InvalidRequest(f"the list has more than {MAX_SERVICES} services. Export fewer of them")
         if name in ("", WILDCARD) or len(name) > MAX_TEXT:
-            raise InvalidRequest(f"a name is empty, {WILDCARD}, or longer than {MAX_TEXT} characters")
-        names.add(name)
+            problem = f"a name is left out, because it is empty, {WILDCARD}, or longer than {MAX_TEXT} characters"
+        else:
+            names.add(name)
         yield
-    return sorted(names)
+    return sorted(names), problem
 
 
 def select_valid(name: str, content: bytes) -> Generator[None, None, tuple[list[CheckServiceNode], str]]:

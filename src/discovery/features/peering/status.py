@@ -11,6 +11,8 @@ MESSAGES_PER_SECOND: Final = 1000
 WRITES_PER_SECOND: Final = 100
 BYTES_PER_SECOND: Final = 2**20
 """Rates for one peer. They share one budget, and the bytes of a message count again if it is written to the log."""
+ROWS_PER_SECOND: Final = 2000
+"""Rate, from the same budget, for work that a write causes beyond its content: virtual IPs, and instances on changed nodes."""
 BURST_SECONDS: Final = 30.0
 """Time for which a peer can save its budget."""
 
@@ -68,15 +70,15 @@ class PeerStatus:
         texts = [text for text, _ in self._problems.values()]
         return "".join(texts[:1]) + (" (and other problems)" if len(texts) > 1 else "")
 
-    async def spend(self, *, messages: int = 0, writes: int = 0, size: int = 0) -> None:
+    async def spend(self, *, messages: int = 0, writes: int = 0, size: int = 0, rows: int = 0) -> None:
         """Charge work to the peer, and wait if it has used up its budget. Its stream is not read meanwhile."""
         now = runtime.monotonic()
-        cost = messages / MESSAGES_PER_SECOND + writes / WRITES_PER_SECOND + size / BYTES_PER_SECOND
+        cost = messages / MESSAGES_PER_SECOND + writes / WRITES_PER_SECOND + size / BYTES_PER_SECOND + rows / ROWS_PER_SECOND
         self._busy_until = max(self._busy_until, now - BURST_SECONDS) + cost
         if self._busy_until > now:
             text = (
                 f"the peer sends more than {WRITES_PER_SECOND} changes, {MESSAGES_PER_SECOND} messages or "
-                f"{BYTES_PER_SECOND} bytes per second, so its updates are delayed"
+                f"{BYTES_PER_SECOND} bytes per second, or changes too many names or nodes, so its updates are delayed"
             )
             self.set_problem("rate", "", text, self._busy_until - now + _THROTTLED_SECONDS)
             await asyncio.sleep(self._busy_until - now)

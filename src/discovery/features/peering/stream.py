@@ -176,7 +176,7 @@ class Session:
                 case wire.Response():
                     await importer.handle(message)
                 case wire.Terminated():
-                    await self._server.propose(s.PeeringEnd(self._peering.id))
+                    await importer.terminate()
                     return
                 # Anything else may come from a later release, and is ignored.
             await pauses.pause_if_due()

@@ -4,6 +4,8 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from discovery.features.peering.schema import SIDECAR_SUFFIX
 from discovery.model.identifiers import fold
 from discovery.model.records import CheckServiceNode
@@ -72,6 +74,16 @@ class Imports:
             yield
         # The store would otherwise look for these nodes in the local catalog.
         yield from self.catalog.touch_changed_nodes()
+
+    def count_on_changed_nodes(self, instances: Sequence[CheckServiceNode]) -> Steps[int]:
+        """Return the number of stored instances, of any service, whose node `instances` would change."""
+        counts: dict[str, int] = {}
+        for instance in instances:
+            key, node = fold(instance.node.node), replace(instance.node, peer_name=self.topics.peer_name)
+            if (old := self.catalog.nodes.rows.get(key)) is not None and with_indexes(old, 0, 0) != node:
+                counts[key] = len(self.catalog.services.by_node[key])
+            yield
+        return sum(counts.values())
 
     def predict(self, name: str, instances: Sequence[CheckServiceNode]) -> Steps[int | None]:
         """Return by how many bytes `replace_service` would grow the catalog, or None if it would change nothing.
