@@ -63,6 +63,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     agent.start_task(reporter.run)
     if collector is not None:
         agent.start_task(collector.copy_from_others)
+        agent.start_task(collector.note_other_agents)
     try:
         yield
     finally:

@@ -151,7 +151,9 @@ class _Builder:
         self.may_ask = sees_service and (not request.node or self._may_read(NODE, request.node))
         """Whether the token may read what the request names. If not, the answer must not depend on the records."""
         # The anonymous token must not learn whether hidden objects exist, but must know that the answer may lack some.
-        resources = [NODE] * (not request.unused) + [SERVICE] * (not request.service) if identity.is_anonymous else []
+        # The report mode hides nothing.
+        is_anonymous = identity.is_anonymous and rules is rules.actual
+        resources = [NODE] * (not request.unused) + [SERVICE] * (not request.service) if is_anonymous else []
         self._is_hidden = not (self.may_ask and all(rules.allows_all(resource, Access.READ) for resource in resources))
 
     def add_record(self, record: Record) -> None:

@@ -11,10 +11,9 @@ server gets the records of all nodes from any other.
 import asyncio
 import hmac
 import logging
-from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -31,13 +30,13 @@ from . import record as r
 from .schema import CALLERS_CHANGES, CALLERS_REPORT, Changes, ChangesRequest, Report, ReportReply
 from .store import FILE_NAME, RecordStore, StoreUnavailable
 
-T = TypeVar("T")
-
 _BURST_SECONDS: Final = 30.0
 """How far a node may be ahead of its rate, which is one report and `_BYTES_PER_SECOND` in each second."""
 _BYTES_PER_SECOND: Final = 20_000
 _SEARCH_SECONDS: Final = 2.0
 """Time between two searches for servers to copy from."""
+_NOTE_SECONDS: Final = 15.0
+"""Time between two searches for agents that do not count."""
 _PAUSE_SECONDS: Final = 1.0
 """Time between two calls for changes, in which further changes collect."""
 _WAIT_SECONDS: Final = 5.0
@@ -61,8 +60,8 @@ class Collector:
         self._copied: dict[Address, str] = {}
         """Servers from which a task copies. The value is the `id` of the own store once that has got all their records."""
 
-    async def scan(self, function: Callable[[Iterator[r.Record]], T], node: str = "") -> T:
-        """Return the result of `function` for the records of all nodes, or of one. It runs in a thread.
+    async def load(self, node: str = "") -> list[bytes]:
+        """Return the encoded records of all nodes, or of one.
 
         After a start, first wait a few seconds for the records of the other servers. Raises `StoreUnavailable`.
         """
@@ -70,7 +69,7 @@ class Collector:
         with suppress(TimeoutError):
             async with asyncio.timeout(_WAIT_SECONDS), self._changed:
                 await self._changed.wait_for(lambda: all(self._copied.get(each) == store.id for each in self._find_others()))
-        return await store.scan(function, node)
+        return await store.load(node)
 
     def _require_store(self) -> RecordStore:
         if self.store is None:
@@ -89,9 +88,7 @@ class Collector:
         """Check the sender of a report, and accept it. Raises `DiscoveryError`."""
         member = next((each for each in self._server.members() if each.name == report.node), None)
         if member is None or not hmac.compare_digest(member.tags.get(r.TAG, "").encode(), r.digest(report.secret).encode()):
-            raise InvalidRequest(
-                f"the report does not match the gossip tag of {report.node!r} as this server knows it"
-            )
+            raise InvalidRequest(f"the report does not match the gossip tag of {report.node!r} as this server knows it")
         self._limit_rate(report)
         return await self.accept(report)
 
@@ -129,7 +126,7 @@ class Collector:
     async def _store(self, report: Report) -> ReportReply:
         store = self._require_store()
         if not report.record:
-            copy = await self.scan(lambda records: b"".join(map(r.encode, records)), report.node)
+            copy = b"".join(await self.load(report.node))
             return ReportReply(time=runtime.time(), record=copy)
         now = int(runtime.time())
         record = await asyncio.to_thread(_decode, report, now)
@@ -141,6 +138,24 @@ class Collector:
             self._urgent = max(self._urgent, sequence)
             await self._notify()
         return ReportReply(time=runtime.time(), is_stored=True)
+
+    async def note_other_agents(self) -> None:
+        """Keep a record without periods for each agent that runs without counting.
+
+        Otherwise an answer could not tell an agent that has turned the feature on from one that has just joined.
+        """
+        store, earlier, noted = self._require_store(), set[str](), dict[str, int]()
+        while True:
+            now = int(runtime.time())
+            names = {each.name for each in self._server.members() if each.status == ALIVE and r.TAG not in each.tags}
+            # An agent may join before it sets its tag.
+            noted = {name: noted.get(name, 0) for name in sorted(names & earlier)}
+            if due := [name for name, time in noted.items() if now - time >= r.IDLE_SECONDS]:
+                with suppress(StoreUnavailable):
+                    await store.put_copies(await asyncio.to_thread(_encode_notes, due, now), now)
+                    noted |= dict.fromkeys(due, now)
+            earlier = names
+            await sleep_until_tick(_NOTE_SECONDS)
 
     # --- Copies ---
 
@@ -207,6 +222,10 @@ def _decode(report: Report, now: int) -> r.Record | None:
     except r.DECODE_ERRORS as error:
         raise InvalidRequest(f"the report has no valid record: {error}") from None
     return r.admit(replace(record, node=report.node), now) if abs(record.time - now) <= r.CLOCK_TOLERANCE_SECONDS else None
+
+
+def _encode_notes(nodes: list[str], now: int) -> list[bytes]:
+    return [r.encode(r.Record(node, now, first=now - 2 * int(_NOTE_SECONDS))) for node in nodes]
 
 
 def check_report(call: Call) -> None:

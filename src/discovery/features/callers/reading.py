@@ -4,7 +4,6 @@ Any server executes it, even without a leader. A server that keeps no records tr
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -21,9 +20,13 @@ from discovery.server.context import ServerContext
 from discovery.tasks import in_batches, run_in_steps, runtime
 
 from .answer import Cluster, compute, to_key
-from .record import Record
+from .collector import Collector
+from .record import decode
 from .schema import CALLERS_READ, ReadReply, ReadRequest
+from .store import StoreUnavailable
 
+_MAX_ANSWERS: Final = 2
+"""Maximum number of answers in progress. Each holds all records in memory, in their encoded form."""
 _DATACENTER_SECONDS: Final = 3.0
 """Maximum time to wait for another datacenter. Without its reply, the answer names it as lacking."""
 _SERVER_SECONDS: Final = 10.0
@@ -33,21 +36,21 @@ _SERVER_SECONDS: Final = 10.0
 class Reader:
     """Handler of `Callers.Read` on one server."""
 
-    def __init__(self, server: ServerContext) -> None:
+    def __init__(self, server: ServerContext, collector: Collector) -> None:
         self._server = server
-        self.load_records: Callable[[], Awaitable[Iterable[Record]]] | None = None
-        """Returns the records of all nodes, or raises `DiscoveryError`. It is None unless this server keeps records."""
+        self._collector = collector
+        self._turns = asyncio.Semaphore(_MAX_ANSWERS)
 
     async def read(self, request: ReadRequest) -> ReadReply:
         """Return the reply of the first server that keeps records. Raises `DiscoveryError` for an invalid token."""
         server = self._server
         identity = await server.identities.resolve(request.token)
         unreachable = []
-        if self.load_records is not None:
+        if self._collector.store is not None:
             # With an outdated catalog, registered services would look missing.
             if server.dispatcher.may_read("stale"):
-                with suppress(DiscoveryError):
-                    return await self._answer(request, identity, await self.load_records())
+                with suppress(StoreUnavailable):
+                    return await self._answer(request, identity)
             unreachable.append(server.agent_options.node_name)
         for other in [] if request.forwarded else self._find_others():
             reply = await self._forward(other, request)
@@ -56,13 +59,15 @@ class Reader:
             unreachable += reply.unreachable
         return ReadReply(unreachable=unreachable)
 
-    async def _answer(self, request: ReadRequest, identity: Identity, records: Iterable[Record]) -> ReadReply:
+    async def _answer(self, request: ReadRequest, identity: Identity) -> ReadReply:
         own = self._server.dispatcher.datacenter
         known = [] if request.origin or request.node else self._server.datacenters.list_by_distance()
         names = [name for name in known if name != own]
         replies = await asyncio.gather(*(self._ask_datacenter(name, request) for name in names))
-        cluster = await self._describe_cluster()
-        return await run_in_steps(compute(request, identity, cluster, records, dict(zip(names, replies, strict=True))))
+        others = dict(zip(names, replies, strict=True))
+        async with self._turns:
+            records = map(decode, await self._collector.load())
+            return await run_in_steps(compute(request, identity, await self._describe_cluster(), records, others))
 
     async def _ask_datacenter(self, name: str, request: ReadRequest) -> ReadReply:
         dispatcher = self._server.dispatcher
@@ -127,7 +132,5 @@ class Reader:
         return ReadReply(unreachable=[other.name])
 
 
-def install(server: ServerContext) -> Reader:
-    reader = Reader(server)
-    server.add_endpoint(CALLERS_READ, reader.read, rule=SELF_CHECKED, any_server=True)
-    return reader
+def install(server: ServerContext, collector: Collector) -> None:
+    server.add_endpoint(CALLERS_READ, Reader(server, collector).read, rule=SELF_CHECKED, any_server=True)

@@ -97,7 +97,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     periods: Annotated[tuple[Period, ...], msgspec.Meta(max_length=MAX_PERIODS)] = ()
     """The latest periods, oldest first. They do not overlap."""
     first: int = 0
-    """Start of the first period ever, which `periods` may no longer have."""
+    """Time since which the agent is known to run, even without counting. `periods` may begin later."""
     dropped_known: int = 0
     """Last use among the dropped entries of known services, or 0."""
     dropped_other: int = 0

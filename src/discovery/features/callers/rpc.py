@@ -7,5 +7,5 @@ from . import collector, reading
 
 def install(server: ServerContext) -> collector.Collector:
     records = collector.install(server)
-    reading.install(server)
+    reading.install(server, records)
     return records

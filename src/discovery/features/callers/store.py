@@ -61,9 +61,9 @@ class RecordStore(SqliteFile):
         # Without it, many reports at once would occupy all threads of the agent while they wait for the connection.
         self._turn = asyncio.Lock()
 
-    async def scan(self, function: Callable[[Iterator[r.Record]], T], node: str = "") -> T:
-        """Return the result of `function` for the records of all nodes, or of one. It runs in a thread."""
-        return await self._access(lambda connection: function(_select(connection, node)))
+    async def load(self, node: str = "") -> list[bytes]:
+        """Return the encoded records of all nodes, or of one. None of them is damaged."""
+        return await self._access(lambda connection: [data for data, _ in _select(connection, node)])
 
     async def read_changes(self, after: int) -> Page:
         """Return the first records that have changed after a sequence number."""
@@ -154,16 +154,16 @@ def _summarize(record: r.Record) -> object:
 
 
 def _find(connection: sqlite3.Connection, node: str, now: int) -> r.Record:
-    record = next(_select(connection, node), r.Record()) if node else r.Record()
+    record = next((each for _, each in _select(connection, node)), r.Record()) if node else r.Record()
     # This server's own clock may have been ahead.
     return r.admit(record, now) if record.time > now + r.CLOCK_TOLERANCE_SECONDS else record
 
 
-def _select(connection: sqlite3.Connection, node: str) -> Iterator[r.Record]:
+def _select(connection: sqlite3.Connection, node: str) -> Iterator[tuple[bytes, r.Record]]:
     condition, values = ("WHERE node = ?", [fold(node)]) if node else ("", [])
     for (data,) in connection.execute(f"SELECT record FROM records {condition}", values):
         try:
-            yield r.decode(data)
+            yield data, r.decode(data)
         except (*r.DECODE_ERRORS, TypeError) as error:
             raise sqlite3.DatabaseError(f"a record is damaged: {error}") from None
 
