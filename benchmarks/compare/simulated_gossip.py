@@ -11,7 +11,7 @@ import random
 import socket
 import struct
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgpack
@@ -54,9 +54,10 @@ def split_packet(packet: bytes) -> Iterator[tuple[int, dict[bytes, Any]]]:
 
 
 class SimulatedPool:
-    """Simulated members, which send their messages to `real_agents`."""
+    """Simulated members, which send their messages to `real_agents`. `get_tags` returns further tags by a member's number."""
 
-    def __init__(self) -> None:
+    def __init__(self, get_tags: Callable[[int], dict[str, str]] = lambda number: {}) -> None:
+        self._get_tags = get_tags
         self.real_agents: list[Agent] = []
         self._sockets: list[socket.socket] = []
         self._listeners: list[asyncio.Server] = []
@@ -113,7 +114,7 @@ class SimulatedPool:
 
     def _describe(self, number: int) -> dict[str, object]:
         tags = {"role": "node", "dc": "dc1", "segment": "", "id": str(uuid.UUID(int=number + 1)), "acls": "0"}
-        tags |= {"vsn": "2", "vsn_min": "2", "vsn_max": "3", "build": f"1.8.7:{self._builds[number]}"}
+        tags |= {"vsn": "2", "vsn_min": "2", "vsn_max": "3", "build": f"1.8.7:{self._builds[number]}"} | self._get_tags(number)
         address, incarnation = socket.inet_aton(get_address(number)), self._incarnations[number]
         return {"Addr": address, "Port": SERF_PORT, "Meta": b"\xff" + pack(tags), "Incarnation": incarnation, "Vsn": VERSIONS}
 
