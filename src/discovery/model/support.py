@@ -153,6 +153,18 @@ def _having(field: str) -> Callable[[Any], object]:
     return lambda value: isinstance(value, Mapping) and value.get(field)
 
 
+def _build_peer_gap(owner: str, path: str) -> Gap:
+    """Return the gap for a peer's name that can never match. Lookups ignore its case, so a writer may expect that here too."""
+    reason = "the names of peerings are in lower case"
+    return Gap(
+        (owner,),
+        path,
+        reason,
+        applies=lambda name: isinstance(name, str) and name != name.lower(),
+        condition="with a capital letter",
+    )
+
+
 def _build_scope_gap(owners: tuple[str, ...], path: str) -> Gap:
     return Gap(owners, path, _ONE_NAMESPACE, applies=lambda name: name not in ("", "default"), condition="other than `default`")
 
@@ -248,6 +260,7 @@ GAPS: Final = (
     Gap(("service-intentions",), "JWT", _CHECK_TOKENS, Effect.REFUSES_REQUESTS),
     Gap(("service-intentions",), "Sources.Permissions.JWT", _CHECK_TOKENS, Effect.REFUSES_REQUESTS),
     Gap(("service-intentions",), "Sources.SamenessGroup", _NO_GROUPS),
+    _build_peer_gap("service-intentions", "Sources.Peer"),
     # Gateways and their routes
     _build_scope_gap(("ingress-gateway",), "Listeners.Services.Namespace"),
     _build_scope_gap(("terminating-gateway",), "Services.Namespace"),
@@ -268,6 +281,7 @@ GAPS: Final = (
     _build_scope_gap(("exported-services",), "Services.Namespace"),
     Gap(("exported-services",), "Services.Consumers.Partition", "there are no partitions to export to"),
     Gap(("exported-services",), "Services.Consumers.SamenessGroup", _NO_GROUPS),
+    _build_peer_gap("exported-services", "Services.Consumers.Peer"),
     Gap(("sameness-group",), "Members", _NO_GROUPS),
     Gap(("jwt-provider",), "JSONWebKeySet", "proxies do not verify JSON Web Tokens"),
     Gap(("control-plane-request-limit",), "Mode", _USE_LIMITS, Effect.LIMITS_NOTHING, lambda m: m == "enforcing", "`enforcing`"),

@@ -140,6 +140,27 @@ def test_writer_is_told_about_exports_that_need_enterprise(pair: Pair) -> None:
     pair.west.export("east")
 
 
+@pytest.mark.parametrize("peer", ["east", "East"])
+def test_writer_is_told_about_a_peer_name_that_no_peering_can_have(pair: Pair, peer: str) -> None:
+    url = f"http://{pair.west.agent.address}:{HTTP_PORT}{pair.west.with_token('config')}"
+    for entry in (
+        {"Kind": "exported-services", "Name": "default", "Services": [{"Name": "api", "Consumers": [{"Peer": peer}]}]},
+        {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "*", "Peer": peer, "Action": "deny"}]},
+    ):
+        with urllib.request.urlopen(urllib.request.Request(url, json.dumps(entry).encode(), method="PUT")) as response:
+            warnings = " ".join(response.headers.get_all("X-Discovery-Warning") or ())
+        pair.west.http("DELETE", f"config/{entry['Kind']}/{entry['Name']}")
+        assert ("lower case" in warnings) == (peer == "East")
+
+
+@pytest.mark.parametrize("name", ["token", "establish"])
+def test_commands_reach_a_peering_with_the_name_of_an_endpoint(pair: Pair, name: str) -> None:
+    create_token(pair.west, name)
+    assert command(pair.west, "peering", "read", f"-name={name}").split()[:2] == ["Name:", name]
+    command(pair.west, "peering", "delete", f"-name={name}")
+    assert name not in [each["Name"] for each in pair.west.http("GET", "peerings")]
+
+
 def list_secrets(side: Side) -> set[str]:
     batches = read_rows(SCHEMA, read_state(BytesIO(side.agent.exchange("GET", side.with_token("snapshot"))[2])))
     rows = [row for name, rows in batches if name == "peering_secrets" for row in rows]

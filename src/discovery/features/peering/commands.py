@@ -16,6 +16,11 @@ def _require(args: Arguments, flag: str) -> str:
     return value
 
 
+def _build_path(name: str) -> str:
+    """Return the path of a peering. Servers ignore the case of its name, so capitals avoid the paths of other endpoints."""
+    return f"/v1/peering/{name.upper() if name in ('token', 'establish') else name}"
+
+
 def _generate_token(args: Arguments) -> None:
     name, addresses = _require(args, "name"), args.text("server-external-addresses")
     body = {"PeerName": name, "Meta": args.pairs("meta"), "ServerExternalAddresses": addresses.split(",") if addresses else None}
@@ -35,7 +40,7 @@ def _establish(args: Arguments) -> None:
 def _read(args: Arguments) -> None:
     name = _require(args, "name")
     with error_context("Error reading peering"):
-        response = create_client(args).get(f"/v1/peering/{name}", accept=(200, 404))
+        response = create_client(args).get(_build_path(name), accept=(200, 404))
         if response.status == 404:
             raise CommandError(f"No peering with name {name} found.")
         peering = response.json()
@@ -90,7 +95,7 @@ def _list(args: Arguments) -> None:
 def _delete(args: Arguments) -> None:
     name = _require(args, "name")
     with error_context(f"Error deleting peering for {name}"):
-        create_client(args).delete(f"/v1/peering/{name}")
+        create_client(args).delete(_build_path(name))
     print_result(args, f"Successfully submitted peering connection, {name}, for deletion", {"Name": name})
 
 
