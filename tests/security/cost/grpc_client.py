@@ -5,7 +5,7 @@ import socket
 from collections import defaultdict
 from contextlib import suppress
 from itertools import count
-from typing import Final, cast
+from typing import Final
 
 import hpack
 
@@ -14,7 +14,6 @@ from discovery.wire.http2 import frames
 from discovery.wire.http2.frames import DATA, END_HEADERS, HEAD_BYTES, HEADERS, MAX_31_BITS, encode_frame
 from discovery.wire.http2.headers import encode_header
 from tests.cluster.agents import Agent, current_back_end
-from tests.cluster.virtual_agents import VirtualBackEnd
 
 GRPC_PORT: Final = 8502
 SERVER_PORT: Final = 8300
@@ -36,7 +35,7 @@ class Connection:
         self.data: dict[int, bytearray] = defaultdict(bytearray)
         """Messages of each stream, if `keeps_data` is set."""
         self._keeps_data = keeps_data
-        self._socket = opened or cast(VirtualBackEnd, current_back_end()).connect((agent.address, port), 10)
+        self._socket = opened or socket.create_connection((agent.address, port), 10)
         self._ids = count(1, 2)
         self._input = b""
         self._decoder = hpack.Decoder()
