@@ -28,14 +28,16 @@ _REASONS: Final = {
     "off": "feature is off",
     "consul": "runs Consul",
     "dropped": "dropped entries",
-    "silent": "reports have stopped",
+    "silent": "does not report",
     "gap": "did not count for a time",
-    "datacenter": "no answer, or not for the whole period",
+    "datacenter": "does not answer, or has the feature off",
     "peers": "their lookups are not visible here",
 }
 _IN_USE_DAYS: Final = 7
 _WARNING_SECONDS: Final = 2.0
 """Time for all requests of `warn_of_last_instances`."""
+_DATACENTER_SECONDS: Final = 3.0
+"""Further time for a request for callers, because the servers wait this long for a datacenter that does not respond."""
 
 
 def name_caller(caller: Json) -> str:
@@ -84,7 +86,7 @@ def describe_coverage(answer: Json) -> str:
     if answer["Truncated"]:
         sentences.append("It has only the latest callers, because there are too many.")
     if len(sentences) == 1:
-        sentences.append("It lacks no agent." if answer["Complete"] else "It lacks no agent, but the record begins only then.")
+        sentences.append(f"It lacks no agent{'' if answer['Complete'] else ', but its period is shorter than requested'}.")
     return " ".join(sentences)
 
 
@@ -122,7 +124,7 @@ class _LastInstances:
             instances = self._get(f"/v1/health/service/{name}")
             if not self._took_last(node, instances.json()):
                 continue
-            answer = self._get(PATH, {"service": name, "since": f"{_IN_USE_DAYS}d"}).json()
+            answer = self._get(PATH, {"service": name, "since": f"{_IN_USE_DAYS}d"}, _DATACENTER_SECONDS).json()
             if answer["Callers"]:
                 is_filtered = "X-Consul-Results-Filtered-By-ACLs" in instances.headers
                 yield (
@@ -130,10 +132,10 @@ class _LastInstances:
                     f'{describe_callers(answer)}. Run "{program_name()} callers {shlex.quote(name)}" for details.'
                 )
 
-    def _get(self, path: str, params: Params | None = None) -> Response:
+    def _get(self, path: str, params: Params | None = None, further_seconds: float = 0) -> Response:
         if (seconds := self._deadline - time.monotonic()) <= 0:
             raise RequestError("the time for the warning is over")
-        return self._client._replace(timeout_seconds=seconds).get(path, params)
+        return self._client._replace(timeout_seconds=seconds + further_seconds).get(path, params)
 
     def _read_names(self, node: str) -> list[str]:
         if node:

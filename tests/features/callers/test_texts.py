@@ -69,7 +69,7 @@ def test_empty_answer_states_its_period_and_all_that_it_lacks(agent: FakeAgent, 
         return result.out
 
     assert "It lacks no agent." in show(complete=True)
-    assert "the record begins only then" in show()
+    assert "shorter than requested" in show()
     texts = [show(hidden=True), show(truncated=True)]
     texts += [show(lacking=[Lack(node="n7", datacenter="dc1", reason=reason, start=START, end=END)]) for reason in REASONS]
     assert len(set(texts)) == 10

@@ -1,18 +1,21 @@
 """`callers`: who uses a service, what a node uses, and which services or names are left over."""
 
+import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 from discovery.cli import callers
 from discovery.cli.action import Action
 from discovery.cli.callers import Json
-from discovery.cli.client import create_client, error_context
+from discovery.cli.client import Client, RequestError, create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, print_result
 
 _MAX_LISTED_LACKS: Final = 20
+_CATALOG_SECONDS: Final = 2.0
 
 
 def _show_callers(args: Arguments) -> None:
@@ -34,6 +37,16 @@ def _show_callers(args: Arguments) -> None:
         answer = client.get(callers.PATH, {**question, "since": args.text("since")}).json()
     parts = [_format_findings(args, answer), escape_unprintable(callers.describe_coverage(answer)), _format_lacking(answer)]
     print_result(args, "\n\n".join(filter(None, parts)), answer)
+    name = "".join(args.positional) or args.text("node")
+    if name and not answer["Callers"] and not answer["Hidden"]:
+        _warn_if_unregistered(client, "service" if args.positional else "node", name)
+
+
+def _warn_if_unregistered(client: Client, kind: str, name: str) -> None:
+    """Print a warning if the catalog lacks a service or node, because a mistyped name looks like an unused one."""
+    with suppress(RequestError):
+        if not client._replace(timeout_seconds=_CATALOG_SECONDS).get(f"/v1/catalog/{kind}/{name}", {"stale": True}).json():
+            print(f"Warning: the catalog has no {kind} {escape_unprintable(name)} that your token may read.", file=sys.stderr)
 
 
 def _format_findings(args: Arguments, answer: Json) -> str:
