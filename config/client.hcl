@@ -35,6 +35,11 @@ telemetry {
   disable_hostname          = true
 }
 
+# Count the lookups of services, for "discovery callers". Release 0.4.0 refuses this block.
+callers {
+  enabled = true
+}
+
 # Allow script checks, but only if they are defined in the files of this folder.
 enable_local_script_checks = true
 

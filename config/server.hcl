@@ -35,6 +35,11 @@ telemetry {
   disable_hostname          = true
 }
 
+# Count the lookups of services, for "discovery callers". Release 0.4.0 refuses this block.
+callers {
+  enabled = true
+}
+
 # The servers elect the first leader when this number of them has joined.
 server           = true
 bootstrap_expect = 3

@@ -36,6 +36,8 @@ class Cluster(NamedTuple):
     """Suffix of the folders that belong to no single host, such as the operator's. Each datacenter has its own suffix."""
     history_prefixes: tuple[str, ...] = ()
     """Prefixes of the keys whose values the servers record."""
+    records_callers: bool = True
+    """False reproduces the files of release 0.4.0, which lacks this feature."""
 
 
 _TLS: Final = """\
@@ -77,6 +79,12 @@ telemetry {{
   prometheus_retention_time = "60s"
   disable_hostname          = true
 }}
+"""
+_CALLERS: Final = """
+# Count the lookups of services, for "discovery callers". Release 0.4.0 refuses this block.
+callers {
+  enabled = true
+}
 """
 _SERVER: Final = """
 # The servers elect the first leader when this number of them has joined.
@@ -249,6 +257,8 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
         servers=json.dumps(cluster.servers),
         address=json.dumps(address or (_PRIVATE_IPV6 if is_ipv6 else "{{ GetPrivateIP }}")),
     )
+    if cluster.records_callers:
+        text += _CALLERS
     if cluster.primary:
         text += _SECONDARY.format(primary=json.dumps(cluster.primary))
     if role != "server":

@@ -309,6 +309,26 @@ def test_options_of_a_run_without_overwrite_remain() -> None:
     assert (options.backup.directory, options.history.kv_prefixes) == ("/mnt/new", ("new/",))
 
 
+@pytest.mark.usefixtures("any_folder")
+def test_callers_are_on_unless_the_operator_has_turned_them_off() -> None:
+    append(Path(CLIENT, "site.hcl"), "callers { enabled = false }\n")
+    assert INIT(["-overwrite", *SERVERS]) == 0
+    assert [load(folder).callers.enabled for folder in (*SERVERS, "client", CLIENT)] == [True] * 4 + [False]
+
+
+@pytest.mark.long
+def test_previous_release_accepts_the_files_without_the_block_callers(tmp_path: Path) -> None:
+    """This is the step of the rollback in docs/upgrading.md."""
+    assert INIT([f"-config-dir={Path(SERVERS[0]).absolute()}", *SERVERS]) == 0
+    command = [*unpack_previous(tmp_path).prefix, sys.executable, "-m", "discovery", "validate"]
+    for path in (Path(SERVERS[0], "server.hcl"), Path("client/client.hcl")):
+        refused = subprocess.run([*command, path.parent], check=False, capture_output=True, text=True)
+        assert "invalid config key callers" in refused.stderr
+        path.write_text(re.sub(r"callers \{[^}]*\}", "", path.read_text()))
+        (path.parent / "site.hcl").write_text('bind_addr = "10.77.0.1"')
+        subprocess.run([*command, path.parent], check=True)
+
+
 def test_copy_stops_at_a_conflict_and_removes_only_its_own_stale_files() -> None:
     assert INIT(SERVERS) == 0
     machine = Path("../machines/web")

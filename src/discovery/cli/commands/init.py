@@ -764,7 +764,7 @@ def _reproduce_secrets(former: _Record) -> Files:
 
 
 def _reproduce_settings(cluster: Cluster, clients: Mapping[str, str], former: _Record) -> list[Files]:
-    """Return the settings that earlier runs can have written, once for each datacenter that can have been the primary one.
+    """Return the settings that earlier runs can have written, for each release and each possible primary datacenter.
 
     A run without `-overwrite` leaves older lists of servers in place, so each file may have its own. A list counts as generated
     if it has only known servers, and lacks none that has belonged to the datacenter all along.
@@ -776,14 +776,14 @@ def _reproduce_settings(cluster: Cluster, clients: Mapping[str, str], former: _R
     prefixes = former.history_prefixes.get(cluster.datacenter, ())
     base = cluster._replace(servers=before, config_dir=config_dir, backup_dir=backup_dir, history_prefixes=prefixes)
     primaries = {"" if name == cluster.datacenter else name for name in (former.datacenter, former.get_primary())}
-    versions: dict[str, Files] = {primary: {} for primary in sorted(primaries)}
+    versions: dict[tuple[str, bool], Files] = {(primary, is_on): {} for primary in sorted(primaries) for is_on in (True, False)}
     for host, role in _list_roles(cluster, clients).items():
         servers, wan_servers = (_read_hosts(Path(host, f"{role}.hcl"), key) for key in ("retry_join", "retry_join_wan"))
         is_generated = set(before) & set(cluster.servers) <= set(servers) <= {*before, *cluster.servers}
         own = base._replace(servers=servers) if servers and is_generated else base
         own = own._replace(wan_servers=tuple(host for host in wan_servers if host in remote))
-        for primary, files in versions.items():
-            files |= _format_agent_file(own._replace(primary=primary), host, role)
+        for (primary, is_on), files in versions.items():
+            files |= _format_agent_file(own._replace(primary=primary, records_callers=is_on), host, role)
     environment, path = _format_environment(base), Path(_OPERATOR + cluster.suffix, "env.sh")
     return [*versions.values(), {path: environment.encode()}, {path: (environment + _SITE_SCRIPT).encode()}]
 
