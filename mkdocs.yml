@@ -68,6 +68,7 @@ nav:
           - watches.md
           - prometheus.md
           - history.md
+          - callers.md
       - Python:
           - python-client.md
           - python-tests.md

@@ -130,7 +130,7 @@ History:
   history.kv_prefixes: Prefixes of the keys whose values are recorded, such as `["config/"]`.
 
 Callers:
-  callers.enabled: Whether this agent counts and reports the lookups of services. A server with it also keeps the reports of all agents.
+  callers.enabled: Whether this agent counts and reports the [lookups of services](callers.md). A server with it also keeps the reports of all agents.
 
 Services of Kubernetes:
   kubernetes_sync.enabled: Whether this agent registers the [Services of Kubernetes](kubernetes-services.md) in the catalog.

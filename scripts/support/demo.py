@@ -56,6 +56,13 @@ def resolve(address: str, name: str, kind: str) -> list[str]:
     return [str(record.rdata) for record in reply.rr if QTYPE[record.rtype] == kind]
 
 
+def list_callers(service: str, expected: int) -> list[str]:
+    """Return the agents at which a service was looked up, or nothing until `expected` of them have reported."""
+    callers = call("GET", CLIENT, f"/v1/callers?service={service}")["Callers"]
+    found = sorted({f"{caller['Node']} ({caller['Via']})" for caller in callers})
+    return found if len(found) >= expected else []
+
+
 class Hello(http.server.BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200)
@@ -80,6 +87,7 @@ def web_service() -> Iterator[None]:
 def agent(folder: Path, name: str, address: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "discovery", "agent", f"-node={name}", f"-bind={address}", f"-client={address}"]
     command += [f"-data-dir={folder / name}", "-hcl=performance { raft_multiplier = 1 }", "-log-level=info", *flags]
+    command.append("-hcl=callers { enabled = true }")
     with (folder / f"{name}.log").open("wb") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
         try:
@@ -111,6 +119,8 @@ def demo(folder: Path, stack: ExitStack) -> None:
     say(f"the client agent resolves: web.service.consul A {', '.join(answer)}")
     answer = until("the SRV record", lambda: resolve(SERVERS[1], "web.service.consul", "SRV"))
     say(f"server2 resolves:          web.service.consul SRV {', '.join(answer)}")
+    callers = until("the callers", lambda: list_callers("web", expected=2))
+    say(f"`discovery callers web` knows who has asked: {', '.join(callers)}")
 
     say(f"killing the leader {leader} with SIGKILL")
     killed = time.monotonic()
