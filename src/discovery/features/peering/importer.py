@@ -230,7 +230,7 @@ def read_names(content: bytes) -> Generator[None, None, tuple[list[str], str]]:
     """
     if len(content) > MAX_LIST_BYTES:
         raise InvalidRequest(f"the list has {len(content)} bytes, expected at most {MAX_LIST_BYTES}")
-    names, problem = set(), ""
+    names, problem = set[str](), ""
     for count, name in enumerate(map(wire.decode_text, wire.split_list(content)), 1):
         if count > MAX_SERVICES:
             raise InvalidRequest(f"the list has more than {MAX_SERVICES} services. Export fewer of them")
