@@ -55,6 +55,7 @@ from .wire import (
     CNAME,
     FORMERR,
     HEADER,
+    INSPECTS,
     NOERROR,
     NOTIMP,
     OPCODE,
@@ -387,7 +388,8 @@ class DnsServer:
     def _count_dropped(self, query: Query, client: str, token: str | None) -> None:
         """Count a query for which there is no capacity, as happens in an outage. Its client still depends on the service."""
         uses = Uses(self._datacenter)
-        uses.add(classify(query.name, self._config.zones))
+        if not query.flags & INSPECTS:
+            uses.add(classify(query.name, self._config.zones))
         self._count(uses.found, client, self._identity if token is None else None)
 
     # --- Permissions -------------------------------------------------------------------------------------------------
@@ -433,7 +435,8 @@ class DnsServer:
             return
         config = await self._prepare_lookup(token)
         lookup = classify(query.name, config.zones)
-        budget = Budget(client, config.options, None if self.lookups is None else Uses(self._datacenter))
+        is_counted = self.lookups is not None and not query.flags & INSPECTS
+        budget = Budget(client, config.options, Uses(self._datacenter) if is_counted else None)
         try:
             response = await self._create_response(config, packet, query, lookup, budget, tcp=tcp)
         except Exception:

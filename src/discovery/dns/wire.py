@@ -42,6 +42,8 @@ AA: Final = 0x0400
 TC: Final = 0x0200
 RD: Final = 0x0100
 RA: Final = 0x0080
+INSPECTS: Final = 0x0040
+"""The reserved bit Z, which other clients leave at 0 (RFC 1035, section 4.1.1). `doctor` sets it, so that it is no caller."""
 CD: Final = 0x0010
 RCODE: Final = 0x000F
 _COPIED_FLAGS: Final = OPCODE | RD | CD
@@ -393,10 +395,10 @@ def encode_truncated(query: Query, response: bytes) -> bytes:
     return encode_response(query, Response(flags=flags, answer=[], authority=[], additional=[]))
 
 
-def encode_query(query_id: int, name: Name, query_type: int) -> bytes:
+def encode_query(query_id: int, name: Name, query_type: int, flags: int = RD) -> bytes:
     """Return a query to another server."""
     writer = _Writer(compress=False)
     writer.write_name(name)
     writer.buffer += _UINT16_PAIR.pack(query_type, _CLASS_IN)
-    HEADER.pack_into(writer.buffer, 0, query_id, RD, 1, 0, 0, 0)
+    HEADER.pack_into(writer.buffer, 0, query_id, flags, 1, 0, 0, 0)
     return bytes(writer.buffer)

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from discovery.cli.client import RequestError
 from discovery.config.addresses import is_unspecified
-from discovery.dns.wire import HEADER, MAX_UDP_BYTES, NOERROR, NXDOMAIN, RCODE, SRV, encode_query, is_response_to
+from discovery.dns.wire import HEADER, INSPECTS, MAX_UDP_BYTES, NOERROR, NXDOMAIN, RCODE, RD, SRV, encode_query, is_response_to
 from discovery.model.dns_name import explain_service_name, parse_name
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import CONSUL_SERVICE
@@ -99,7 +99,7 @@ def _find_resolved_service(target: Target, address: tuple[str, int], suffix: str
 
 def _query(target: Target, address: tuple[str, int], name: str) -> int:
     """Return the response code for a name. Raise `OSError`."""
-    query = encode_query(secrets.randbits(16), parse_name(name), SRV)
+    query = encode_query(secrets.randbits(16), parse_name(name), SRV, RD | INSPECTS)
     family, kind, _, _, peer = socket.getaddrinfo(*address, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind) as connection:
         connection.settimeout(target.client.timeout_seconds)
