@@ -61,13 +61,11 @@ def find_filtered_names(expression: str) -> list[str]:
 def _list_uses(context: RequestContext, names: Sequence[str]) -> dict[Use, bool]:
     if not names:
         return {}
-    params, agent = context.params, context.api.agent
-    tag, datacenter, peer = ",".join(sorted(params.get_all("tag"))), params.get("dc"), params.get("peer")
-    if context.path.startswith("/v1/agent/"):
-        # These routes ignore the parameters, and answer for the agent's own services.
-        datacenter = peer = ""
-    elif datacenter == agent.datacenter:
-        datacenter = ""
+    params, tag, datacenter, peer = context.params, "", "", ""
+    # Most requests have none of these parameters, and the routes of the agent ignore them.
+    if not (params.keys().isdisjoint(("tag", "dc", "peer")) or context.path.startswith("/v1/agent/")):
+        tag, peer = ",".join(sorted(params.get_all("tag"))), params.get("peer")
+        datacenter = "" if context.datacenter == context.api.agent.datacenter else context.datacenter
     found = set(map(fold, context.found))
     return {Use(name, "http", tag, "", datacenter, peer): name in found for name in map(fold, names) if name}
 
