@@ -28,10 +28,13 @@ def cluster() -> Iterator[CountedCluster]:
     ],
 )
 def test_counted_lookup_costs_at_most_a_tenth_more(cluster: CountedCluster, name: str) -> None:
-    # The reports of the agents are further timers that can be due during a repetition, so this test needs more repetitions.
-    work = min((measure(cluster, name) for _ in range(3)), key=lambda each: each.figures.calls)
     budget = read_figures()[name]
+    limit = budget.calls * 11 // 10
+    # The first lookups create their entries, so fewer repetitions are left in which no timer of the agents may be due.
+    for _ in range(3):
+        if (work := measure(cluster, name)).figures.calls <= limit:
+            break
     assert work.calls["features/callers/counter.py:Counter.count"], "the lookup was not counted"
-    assert work.figures.calls <= budget.calls * 11 // 10
+    assert work.figures.calls <= limit
     assert work.messages <= budget.messages
     assert work.syncs <= budget.syncs
