@@ -110,6 +110,15 @@ class Action(NamedTuple):
         return f"Too many arguments (expected 0, got {len(arguments)})"
 
 
+class ArgumentFirstAction(Action):
+    """Action that also accepts its argument before the flags."""
+
+    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
+        if arguments and not arguments[0].startswith("-"):
+            arguments = [*arguments[1:], arguments[0]]
+        return Action.__call__(self, arguments, load_schema)
+
+
 class LazyCommand(NamedTuple):
     """Command whose module is imported only when it is called."""
 

@@ -34,10 +34,8 @@ _REASONS: Final = {
     "peers": "their lookups are not visible here",
 }
 _IN_USE_DAYS: Final = 7
-_WARNING_SECONDS: Final = 2.0
-"""Time for all requests of `warn_of_last_instances`."""
-_DATACENTER_SECONDS: Final = 3.0
-"""Further time for a request for callers, because the servers wait this long for a datacenter that does not respond."""
+_WARNING_SECONDS: Final = 4.0
+"""Maximum time for all requests of `warn_of_last_instances`. The servers wait three seconds for a silent datacenter."""
 
 
 def name_caller(caller: Json) -> str:
@@ -124,7 +122,7 @@ class _LastInstances:
             instances = self._get(f"/v1/health/service/{name}")
             if not self._took_last(node, instances.json()):
                 continue
-            answer = self._get(PATH, {"service": name, "since": f"{_IN_USE_DAYS}d"}, _DATACENTER_SECONDS).json()
+            answer = self._get(PATH, {"service": name, "since": f"{_IN_USE_DAYS}d"}).json()
             if answer["Callers"]:
                 is_filtered = "X-Consul-Results-Filtered-By-ACLs" in instances.headers
                 yield (
@@ -132,10 +130,10 @@ class _LastInstances:
                     f'{describe_callers(answer)}. Run "{program_name()} callers {shlex.quote(name)}" for details.'
                 )
 
-    def _get(self, path: str, params: Params | None = None, further_seconds: float = 0) -> Response:
+    def _get(self, path: str, params: Params | None = None) -> Response:
         if (seconds := self._deadline - time.monotonic()) <= 0:
             raise RequestError("the time for the warning is over")
-        return self._client._replace(timeout_seconds=seconds + further_seconds).get(path, params)
+        return self._client._replace(timeout_seconds=seconds).get(path, params)
 
     def _read_names(self, node: str) -> list[str]:
         if node:

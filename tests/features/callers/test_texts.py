@@ -57,7 +57,7 @@ def test_table_has_open_watches_first_and_no_empty_column(agent: FakeAgent) -> N
         "",
         f"{COVERAGE} It lacks no agent.",
     ]
-    assert json.loads(agent.run("callers", "-format=json", "db").out) == json.loads(answer)
+    assert json.loads(agent.run("callers", "db", "-format=json").out) == json.loads(answer)
 
 
 @pytest.mark.parametrize("question", QUESTIONS)
@@ -70,6 +70,7 @@ def test_empty_answer_states_its_period_and_all_that_it_lacks(agent: FakeAgent, 
 
     assert "It lacks no agent." in show(complete=True)
     assert "shorter than requested" in show()
+    assert show(hidden=True).startswith("As far as your token may see, no ")
     texts = [show(hidden=True), show(truncated=True)]
     texts += [show(lacking=[Lack(node="n7", datacenter="dc1", reason=reason, start=START, end=END)]) for reason in REASONS]
     assert len(set(texts)) == 10
@@ -79,8 +80,9 @@ def test_empty_answer_states_its_period_and_all_that_it_lacks(agent: FakeAgent, 
 def test_text_of_a_caller_cannot_add_a_line_or_reach_the_terminal(agent: FakeAgent) -> None:
     text = "x\nIt lacks no agent.\x1b[2J\u202e"
     row = create_caller(**dict.fromkeys(("service", "peer", "node", "tag", "detail", "token_description"), text))
-    answer = encode_answer(row, unused=[text], lacking=[Lack(node=text, datacenter=text, reason=text)])
+    lacking = [Lack(node=text, datacenter=text, reason=text)]
     for question, query in QUESTIONS.items():
+        answer = encode_answer(unused=[text], lacking=lacking) if question == "-unused" else encode_answer(row, lacking=lacking)
         agent.set_response(f"GET /v1/callers?{query}", answer)
         lines = agent.run("callers", question).out.split("\n")
         assert (len(lines), "".join(lines).isprintable()) == (8, True)

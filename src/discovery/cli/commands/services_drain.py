@@ -4,12 +4,12 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from discovery.cli.action import Action
+from discovery.cli.action import ArgumentFirstAction
 from discovery.cli.callers import warn_of_last_instances
 from discovery.cli.client import Client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
-from discovery.cli.flags import Arguments, Flag, FlagType, LoadSchema, lack_schema
+from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.other_node import NODE_FLAGS, create_node_client, read_node, send_command
 from discovery.cli.output import FORMAT, is_json, print_json
 from discovery.cli.values import require_arguments
@@ -67,16 +67,7 @@ def _wait_until_deregistered(client: Client, node: str, ids: Sequence[str]) -> N
         time.sleep(_POLL_SECONDS)
 
 
-class _DrainAction(Action):
-    """Action that also accepts its argument before the flags."""
-
-    def __call__(self, arguments: Sequence[str], load_schema: LoadSchema = lack_schema) -> int:
-        if arguments and not arguments[0].startswith("-"):
-            arguments = [*arguments[1:], arguments[0]]
-        return Action.__call__(self, arguments, load_schema)
-
-
-DRAIN: Final = _DrainAction(
+DRAIN: Final = ArgumentFirstAction(
     "services drain [options] SERVICE",
     "Removes a service of the agent from health results and DNS, and deregisters it after a waiting time",
     _drain,

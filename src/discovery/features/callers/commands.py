@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from discovery.cli import callers
-from discovery.cli.action import Action
+from discovery.cli.action import ArgumentFirstAction
 from discovery.cli.callers import Json
 from discovery.cli.client import Client, RequestError, create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
@@ -50,17 +50,18 @@ def _warn_if_unregistered(client: Client, kind: str, name: str) -> None:
 
 
 def _format_findings(args: Arguments, answer: Json) -> str:
-    if args.flag("unused"):
-        if not answer["Unused"]:
-            return "No registered service is without a lookup."
-        return "\n".join(["No lookup of these services was seen:", *(f"  {escape_unprintable(one)}" for one in answer["Unused"])])
     if answer["Callers"]:
         rows = sorted(callers.sort_by_last_use(answer["Callers"]), key=lambda caller: caller["Service"])
         return _format_columns([_describe_row(caller, answer) for caller in rows])
+    if answer["Unused"]:
+        return "\n".join(["No lookup of these services was seen:", *(f"  {escape_unprintable(one)}" for one in answer["Unused"])])
+    start = "As far as your token may see, no" if answer["Hidden"] else "No"
+    if args.flag("unused"):
+        return f"{start} registered service is without a lookup."
     if args.flag("missing"):
-        return "No lookup of a name without an instance was seen."
+        return f"{start} lookup of a name without an instance was seen."
     subject = f" of {args.positional[0]}" if args.positional else f" at {args.text('node')}" if args.text("node") else ""
-    return escape_unprintable(f"No lookup{subject} was seen.")
+    return escape_unprintable(f"{start} lookup{subject} was seen.")
 
 
 def _describe_row(caller: Json, answer: Json) -> dict[str, str]:
@@ -101,7 +102,7 @@ def _format_columns(rows: Sequence[Mapping[str, str]]) -> str:
     return format_table([titles, *([row[title] or "-" for title in titles] for row in rows)])
 
 
-CALLERS: Final = Action(
+CALLERS: Final = ArgumentFirstAction(
     "callers [options] [SERVICE]",
     "Shows which nodes look up a service, how, and when last",
     _show_callers,
