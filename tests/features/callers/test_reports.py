@@ -4,12 +4,20 @@ import shutil
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.features.callers import agent as reporting
+from discovery.features.callers import counter, store
 from discovery.features.callers import record as r
-from discovery.features.callers import store
+from discovery.features.callers.schema import Report
+from discovery.model.feature import Schema
+from discovery.model.methods import Method
+from discovery.tasks import runtime
+from discovery.transport.rpc.client import RpcPool
 from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, running, time_of_day, until
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.cluster.virtual_time import VirtualClock
@@ -87,6 +95,7 @@ def test_record_of_a_dead_agent_outlives_the_files_of_all_servers(tmp_path: Path
             wait_for_counts([server], client, {"web": 1})
 
 
+@pytest.mark.long
 def test_server_without_the_feature_passes_reports_on(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 3, clients=3)
     for agent in (cluster.servers[0], *cluster.clients):
@@ -112,3 +121,122 @@ def test_entries_last_for_more_than_thirty_days(tmp_path: Path) -> None:
         VirtualClock.calendar_shift = 36 * DAY
         look_up(client, "newest")
         wait_for_counts([server], client, {"new": 1, "newest": 1})
+
+
+@pytest.fixture
+def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Return a list to which each call of the feature between two agents adds its method."""
+    calls: list[str] = []
+    call = RpcPool.call_encoded
+
+    def note(pool: RpcPool, address: str, method: Method[Any, Any], *arguments: Any, **options: Any) -> Any:
+        if method.startswith("Callers."):
+            calls.append(str(method))
+        return call(pool, address, method, *arguments, **options)
+
+    monkeypatch.setattr(RpcPool, "call_encoded", note)
+    return calls
+
+
+@pytest.mark.long
+def test_idle_agents_send_every_few_minutes_and_stay_current(tmp_path: Path, back_end: BackEnd, calls: list[str]) -> None:
+    with run_cluster(tmp_path, 3) as cluster:
+        look_up(cluster.clients[0], "web")
+        wait_for_counts(cluster.servers, cluster.clients[0], {"web": 1})
+        back_end.sleep(30)
+        calls.clear()
+        for _ in range(10):
+            back_end.sleep(54)
+            ends = [record.periods[-1].end for server in cluster.servers for record in read_records(server).values()]
+            assert len(ends) == 12
+            assert time_of_day() - min(ends) < r.SILENT_SECONDS
+        assert 3 <= calls.count("Callers.Report") <= 4
+        assert 2 * 6 <= calls.count("Callers.Changes") <= 3 * 6
+
+
+@pytest.mark.long
+def test_endless_news_causes_few_reports_and_no_log_entry(tmp_path: Path, back_end: BackEnd, calls: list[str]) -> None:
+    with run_cluster(tmp_path, flags=["-hcl=disable_coordinates = true"]) as cluster:
+        (server,), (client,) = cluster.servers, cluster.clients
+        wait_for_reports(cluster)
+        back_end.sleep(5)
+        index = server.http("GET", "/v1/agent/self")["Stats"]["raft"]["last_log_index"]
+        calls.clear()
+        for number in range(100):
+            look_up(client, f"name-{number}")
+            back_end.sleep(2)
+        assert 15 <= len(calls) <= 26
+        wait_for_counts([server], client, {f"name-{number}": 1 for number in range(100)}, 25)
+        assert server.http("GET", "/v1/agent/self")["Stats"]["raft"]["last_log_index"] == index
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_client_does_not_call_servers_that_cannot_take_reports(
+    tmp_path: Path, back_end: BackEnd, calls: list[str], monkeypatch: pytest.MonkeyPatch, is_old: bool
+) -> None:
+    """Consul's servers and those of earlier releases do not announce the capability."""
+    cluster = Cluster(tmp_path, 1, clients=1)
+    for agent in cluster.agents if is_old else cluster.clients:
+        agent.flags += (ENABLED,)
+    if is_old:
+        announce = Schema.encode_capabilities
+        monkeypatch.setattr(Schema, "encode_capabilities", lambda schema: announce(schema).replace("callers ", ""))
+    with running(cluster):
+        (client,) = cluster.clients
+        look_up(client, "web")
+        back_end.sleep(60)
+        assert (calls, client.log().count("cannot report the counted lookups")) == ([], 1)
+        assert (client.data_dir / reporting.FILE_NAME).exists()
+
+
+@pytest.mark.parametrize("victim", ["c1", *(pytest.param(name, marks=pytest.mark.long) for name in ("C1", "s1", "no-member"))])
+def test_agent_cannot_report_in_the_name_of_another(
+    tmp_path: Path, back_end: BackEnd, monkeypatch: pytest.MonkeyPatch, victim: str
+) -> None:
+    create = reporting.Reporter._create_report
+
+    def forge(reporter: reporting.Reporter, data: bytes) -> Report:
+        report = create(reporter, data)
+        return replace(report, node=victim) if report.node == "c2" else report
+
+    monkeypatch.setattr(reporting.Reporter, "_create_report", forge)
+    with run_cluster(tmp_path, clients=2) as cluster:
+        forger = cluster.clients[1]
+        look_up(forger, "web")
+        until(lambda: "does not match the gossip tag" in forger.log(), "the refusal")
+        assert {node: record.entries for node, record in read_records(cluster.servers[0]).items()} == {"s1": (), "c1": ()}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("error", [-400 * DAY, 400 * DAY])
+def test_times_are_those_of_the_servers(tmp_path: Path, back_end: BackEnd, monkeypatch: pytest.MonkeyPatch, error: int) -> None:
+    monkeypatch.setattr(counter, "runtime", SimpleNamespace(time=lambda: runtime.time() + error, monotonic=runtime.monotonic))
+    with run_cluster(tmp_path) as cluster:
+        (server,), (client,) = cluster.servers, cluster.clients
+        started = time_of_day()
+        look_up(client, "db")
+        wait_for_counts([server], client, {"db": 1})
+        stop(client)
+        stopped = time_of_day()
+        back_end.sleep(30)
+        look_up(client.start().ready(), "web")
+        restarted = time_of_day()
+        wait_for_counts([server], client, {"db": 1, "web": 1})
+        record = read_records(server)[client.name]
+        times = [*(entry.last for entry in record.entries), record.periods[0].end, record.periods[1].start]
+        assert times == pytest.approx([started, restarted, stopped, restarted], abs=5, rel=0)
+
+
+@pytest.mark.long
+def test_files_that_cannot_be_written_harm_no_agent(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 3, clients=1, flags=[ENABLED])
+    broken, *others = cluster.servers
+    (client,) = cluster.clients
+    (broken.data_dir / store.FILE_NAME).mkdir(parents=True)
+    (client.data_dir / reporting.FILE_NAME).mkdir(parents=True)
+    with running(cluster):
+        for agent in (broken, client):
+            look_up(agent, "web")
+            wait_for_counts(others, agent, {"web": 1}, 30)
+        assert broken.log().count("cannot use the file of the callers") == 1
+        assert client.log().count("cannot save the counted lookups") == 1

@@ -119,7 +119,9 @@ class Reporter:
             delay = r.IDLE_SECONDS * self._agent.rng.uniform(0.9, 1)
             if self._failures:
                 delay = min(delay, 1.6 ** min(self._failures - 1, 12))
-                pause = min(delay, _AVERAGE_SECONDS)
+                pause = min(delay, max(_AVERAGE_SECONDS, size / _BYTES_PER_SECOND))
+                if self._sent is not None and r.has_news(self._sent, counter.record):
+                    delay = pause
             while (remaining := now + delay - runtime.monotonic()) > 0:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(remaining):
@@ -131,10 +133,15 @@ class Reporter:
                         await asyncio.sleep(len(counter.record.entries) / _ENTRIES_PER_SECOND)
 
     async def stop(self) -> None:
-        record = self._counter.collect(is_stopped=True)
-        data = await self._save(record)
-        if self._sent is None or not self._has_servers():
-            return
+        """Save and report the record for the last time."""
+        data = await self._save(self._counter.collect(is_stopped=True))
+        if self._sent is not None and self._has_servers():
+            await self._report_stop(data)
+        # DNS still answers.
+        if self._counter.has_pending.is_set():
+            await self._save(self._counter.collect(is_stopped=True))
+
+    async def _report_stop(self, data: bytes) -> None:
         try:
             async with asyncio.timeout(_STOP_SECONDS):
                 await self._call(data)

@@ -13,13 +13,12 @@ import hmac
 import logging
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
 from discovery.model.identifiers import Address
-from discovery.model.server_members import ALIVE
 from discovery.server.access.call import SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
 from discovery.tasks import keep_running, runtime
@@ -39,10 +38,19 @@ _NOTE_SECONDS: Final = 15.0
 """Time between two searches for agents that do not count."""
 _PAUSE_SECONDS: Final = 1.0
 """Time between two calls for changes, in which further changes collect."""
+_MAX_PAUSE_SECONDS: Final = 60.0
 _WAIT_SECONDS: Final = 5.0
 """Maximum time to wait for another server, whose process may be suspended."""
 
 _log = logging.getLogger(__name__)
+
+
+class _Source(NamedTuple):
+    """Server to copy from. A restart changes its `tag`, and a new file of this server `own_id`. Copying then begins again."""
+
+    address: Address
+    tag: str
+    own_id: str
 
 
 class Collector:
@@ -57,30 +65,37 @@ class Collector:
         self._urgent = 0
         """Sequence number of the last report that the other servers should get at once."""
         self._changed = asyncio.Condition()
-        self._copied: dict[Address, str] = {}
-        """Servers from which a task copies. The value is the `id` of the own store once that has got all their records."""
+        self._copied: set[_Source] = set()
+        """Servers whose records have all been copied once."""
 
-    async def load(self, node: str = "") -> list[bytes]:
-        """Return the encoded records of all nodes, or of one.
+    async def load(self) -> list[bytes]:
+        """Return the encoded records of all nodes.
 
-        After a start, first wait a few seconds for the records of the other servers. Raises `StoreUnavailable`.
+        Raises `StoreUnavailable`, also if this server could not store the last report.
         """
+        store = await self._wait_for_copies()
+        if store.is_behind:
+            raise StoreUnavailable(f"this server cannot write its file {FILE_NAME}, see its log")
+        return await store.load()
+
+    async def _wait_for_copies(self) -> RecordStore:
+        """Return the store when it has the records of the other servers, or after a few seconds."""
         store = self._require_store()
         with suppress(TimeoutError):
             async with asyncio.timeout(_WAIT_SECONDS), self._changed:
-                await self._changed.wait_for(lambda: all(self._copied.get(each) == store.id for each in self._find_others()))
-        return await store.load(node)
+                await self._changed.wait_for(lambda: self._copied.issuperset(self._find_others()))
+        return store
 
     def _require_store(self) -> RecordStore:
         if self.store is None:
             raise StoreUnavailable("no server with callers.enabled can be reached")
         return self.store
 
-    def _find_others(self) -> list[Address]:
+    def _find_others(self) -> list[_Source]:
         """Return the other live servers that have the feature on."""
-        others = self._server.find_other_servers()
-        names = {member.name for member in self._server.members() if r.TAG in member.tags and member.status == ALIVE}
-        return [other.rpc_address for other in others if other.name in names]
+        others = {other.name: other.rpc_address for other in self._server.find_other_servers()}
+        members = (each for each in self._server.members() if each.name in others and r.TAG in each.tags)
+        return [_Source(others[each.name], each.tags[r.TAG], self.store.id if self.store else "") for each in members]
 
     # --- Reports ---
 
@@ -114,7 +129,7 @@ class Collector:
 
     async def forward(self, report: Report) -> ReportReply | None:
         """Return the reply of the first other server that stores a report, or None."""
-        for address in self._find_others():
+        for address, _, _ in self._find_others():
             try:
                 async with asyncio.timeout(_WAIT_SECONDS):
                     return await self._server.leader_link.call(address, CALLERS_REPORT, replace(report, forwarded=True))
@@ -126,7 +141,8 @@ class Collector:
     async def _store(self, report: Report) -> ReportReply:
         store = self._require_store()
         if not report.record:
-            copy = b"".join(await self.load(report.node))
+            await self._wait_for_copies()
+            copy = b"".join(await store.load(report.node))
             return ReportReply(time=runtime.time(), record=copy)
         now = int(runtime.time())
         record = await asyncio.to_thread(_decode, report, now)
@@ -177,26 +193,24 @@ class Collector:
     async def copy_from_others(self) -> None:
         """Keep one task for each server to copy from."""
         async with asyncio.TaskGroup() as group:
-            tasks: dict[Address, asyncio.Task[None]] = {}
+            tasks: dict[_Source, asyncio.Task[None]] = {}
             while True:
-                others = self._find_others()
-                for address in [each for each in tasks if each not in others]:
-                    tasks.pop(address).cancel()
-                    self._copied.pop(address, None)
-                for address in [each for each in others if each not in tasks]:
-                    tasks[address] = group.create_task(keep_running(self._copy, address))
+                sources = self._find_others()
+                for source in [each for each in tasks if each not in sources]:
+                    tasks.pop(source).cancel()
+                    self._copied.discard(source)
+                for source in [each for each in sources if each not in tasks]:
+                    tasks[source] = group.create_task(keep_running(self._copy, source))
                 await sleep_until_tick(_SEARCH_SECONDS)
 
-    async def _copy(self, address: Address) -> None:
-        store, link = self._require_store(), self._server.leader_link
-        own_id, last, pause = store.id, Changes(), _PAUSE_SECONDS
+    async def _copy(self, source: _Source) -> None:
+        store, link, address = self._require_store(), self._server.leader_link, source.address
+        last, pause = Changes(), _PAUSE_SECONDS
         while True:
-            if own_id != store.id:
-                own_id, last = store.id, Changes()
             request = ChangesRequest(
                 store_id=last.store_id,
                 after=last.end,
-                min_query_index=int(self._copied.get(address) == own_id and not last.has_more),
+                min_query_index=int(source in self._copied and not last.has_more),
                 max_query_time=r.IDLE_SECONDS * 10**9,
             )
             try:
@@ -205,12 +219,12 @@ class Collector:
                     await store.put_copies(reply.records, int(runtime.time()))
             except DiscoveryError as error:
                 _log.debug("records of callers not copied, will retry", extra=fields(server=address, error=error.text))
-                pause = min(2 * pause, r.IDLE_SECONDS)
+                pause = min(2 * pause, _MAX_PAUSE_SECONDS)
             else:
                 last, pause = reply, _PAUSE_SECONDS
                 if last.has_more:
                     continue
-                self._copied[address] = own_id
+                self._copied.add(source)
                 await self._notify()
             await asyncio.sleep(pause)
 

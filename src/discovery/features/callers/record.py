@@ -11,6 +11,7 @@ All times are whole seconds since 1970, by the clock of the servers.
 
 import hashlib
 import zlib
+from collections import Counter
 from collections.abc import Callable, Container, Iterable
 from itertools import chain
 from typing import Annotated, Final
@@ -31,20 +32,23 @@ ANY: Final = "*"
 """Tag, detail, address and accessor of the entry into which the surplus entries of a service are folded."""
 
 MAX_KNOWN_SERVICES: Final = 2048
-MAX_EXACT_ENTRIES: Final = 2048
-"""Maximum number of entries of all known services, without the folded ones."""
+OWN_ENTRIES: Final = 2
+"""Number of entries that each known service can always have, apart from its folded one."""
+MAX_SHARED_ENTRIES: Final = 1024
+"""Maximum number of further entries of all known services together."""
 MAX_SERVICE_ENTRIES: Final = 256
 MAX_OTHER_ENTRIES: Final = 256
 """Maximum number of entries of all names that are not known."""
 MAX_PERIODS: Final = 256
 MAX_TEXT_BYTES: Final = 128
 _MAX_OTHER_NAME_ENTRIES: Final = 32
-MAX_ENTRIES: Final = MAX_KNOWN_SERVICES + MAX_EXACT_ENTRIES + MAX_OTHER_ENTRIES
-_MAX_BYTES: Final = 5 << 20
+MAX_ENTRIES: Final = MAX_KNOWN_SERVICES * (OWN_ENTRIES + 1) + MAX_SHARED_ENTRIES + MAX_OTHER_ENTRIES
+_MAX_BYTES: Final = MAX_ENTRIES * 9 * MAX_TEXT_BYTES
 _REST_SECONDS: Final = 120
+_REPEAT_SECONDS: Final = 10
 _MAX_COUNT: Final = 1 << 53
 _STALE_SECONDS: Final = 7 * 86_400
-"""Time without use after which an entry gives way to newer ones."""
+"""Time without use after which the entry of a name that is not known gives way to newer ones."""
 
 Key = tuple[str, ...]
 
@@ -220,56 +224,53 @@ def admit(record: Record, now: int) -> Record:
     return move_times(replace(record, entries=_combine(entries, max)), lambda time: min(max(time, 0), latest))
 
 
-def limit(record: Record, now: int, max_exact: int = MAX_EXACT_ENTRIES, count: Callable[[int, int], int] = max) -> Record:
+def limit(record: Record, now: int, max_shared: int = MAX_SHARED_ENTRIES, count: Callable[[int, int], int] = max) -> Record:
     """Return a record within the limits, and without what is older than `RETENTION_SECONDS`.
 
     `count` combines the counts of folded entries. Only the agent may add them: a server sees the same entries in each report.
     """
     oldest, stale = now - RETENTION_SECONDS, now - _STALE_SECONDS
     services: dict[Key, list[Entry]] = {}
-    for entry in record.entries:
+    # Earlier callers keep their entries, so that a flood of tags or addresses cannot replace them. A folded entry comes last.
+    for entry in sorted(record.entries, key=lambda entry: (entry.address == ANY, entry.first)):
         if entry.last >= oldest:
             services.setdefault(entry.target, []).append(entry)
     known: list[list[Entry]] = []
     others: list[Entry] = []
     for entries in services.values():
-        # Earlier callers keep their entries, so that a flood of tags or addresses cannot replace them.
-        entries.sort(key=lambda entry: (entry.last < stale, entry.first))
         if any(entry.is_known for entry in entries):
             known.append([entry if entry.is_known else replace(entry, is_known=True) for entry in entries])
         else:
             others += _fold(entries, _MAX_OTHER_NAME_ENTRIES, count)
-    known.sort(key=lambda entries: -max(entry.last for entry in entries))
-    # An invented name is seldom repeated, and a forgotten caller repeats its name.
-    others.sort(key=lambda entry: (entry.last < stale, entry.count < 2 and not entry.is_open, -entry.last))
+    # An invented name is seldom repeated later, and a forgotten caller repeats its name.
+    others.sort(key=lambda entry: (entry.last < stale, entry.last - entry.first < _REPEAT_SECONDS, -entry.last, entry.key))
+    known.sort(key=lambda entries: (-max(entry.last for entry in entries), entries[0].target))
     known, dropped = known[:MAX_KNOWN_SERVICES], chain.from_iterable(known[MAX_KNOWN_SERVICES:])
-    share = _find_share([sum(entry.address != ANY for entry in entries) for entries in known], max_exact)
-    kept = chain(others[:MAX_OTHER_ENTRIES], *(_fold(entries, share, count) for entries in known))
+    wanted = sorted(
+        (entry.first, entry.target)
+        for entries in known
+        for entry in entries[OWN_ENTRIES:MAX_SERVICE_ENTRIES]
+        if entry.address != ANY
+    )
+    shares = Counter(target for _, target in wanted[:max_shared])
+    folded = (_fold(entries, OWN_ENTRIES + shares[entries[0].target], count) for entries in known)
     return replace(
         record,
-        entries=_combine(kept, max),
+        entries=_combine(chain(others[:MAX_OTHER_ENTRIES], *folded), max),
         periods=tuple(period for period in record.periods if period.end >= oldest)[-MAX_PERIODS:],
         dropped_known=max([record.dropped_known, *(entry.last for entry in dropped)]),
         dropped_other=max([record.dropped_other, *(entry.last for entry in others[MAX_OTHER_ENTRIES:])]),
     )
 
 
-def _find_share(sizes: list[int], total: int) -> int:
-    """Return the highest number of entries that each service may keep, so that all together have at most `total`."""
-    for position, size in enumerate(sorted(sizes)):
-        share = total // (len(sizes) - position)
-        if size > share:
-            return min(share, MAX_SERVICE_ENTRIES)
-        total -= size
-    return MAX_SERVICE_ENTRIES
-
-
 def _fold(entries: list[Entry], keep: int, count: Callable[[int, int], int]) -> list[Entry]:
     """Return the first `keep` entries of one service, and one entry for all the others."""
+    if len(entries) <= keep:
+        return entries
     exact = [entry for entry in entries if entry.address != ANY]
     surplus = [entry for entry in entries if entry.address == ANY] + exact[keep:]
     folded = (replace(entry, tag=ANY, detail=ANY, address=ANY, accessor=ANY) for entry in surplus)
-    return [*exact[:keep], *_combine(folded, count)] if surplus else exact
+    return [*exact[:keep], *_combine(folded, count)]
 
 
 def _combine(entries: Iterable[Entry], count: Callable[[int, int], int]) -> tuple[Entry, ...]:

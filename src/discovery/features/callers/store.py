@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 FILE_NAME: Final = "callers.db"
 MAX_BYTES: Final = 128 << 20
-_FEW_EXACT_ENTRIES: Final = 64
+_FEW_SHARED_ENTRIES: Final = 64
 """Limit for each record while half of the file is used, so that floods at many agents leave space for the uses of services."""
 _PAGE_BYTES: Final = 256 << 10
 _SCRIPT: Final = """BEGIN;
@@ -57,6 +57,8 @@ class RecordStore(SqliteFile):
         self.id = runtime.create_uuid()
         """Changes whenever sequence numbers may repeat: with each start, and with a new file."""
         self._sequence = 0
+        self.is_behind = False
+        """Whether the last write has failed, so that the file lacks lookups."""
         self._has_failed = False
         # Without it, many reports at once would occupy all threads of the agent while they wait for the connection.
         self._turn = asyncio.Lock()
@@ -90,8 +92,12 @@ class RecordStore(SqliteFile):
                 connection.execute("DELETE FROM records WHERE time < ?", [now - r.RETENTION_SECONDS])
                 return function(connection)
 
-        result = await self._access(write)
-        self._has_failed = False
+        try:
+            result = await self._access(write)
+        except StoreUnavailable:
+            self.is_behind = True
+            raise
+        self.is_behind = self._has_failed = False
         return result
 
     async def _access(self, function: Callable[[sqlite3.Connection], T]) -> T:
@@ -139,7 +145,7 @@ class RecordStore(SqliteFile):
     def _merge(self, connection: sqlite3.Connection, old: r.Record, record: r.Record, now: int) -> r.Record:
         pages = _read_pragma(connection, "page_count") - _read_pragma(connection, "freelist_count")
         is_tight = 2 * pages > _read_pragma(connection, "max_page_count")
-        new = r.limit(r.merge(old, record), now, _FEW_EXACT_ENTRIES if is_tight else r.MAX_EXACT_ENTRIES)
+        new = r.limit(r.merge(old, record), now, _FEW_SHARED_ENTRIES if is_tight else r.MAX_SHARED_ENTRIES)
         if new != old:
             self._sequence += 1
             row = fold(new.node), new.time, self._sequence, r.encode(new)
