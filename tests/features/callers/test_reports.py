@@ -240,3 +240,12 @@ def test_files_that_cannot_be_written_harm_no_agent(tmp_path: Path) -> None:
             wait_for_counts(others, agent, {"web": 1}, 30)
         assert broken.log().count("cannot use the file of the callers") == 1
         assert client.log().count("cannot save the counted lookups") == 1
+
+
+def test_last_lookups_of_a_stopped_server_reach_the_others(tmp_path: Path) -> None:
+    with run_cluster(tmp_path, 2, clients=0, flags=["-hcl=ports { grpc = 8502 }"]) as cluster:
+        wait_for_reports(cluster)
+        first, second = cluster.servers
+        look_up(first, "web")
+        stop(first)
+        assert read_counts(second, first) == {"web": 1}

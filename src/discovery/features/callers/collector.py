@@ -1,7 +1,8 @@
 """Collection of the records on a server: the reports of agents, and copies from the other servers.
 
 A report needs `node:write`. Agents often share a token, so it also needs the secret whose digest the member has in its gossip tag
-`record.TAG`. The address of the connection would not do: NAT changes it, and several agents may have the same one.
+`record.TAG`. The address of the connection would not do: NAT changes it, and several agents may have the same one. A server's
+tags have no space for a digest, so only a server can send the report of a server.
 
 Each server with the feature keeps one call of `Callers.Changes` open at each other one. The reply comes at once after a report
 with new lookups, and otherwise after `record.IDLE_SECONDS`. It also has the records that the server has copied itself, so a new
@@ -19,6 +20,7 @@ from msgspec.structs import replace
 
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
 from discovery.model.identifiers import Address
+from discovery.model.server_members import ALIVE, parse_server
 from discovery.server.access.call import SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
 from discovery.tasks import keep_running, runtime
@@ -66,7 +68,7 @@ class Collector:
         """Sequence number of the last report that the other servers should get at once."""
         self._changed = asyncio.Condition()
         self._copied: set[_Source] = set()
-        """Servers whose records have all been copied once."""
+        """Servers for which reads no longer wait, because their records have been copied once, or that fails repeatedly."""
 
     async def load(self) -> list[bytes]:
         """Return the encoded records of all nodes.
@@ -102,7 +104,11 @@ class Collector:
     async def receive(self, report: Report) -> ReportReply:
         """Check the sender of a report, and accept it. Raises `DiscoveryError`."""
         member = next((each for each in self._server.members() if each.name == report.node), None)
-        if member is None or not hmac.compare_digest(member.tags.get(r.TAG, "").encode(), r.digest(report.secret).encode()):
+        is_proven = member is not None and (
+            hmac.compare_digest(member.tags.get(r.TAG, "").encode(), r.digest(report.secret).encode())
+            or (report.forwarded and parse_server(member) is not None and self._server.is_called_by_server())
+        )
+        if not is_proven:
             raise InvalidRequest(f"the report does not match the gossip tag of {report.node!r} as this server knows it")
         self._limit_rate(report)
         return await self.accept(report)
@@ -131,7 +137,7 @@ class Collector:
         """Return the reply of the first other server that stores a report, or None."""
         for address, _, _ in self._find_others():
             try:
-                async with asyncio.timeout(_WAIT_SECONDS):
+                async with asyncio.timeout(2 * _WAIT_SECONDS):
                     return await self._server.leader_link.call(address, CALLERS_REPORT, replace(report, forwarded=True))
             except (DiscoveryError, TimeoutError) as error:
                 if get_client_status(error):
@@ -210,7 +216,7 @@ class Collector:
             request = ChangesRequest(
                 store_id=last.store_id,
                 after=last.end,
-                min_query_index=int(source in self._copied and not last.has_more),
+                min_query_index=int(bool(last.store_id) and not last.has_more),
                 max_query_time=r.IDLE_SECONDS * 10**9,
             )
             try:
@@ -219,11 +225,12 @@ class Collector:
                     await store.put_copies(reply.records, int(runtime.time()))
             except DiscoveryError as error:
                 _log.debug("records of callers not copied, will retry", extra=fields(server=address, error=error.text))
-                pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+                is_settled, pause = pause > _PAUSE_SECONDS, min(2 * pause, _MAX_PAUSE_SECONDS)
             else:
-                last, pause = reply, _PAUSE_SECONDS
+                last, is_settled, pause = reply, True, _PAUSE_SECONDS
                 if last.has_more:
                     continue
+            if is_settled:
                 self._copied.add(source)
                 await self._notify()
             await asyncio.sleep(pause)

@@ -8,7 +8,7 @@ That time is the servers': the agent's own clock may be wrong, or may jump. So t
 
 import asyncio
 from collections.abc import Callable, Container
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import ip_address
 from typing import Final
 
@@ -19,7 +19,7 @@ from discovery.tasks import runtime
 
 from . import record as r
 
-_MAX_PENDING_BYTES: Final = 1 << 20
+_MAX_PENDING_BYTES: Final = 256 << 10
 _LOOKUP_BYTES: Final = 512
 """Estimated memory for one kind of pending lookup, without its texts."""
 
@@ -38,7 +38,7 @@ class Counter:
         self.registered: Container[str] = ()
         """Services of this datacenter that are known even if a lookup has not found them."""
         self.has_pending = asyncio.Event()
-        self._own_addresses = own_addresses
+        self._name_client = lru_cache(256)(partial(_name_client, own_addresses))
         self._pending: dict[_Lookup, int] = {}
         self._pending_bytes = 0
         self._open: dict[object, _Lookup] = {}
@@ -87,15 +87,6 @@ class Counter:
         use, address, accessor, found = lookup
         return r.clean(r.Entry(*use, self._name_client(address), accessor, count, now, now, is_open, found))
 
-    def _name_client(self, address: str) -> str:
-        try:
-            parsed = ip_address(address.partition("%")[0])
-        except ValueError:
-            # A client on a Unix socket.
-            return ""
-        parsed = getattr(parsed, "ipv4_mapped", None) or parsed
-        return "" if parsed.is_loopback or str(parsed) in self._own_addresses else str(parsed)
-
     def correct(self, time: float) -> None:
         """Set the clock to the current time of a server."""
         offset, now = time - runtime.monotonic(), int(time)
@@ -117,3 +108,14 @@ class Counter:
         entries = tuple(replace(each, count=each.count + since_start.get(each.key, 0), is_open=False) for each in copy.entries)
         self.record = r.limit(r.merge(self.record, replace(copy, entries=entries)), self.confirmed)
         self._loaded = r.Record()
+
+
+def _name_client(own_addresses: Container[str], address: str) -> str:
+    """Return an IP address in its usual spelling, or an empty text for a client on this machine."""
+    try:
+        parsed = ip_address(address.partition("%")[0])
+    except ValueError:
+        # A client on a Unix socket.
+        return ""
+    parsed = getattr(parsed, "ipv4_mapped", None) or parsed
+    return "" if parsed.is_loopback or str(parsed) in own_addresses else str(parsed)

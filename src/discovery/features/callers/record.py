@@ -13,6 +13,7 @@ import hashlib
 import zlib
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
+from functools import reduce
 from itertools import chain
 from typing import Annotated, Final
 
@@ -27,7 +28,10 @@ SILENT_SECONDS: Final = 2 * IDLE_SECONDS + 60
 CLOCK_TOLERANCE_SECONDS: Final = 10
 """Difference between two clocks that needs no correction."""
 TAG: Final = "callers"
-"""Gossip tag that an agent has while it counts lookups. Its value is the `digest` of the secret in the agent's reports."""
+"""Gossip tag that an agent has while it counts lookups. Its value is the `digest` of the secret in the agent's reports.
+
+A server has only the first two characters, because its other tags use most of the 512 bytes.
+"""
 ANY: Final = "*"
 """Tag, detail, address and accessor of the entry into which the surplus entries of a service are folded."""
 
@@ -74,14 +78,14 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether the service has had instances."""
 
     @property
-    def target(self) -> Key:
-        return self.service, self.datacenter, self.peer
-
-    @property
     def key(self) -> Key:
         """Identity within a record. A service has only one folded entry, whose `via` is that of the last use."""
         via = ANY if self.address == ANY else self.via
         return self.service, self.datacenter, self.peer, via, self.tag, self.detail, self.address, self.accessor
+
+    @property
+    def target(self) -> Key:
+        return self.service, self.datacenter, self.peer
 
 
 class Period(msgspec.Struct, frozen=True, array_like=True, gc=False, order=True):
@@ -142,7 +146,7 @@ def clean(entry: Entry) -> Entry:
     """Return an entry whose texts have passed `shorten`."""
     texts = msgspec.structs.astuple(entry)[:8]
     joined = "".join(texts)
-    if joined.isascii() and joined.isprintable() and max(map(len, texts)) <= MAX_TEXT_BYTES:
+    if joined.isascii() and joined.isprintable() and len(joined) <= MAX_TEXT_BYTES:
         return entry
     return replace(entry, **dict(zip(entry.__struct_fields__, map(shorten, texts), strict=False)))
 
@@ -269,8 +273,20 @@ def _fold(entries: list[Entry], keep: int, count: Callable[[int, int], int]) -> 
         return entries
     exact = [entry for entry in entries if entry.address != ANY]
     surplus = [entry for entry in entries if entry.address == ANY] + exact[keep:]
-    folded = (replace(entry, tag=ANY, detail=ANY, address=ANY, accessor=ANY) for entry in surplus)
-    return [*exact[:keep], *_combine(folded, count)]
+    last, via = max((entry.last, entry.via) for entry in surplus)
+    folded = replace(
+        surplus[0],
+        via=via,
+        tag=ANY,
+        detail=ANY,
+        address=ANY,
+        accessor=ANY,
+        count=min(reduce(count, [entry.count for entry in surplus]), _MAX_COUNT),
+        first=min(entry.first for entry in surplus),
+        last=last,
+        is_open=any(entry.is_open for entry in surplus),
+    )
+    return [*exact[:keep], folded]
 
 
 def _combine(entries: Iterable[Entry], count: Callable[[int, int], int]) -> tuple[Entry, ...]:
