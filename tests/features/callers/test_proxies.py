@@ -9,6 +9,7 @@ import pytest
 from tests.cluster.agents import Agent, Cluster, run_agent, running, until
 from tests.features.mesh.xds.dataplanes import Dataplane, register, register_sidecar
 from tests.features.mesh.xds.proxies import ACL, MANAGEMENT_TOKEN, Mesh
+from tests.features.peering.clusters import run_peered
 
 from .helpers import ENABLED
 from .streams import open_grpc_client
@@ -102,3 +103,15 @@ def test_streams_that_get_nothing_in_an_outage_are_counted(tmp_path: Path) -> No
             assert not sidecar.resources
         server.start().ready()
         expect(client, set(), {"web > db.dc1", " > cache.dc1"})
+
+
+@pytest.mark.long
+def test_mesh_gateway_uses_the_target_to_which_an_exported_service_redirects(tmp_path: Path) -> None:
+    with run_peered(tmp_path, clients=0, flags=FLAGS) as pair:
+        mesh = Mesh(pair.west.cluster.servers[0])
+        register_sidecar(mesh, "db", "db")
+        register(mesh, {"Service": "gateway", "Kind": "mesh-gateway", "Address": "10.0.0.2", "Port": 8443})
+        mesh.write("service-resolver", "alias", Redirect={"Service": "db"})
+        pair.west.export("east", "alias")
+        with closing(Dataplane(mesh.agent, "gateway", "")):
+            expect(mesh.agent, {"gateway > db.west"})
