@@ -111,7 +111,7 @@ def test_peering_is_refused_until_the_last_server_is_upgraded(tmp_path: Path, pr
         for leader in sorted(cluster.servers, key=lambda server: server is not cluster.leader()):
             if cluster.leader() is not leader:
                 until(partial(newer.http, "POST", "/v1/operator/raft/transfer-leader"), "the transfer")
-                until(lambda leader=leader: cluster.leader() is leader, "the other leader")
+                until(partial(lambda expected: cluster.leader() is expected, leader), "the other leader")
             for path, fields in (("token", {}), ("establish", {"PeeringToken": token})):
                 status, _, text = newer.status_of("POST", f"/v1/peering/{path}", {"PeerName": "east", **fields})
                 assert (status, b'"peering" is not available' in text, older.name.encode() in text) == (500, True, True), text

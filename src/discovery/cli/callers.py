@@ -103,7 +103,7 @@ def warn_of_last_instances(client: Client, response: Response, node: str, ids: C
 
     The change comes first, so that nothing delays it. No failure here is shown, because the command has succeeded.
     """
-    if COUNTING_HEADER not in response.headers:
+    if COUNTING_HEADER.lower() not in response.headers:
         return
     with suppress(RequestError, CommandError):
         for warning in _LastInstances(client, ids).list_warnings(node, names):
@@ -124,7 +124,7 @@ class _LastInstances:
                 continue
             answer = self._get(PATH, {"service": name, "since": f"{_IN_USE_DAYS}d"}).json()
             if answer["Callers"]:
-                is_filtered = "X-Consul-Results-Filtered-By-ACLs" in instances.headers
+                is_filtered = "x-consul-results-filtered-by-acls" in instances.headers
                 yield (
                     f"{name} has no healthy instance left{' that your token may read' * is_filtered}, but it is in use by "
                     f'{describe_callers(answer)}. Run "{program_name()} callers {shlex.quote(name)}" for details.'

@@ -97,7 +97,7 @@ class Response:
         self.date = date
         """Text of the header `Date`. Empty if it is missing."""
         self.headers = headers
-        """Names of the headers."""
+        """Names of the headers, in lower case."""
 
     def json(self) -> Any:
         """Decode the body. Raise `RequestError` if it is not JSON: the other side may not be an agent."""
@@ -174,7 +174,9 @@ class Client(NamedTuple):
             raise self._create_status_error(path, response.status, data)
         self._record(method, params, response, data)
         index, date = response.headers.get("x-consul-index", "0"), response.headers.get("date", "")
-        return Response(response.status, int(index) if index.isdecimal() else 0, data, date, response.headers)
+        return Response(
+            response.status, int(index) if index.isdecimal() else 0, data, date, list(map(str.lower, response.headers))
+        )
 
     def _record(self, method: str, params: Params, response: "ResponseReader", body: bytes) -> None:
         if self.empty_results is None or self.endpoint.token_source is None:

@@ -68,7 +68,8 @@ def test_counts_continue_after_a_restart_a_crash_and_a_lost_or_damaged_file(tmp_
         look_up(client.start().ready(), "db")
         wait_for_counts(servers, client, {"web": 2, "db": 1})
         file = client.data_dir / reporting.FILE_NAME
-        for number, damage in enumerate((file.touch, file.unlink, lambda: file.write_bytes(file.read_bytes()[:-3])), 1):
+        damages: list[Callable[[], object]] = [file.touch, file.unlink, lambda: file.write_bytes(file.read_bytes()[:-3])]
+        for number, damage in enumerate(damages, 1):
             client.kill()
             damage()
             back_end.sleep(3)

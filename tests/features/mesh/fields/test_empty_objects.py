@@ -102,7 +102,8 @@ def test_catalog_registers_only_the_node_for_an_empty_service(site: Site) -> Non
 
 
 def test_empty_peer_meta_is_not_stored(site: Site) -> None:
-    node, service = {"Node": "plain", "Address": "10.0.7.2"}, {"Connect": {"PeerMeta": {"SNI": []}}}
+    node = {"Node": "plain", "Address": "10.0.7.2"}
+    service: dict[str, object] = {"Connect": {"PeerMeta": {"SNI": []}}}
     site.agent.http("PUT", "/v1/catalog/register", {**node, "Service": {"Service": "a", **service}})
     change = {"Verb": "set", "Node": "plain", "Service": {"ID": "b", "Service": "b", **service}}
     site.agent.http("PUT", "/v1/txn", [{"Service": change}])
