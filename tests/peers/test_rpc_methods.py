@@ -38,7 +38,7 @@ PUBLIC_KEY: Final = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.Sub
 TIME: Final = r'"20\d\d-[^"]+"'
 
 OWN_NAMES: Final = re.compile(
-    r"(AgentCommand|Etcd|History|OIDC|Peering|Pod|Range)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|"
+    r"(AgentCommand|Callers|Etcd|History|OIDC|Peering|Pod|Range)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|"
     r"Status\.(Bootstrap|Capture|Delays|Digest|Leave|ReadIndex|Rebuild)|Operator\.State(Compare|Comparison|Repair)|"
     r"Operator\.(AcceptPrimary|Replication)|ConfigEntry\.(Names|Validate)|Internal\.("
     r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServerReports|ServiceHealth|ServiceSummaries|"
