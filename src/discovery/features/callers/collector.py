@@ -73,7 +73,7 @@ class Collector:
     async def load(self) -> list[bytes]:
         """Return the encoded records of all nodes.
 
-        Raises `StoreUnavailable`, also if this server could not store the last report.
+        Raises `StoreUnavailable`, even if this server could not store the last report.
         """
         store = await self._wait_for_copies()
         if store.is_behind:
