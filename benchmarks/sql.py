@@ -177,7 +177,7 @@ def measure_history(folder: Path, args: argparse.Namespace) -> None:
 
 
 def compare_policies(folder: Path, args: argparse.Namespace) -> None:
-    with run_secure_agent(folder, "secure", comparison.HISTORY) as agent:
+    with run_secure_agent(folder, "secure", comparison.HISTORY, comparison.CALLERS) as agent:
         comparison.fill(agent, random.Random(1))
         with timed(f"all tables equal the HTTP API for {args.policies} random policies"):
             comparison.compare_random_policies(agent, range(args.policies))

@@ -20,6 +20,7 @@ SERVICES = ("web", "Web", "db", "db-replica", "api")
 IDS = ("a", "A", "b", "c")
 KEYS = ("app/a", "app/b", "app/sub/c", "secret/a", "Secret")
 HISTORY = '-hcl=history { retention = "1d" kv_prefixes = ["app/", "secret/"] }'
+CALLERS = "-hcl=callers { enabled = true }"
 
 Record = dict[str, Any]
 Rows = Iterable[Sequence[object]]
@@ -35,6 +36,7 @@ QUERIES = {
     "servers": "SELECT node, id, address, leader, voter FROM servers",
     "ranges": "SELECT id, prefix FROM ranges",
     "intentions": "SELECT source, destination, action, precedence FROM intentions",
+    "callers": "SELECT service, node, via, tag, token_accessor, lookups, last_time, is_open FROM callers",
     "check_history": "SELECT time, index, node, check_id, status, output, action FROM check_history",
     "catalog_history": "SELECT time, index, kind, action, node, service FROM catalog_history",
     "kv_history": "SELECT time, index, key, action, value, token_accessor, token_description, agent FROM kv_history",
@@ -70,6 +72,8 @@ def fill(agent: SqlAgent, rng: random.Random) -> None:
         change_catalog(agent, rng)
     for key in KEYS:
         agent.put(key, key.encode())
+    for service in SERVICES:
+        agent.http("GET", f"/v1/health/service/{service}?tag=x")
     agent.http("PUT", "/v1/session/create", {})
     for source, destination in (("web", "db"), ("api", "web")):
         agent.http("PUT", f"/v1/connect/intentions/exact?source={source}&destination={destination}", {"Action": "allow"})
@@ -214,6 +218,16 @@ class _HttpTables:
 
     def intentions(self) -> Rows:
         return (_pick(each, "SourceName DestinationName Action Precedence") for each in self._get("/v1/connect/intentions"))
+
+    def callers(self) -> Rows:
+        for row in self._get("/v1/callers")["Callers"]:
+            yield [
+                *_pick(row, "Service Node Via Tag"),
+                row["AccessorID"] or None,
+                row["Count"],
+                _parse_time(row["Last"]),
+                row["Open"],
+            ]
 
     def check_history(self) -> Rows:
         for start, row in self._list_history("checks"):

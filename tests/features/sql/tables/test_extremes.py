@@ -17,7 +17,7 @@ from discovery.features.sql.tables import TABLES
 from tests.cluster.agents import until
 
 from ..agents import SqlAgent, run_sql_agent
-from .comparison import HISTORY
+from .comparison import CALLERS, HISTORY
 
 NUMBERS = (2**63 - 1, -(2**63) - 1, -(2**63), -1, 2**16, 2**31, 2**64 - 1, 2**64, 1e308, float("nan"))
 TEXTS = ("a\0b", "", "\ud800", "\udcff", "\uffff\U0010ffff", "'\"\\{,\n", "NULL", "İ" * 200, "[::", "a..b", "%s{0}")
@@ -101,17 +101,20 @@ def write_extremes(agent: SqlAgent, count: int | None) -> None:
         data = text.encode(errors="surrogatepass")
         for key in (urllib.parse.quote(data), data.hex()[:20]):
             agent.status_of("PUT", f"/v1/kv/app/{key}?flags={2**64 - 1}", data)
+        agent.status_of("GET", f"/v1/health/service/web?tag={urllib.parse.quote(data)}")
     agent.http("PUT", "/v1/agent/service/register", {"Name": "last", "Port": 2**31})
+    agent.http("GET", "/v1/health/service/last")
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(None, marks=pytest.mark.long)])
 def test_accepted_value_fails_at_most_its_own_row(tmp_path: Path, count: int | None) -> None:
-    with run_sql_agent(SqlAgent(tmp_path, "extremes", "-dev", HISTORY)) as agent:
+    with run_sql_agent(SqlAgent(tmp_path, "extremes", "-dev", HISTORY, CALLERS)) as agent:
         # From now on, the rows come from the event stream. The command `sql` loads them all at once.
         agent.query("SELECT * FROM instances")
         write_extremes(agent, count)
         last = "SELECT port FROM instances JOIN catalog_history USING (service) WHERE service = 'last'"
         assert until(lambda: agent.query(last), "the last service in the catalog and the history") == [(None,)]
+        until(lambda: agent.query("SELECT 1 FROM callers WHERE service = 'last'"), "the last lookup")
         with agent.connect() as connection:
             for statement in (*(f"SELECT * FROM {table}" for table in TABLES), *STATEMENTS):
                 for is_binary in (False, True):

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,10 +11,14 @@ from typing import Any
 import psycopg
 import pytest
 
+from discovery.cli.client import Client
+from discovery.cli.endpoint import Endpoint
 from discovery.features.sql.tables import TABLES
+from tests.cli.programs import FakeAgent
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, run_agent, until
 
 from ..agents import MANAGEMENT_TOKEN, SqlAgent, run_secure_agent, run_sql_agent
+from ..sessions import find_state, open_session
 from . import comparison
 from .comparison import CATALOG, QUERIES, wait_for_equality
 
@@ -23,7 +28,7 @@ READ_ALL = 'node_prefix "" { policy = "read" }\nservice_prefix "" { policy = "re
 @pytest.fixture(scope="module")
 def own_agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlAgent]:
     """Agent that no other module uses, because these tests compare whole tables and restore snapshots."""
-    with run_secure_agent(tmp_path_factory.mktemp("tables"), "tables", comparison.HISTORY) as agent:
+    with run_secure_agent(tmp_path_factory.mktemp("tables"), "tables", comparison.HISTORY, comparison.CALLERS) as agent:
         comparison.fill(agent, random.Random(1))
         yield agent
 
@@ -48,6 +53,38 @@ def test_each_table_equals_http_for_random_policies(own_agent: SqlAgent) -> None
         "rows in each table",
     )
     comparison.compare_random_policies(own_agent, range(3))
+
+
+def test_empty_result_of_callers_comes_with_what_the_table_covers(own_agent: SqlAgent) -> None:
+    token = own_agent.create_token('service "web" { policy = "read" }')["SecretID"]
+    until(lambda: own_agent.query("SELECT 1 FROM callers WHERE service = 'web'"), "the report of the agent")
+    with own_agent.connect(token) as connection:
+        warnings: list[str | None] = []
+        connection.add_notice_handler(lambda notice: warnings.append(notice.message_primary))
+        assert connection.execute("SELECT 1 FROM callers WHERE service = 'web'").fetchall() == []
+        assert connection.execute("SELECT 1 FROM nodes").fetchall() == []
+        [warning] = warnings
+        assert re.search("covers .*, since 2.* that your token may not read", str(warning))
+
+
+def test_documented_query_finds_the_service_without_callers(own_agent: SqlAgent) -> None:
+    page = (Path(__file__).parents[4] / "docs/sql.md").read_text()
+    [query] = re.findall(r"```sql\n([^`]*FROM callers[^`]*)```", page)
+    for name in ("Asked", "unasked"):
+        own_agent.http("PUT", "/v1/agent/service/register", {"Name": name})
+    until(lambda: {("Asked",), ("unasked",)} <= set(own_agent.query(query)), "both services")
+    own_agent.http("GET", "/v1/health/service/asked")
+    until(lambda: ("Asked",) not in own_agent.query(query), "the report of the lookup")
+    assert ("unasked",) in own_agent.query(query)
+
+
+def test_callers_fail_if_they_are_off_or_cut_off(sql_agent: SqlAgent, fake_agent: FakeAgent) -> None:
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="enabled = true"):
+        sql_agent.query("SELECT * FROM callers")
+    fake_agent.set_response("GET /v1/callers", {"Callers": [], "Truncated": True})
+    host, port = fake_agent.address.split(":")
+    with open_session(Client(Endpoint(host, int(port)))) as session:
+        assert find_state(session, "SELECT * FROM callers") == "54000"
 
 
 def test_copies_equal_http_after_random_changes(own_agent: SqlAgent) -> None:

@@ -132,6 +132,7 @@ _KV: Final = Table(list_columns(
 
 STATUS_TABLE: Final = "sql_status"
 FAILURE_TABLE: Final = "failure_history"
+CALLERS_TABLE: Final = "callers"
 
 TABLES: Final[Mapping[str, Table]] = {
     **CATALOG_TABLES,
@@ -196,6 +197,27 @@ TABLES: Final[Mapping[str, Table]] = {
         meta=_json("Meta", {}),
         create_index=_index("CreateIndex"),
         modify_index=_index("ModifyIndex"),
+    ),
+    CALLERS_TABLE: _define(
+        None,
+        service=_text("Service"),
+        datacenter=_text_or_null("Datacenter"),
+        peer=_text_or_null("Peer"),
+        node=_text("Node"),
+        node_datacenter=_text("NodeDatacenter"),
+        address=_text_or_null("Address"),
+        address_node=_text_or_null("AddressNode"),
+        via=_text("Via"),
+        tag=_text_or_null("Tag"),
+        detail=_text_or_null("Detail"),
+        token_accessor=_text_or_null("AccessorID"),
+        token_description=_text_or_null("TokenDescription"),
+        lookups=_index("Count"),
+        first_time=_time("First"),
+        last_time=_time("Last"),
+        is_open=(SqlType.BOOL, itemgetter("Open")),
+        covered_since=_time("From"),
+        is_complete=(SqlType.BOOL, itemgetter("Complete")),
     ),
     "check_history": _define(
         None,

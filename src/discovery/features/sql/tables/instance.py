@@ -12,8 +12,9 @@ from discovery.cli.client import Client
 from ..engine import Connection, Database
 from ..errors import SqlError, State
 from ..results import Row
+from .callers import read_callers
 from .catalog_copy import CatalogCopy
-from .definitions import CATALOG_TABLES, FAILURE_TABLE, STATUS_TABLE, TABLES
+from .definitions import CALLERS_TABLE, CATALOG_TABLES, FAILURE_TABLE, STATUS_TABLE, TABLES
 from .failures import FailureTable
 from .history import HISTORY_TABLES, HistoryCopy
 from .listeners import CATALOG_KINDS, KEY_KINDS, Listeners, parse_channel
@@ -142,6 +143,9 @@ class Instance:
             with request_errors(f"read the table {name}"):
                 if table.read is not None:
                     private_rows[name] = list(table.to_rows(table.read(client)))
+                elif name == CALLERS_TABLE:
+                    private_rows[name], coverage = read_callers(client)
+                    warnings.append(coverage)
                 elif history and (age := history.refresh(client)) is not None:
                     warnings.append(f"the history is stopped or unreachable: {name} is {age:.0f} s old")
         if any(name in CATALOG_TABLES or name == STATUS_TABLE for name in names):

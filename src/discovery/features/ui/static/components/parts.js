@@ -5,8 +5,12 @@ import { Lazy } from "./page.js";
 const listParts = (slot) =>
   Object.entries(agent.features).flatMap(([feature, { parts }]) => (parts?.[slot] ?? []).map((part) => ({ ...part, feature })));
 
-/** Return the parts of a slot as entries for `Tabs`. A tab with `filterLabel` wants the input for the parameter `filter`. */
-export const partTabs = listParts;
+/**
+ * Return the parts of a slot as entries for `Tabs`. A tab with `filterLabel` wants the input for the parameter `filter`.
+ * One with `isOptional` is left out while its feature is off, unless the address selects it as `current`.
+ */
+export const partTabs = (slot, current = "") =>
+  listParts(slot).filter(({ id, isOptional, feature }) => !isOptional || id === current || agent.features[feature].isEnabled);
 
 /**
  * The parts of a slot, or only the one with `id`. They receive all other properties.

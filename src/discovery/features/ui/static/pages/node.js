@@ -6,7 +6,8 @@ import { Changes } from "../components/changes.js";
 import { Checks } from "../components/checks.js";
 import { InstanceList } from "../components/instance-list.js";
 import { useSelection } from "../components/list.js";
-import { Columns, describeMissing, Facts, Headline, Loaded, Tabs } from "../components/page.js";
+import { Columns, describeMissing, Facts, FilterInput, Headline, Loaded, Tabs } from "../components/page.js";
+import { Parts, partTabs } from "../components/parts.js";
 import { Sessions } from "../components/sessions.js";
 import { path, useWatch } from "../core/api.js";
 import { atTime, count, number } from "../core/format.js";
@@ -45,23 +46,27 @@ function NodeHeadline({ name, node, checks, instances }) {
     <//>`;
 }
 
-function NodeView({ name, tab, catalog, checks }) {
+function NodeView({ name, tab, catalog, checks, params }) {
   const instances = useMemo(() => listInstances(catalog, checks), [catalog, checks]);
   const selection = useSelection(instances);
   const tabs = [
     { id: "health-checks", label: "Checks", total: checks.length },
     { id: "service-instances", label: "Instances", total: instances.length },
     { id: "lock-sessions", label: "Sessions and locks" },
+    ...partTabs("node-tab", tab),
     { id: "history", label: "Changes" },
   ];
-  const current = tabs.some(({ id }) => id === tab) ? tab : "health-checks";
+  const { id: current, filterLabel } = tabs.find(({ id }) => id === tab) ?? tabs[0];
   return html`
     <${NodeHeadline} name=${name} node=${catalog.Node} checks=${checks} instances=${instances} />
     <${Columns} sideTitle="Addresses and metadata" side=${html`<${Facts} facts=${listFacts(catalog.Node)} />`}>
-      <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("nodes", name, id)} />
+      <${Tabs} tabs=${tabs} current=${current} href=${(id) => link("nodes", name, id)}>
+        ${filterLabel && html`<${FilterInput} label=${filterLabel} />`}
+      <//>
       ${current === "health-checks" && html`<${Checks} checks=${checks} />`}
       ${current === "service-instances" && html`<${InstanceList} instances=${instances} selection=${selection} isOnNode />`}
       ${current === "lock-sessions" && html`<${Sessions} node=${name} />`}
+      <${Parts} slot="node-tab" id=${current} node=${name} params=${params} />
       ${current === "history" && html`<div class="scroll" tabindex="0"><${Changes} filter=${path`node=${name}`} /></div>`}
     <//>
     <${SelectionBar} selection=${selection}><${InstanceActions} instances=${selection.items} /><//>`;
@@ -78,11 +83,11 @@ function useNode(name) {
   return { checks, catalog: { ...catalog, data: Node ? { Node, Services: Node.Services } : null } };
 }
 
-export default function NodePage({ segments: [name, tab] }) {
+export default function NodePage({ segments: [name, tab], params }) {
   const { checks, catalog } = useNode(name);
   const renderPage = () =>
     catalog.data
-      ? html`<${NodeView} name=${name} tab=${tab} catalog=${catalog.data} checks=${checks.data} />`
+      ? html`<${NodeView} name=${name} tab=${tab} catalog=${catalog.data} checks=${checks.data} params=${params} />`
       : html`
         <${Headline} title=${name} ...${describeMissing(name, "is not in the catalog")} parents=${[["Nodes", link("nodes")]]} />`;
   return html`<${Loaded} query=${catalog.data === undefined ? catalog : checks}>${renderPage}<//>`;

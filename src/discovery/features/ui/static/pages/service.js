@@ -135,7 +135,7 @@ function ServiceView({ name, tab, instances, hasProxies, params }) {
   const tabs = [
     { id: "instances", label: "Instances", total: instances.length, filterLabel: "Filter by node, tag or metadata" },
     { id: "tags", label: "Tags and metadata" },
-    ...partTabs("service-tab").filter(({ id, needsProxy }) => mayBeInMesh || !needsProxy || id === tab),
+    ...partTabs("service-tab", tab).filter(({ id, needsProxy }) => mayBeInMesh || !needsProxy || id === tab),
     { id: "history", label: "Changes" },
   ];
   const { id: current, filterLabel } = tabs.find(({ id }) => id === tab) ?? tabs[0];
