@@ -15,7 +15,7 @@ import re
 import socket
 import ssl
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
 from types import MappingProxyType
@@ -89,14 +89,14 @@ class ProtocolError(OSError):
 
 
 class Response:
-    def __init__(self, status: int, index: int, body: bytes, date: str, headers: Container[str] = ()) -> None:
+    def __init__(self, status: int, index: int, body: bytes, date: str, headers: Iterable[str] = ()) -> None:
         self.status = status
         self.index = index
         """`X-Consul-Index`, or 0 if the header is missing."""
         self.body = body
         self.date = date
         """Text of the header `Date`. Empty if it is missing."""
-        self.headers = headers
+        self.headers = frozenset(map(str.lower, headers))
         """Names of the headers, in lower case."""
 
     def json(self) -> Any:
