@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from discovery.features.callers import agent as reporting
 from discovery.features.callers import counter, store
 from discovery.features.callers import record as r
-from discovery.features.callers.schema import Report
+from discovery.features.callers.schema import Report, ReportReply
 from discovery.model.feature import Schema
 from discovery.model.methods import Method
 from discovery.tasks import runtime
@@ -250,3 +250,20 @@ def test_last_lookups_of_a_stopped_server_reach_the_others(tmp_path: Path) -> No
         look_up(first, "web")
         stop(first)
         assert read_counts(second, first) == {"web": 1}
+
+
+def test_server_limits_the_rate_of_each_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, calls: list[str]) -> None:
+    call = reporting.Reporter._call
+
+    async def repeat(reporter: reporting.Reporter, data: bytes) -> ReportReply:
+        for _ in range(100 if data and reporter._node == "c1" else 0):
+            await call(reporter, data)
+        return await call(reporter, data)
+
+    monkeypatch.setattr(reporting.Reporter, "_call", repeat)
+    with run_cluster(tmp_path, clients=2) as cluster:
+        flooding, other = cluster.clients
+        until(lambda: "reports its lookups too often" in flooding.log(), "the refusal")
+        look_up(other, "web")
+        wait_for_counts(cluster.servers, other, {"web": 1})
+        assert len(calls) < 100
