@@ -73,7 +73,7 @@ class Collector:
     async def load(self) -> list[bytes]:
         """Return the encoded records of all nodes.
 
-        Raises `StoreUnavailable`, even if this server could not store the last report.
+        Raises `StoreUnavailable` if the file cannot be read, or if its last write has failed.
         """
         store = await self._wait_for_copies()
         if store.is_behind:
