@@ -259,6 +259,13 @@ async def test_token_that_the_agent_has_not_seen_is_looked_up(
     assert [each.accessor for each in counter.counted] == ["two"]
 
 
+@pytest.mark.parametrize("start", ["&", "%3F", ";", "?tag=a?", "?dc=dc2?", "?peer=east?"])
+async def test_token_in_a_malformed_url_is_not_recorded(api: ApiHarness, counter: RecordingCounter, start: str) -> None:
+    await api.get(f"{WEB}{start}token=0a0a-confidential")
+    assert len(counter.counted) == 1
+    assert "confidential" not in repr(counter.counted)
+
+
 async def test_redirect_counts_only_at_its_target(api: ApiHarness, counter: RecordingCounter) -> None:
     assert (await api.get("/v1/health/service//web")).status == 301
     change(api, INSTANCES)

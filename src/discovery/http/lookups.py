@@ -24,6 +24,7 @@ from discovery.model.go_text import clean_text
 from discovery.model.identifiers import fold
 from discovery.model.lookups import LookupCounter, Use, list_query_uses
 from discovery.model.purposes import INSPECT, PURPOSE_HEADER, UPSTREAM, WATCH
+from discovery.model.redaction import hide_credentials
 
 T = TypeVar("T")
 
@@ -50,7 +51,9 @@ def services_in_parameters(context: RequestContext) -> dict[Use, bool]:
 
 def services_of_query(context: RequestContext) -> dict[Use, bool]:
     """Return the uses of the prepared query in the path."""
-    return list_query_uses(context.subpath, context.query_result, context.datacenter, context.api.agent.datacenter)
+    return list_query_uses(
+        hide_credentials(context.subpath), context.query_result, context.datacenter, context.api.agent.datacenter
+    )
 
 
 def find_filtered_names(expression: str) -> list[str]:
@@ -67,6 +70,9 @@ def _list_uses(context: RequestContext, names: Sequence[str]) -> dict[Use, bool]
         tag, peer = ",".join(sorted(params.get_all("tag"))), params.get("peer")
         datacenter = "" if context.datacenter == context.api.agent.datacenter else context.datacenter
     found = set(map(fold, context.found))
+    if "=" in "".join((*names, tag, datacenter, peer)):
+        # A wrong separator in a URL makes the parameter `token` a part of one of these texts.
+        *names, tag, datacenter, peer = map(hide_credentials, (*names, tag, datacenter, peer))
     return {Use(name, "http", tag, "", datacenter, peer): name in found for name in map(fold, names) if name}
 
 

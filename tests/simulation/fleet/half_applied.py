@@ -39,6 +39,7 @@ HARMLESS_READERS: Final = {
     "RequestPermissions.find_key": _CACHE_KEY,
     "RequestContext.find_list_key": _CACHE_KEY,
     "DnsServer._has_same_permissions": _CACHE_KEY,
+    "_find_accessor": "It only names the token of a counted lookup, which a committed entry is creating or deleting.",
     "_PermissionsWatch.__init__": "Its watch fires when the entry is finished, and it then compares the permissions again.",
     "_PermissionsWatch._compare": "Watches fire only after all commands of the entry are applied.",
     "AgentGroups.table": _RANGE_TABLE,
