@@ -88,7 +88,7 @@ _MEMBER_EVENTS: Final = {
 class GossipPools:
     """LAN pool and, on servers, WAN pool of this agent.
 
-    `tasks` runs background work. `finish` ends the agent with an exit status. Raises `KeyringError`.
+    `tasks` runs background work. `finish` ends the agent with an exit status. Raises `KeyringError` and `StartFailed`.
     """
 
     def __init__(

@@ -21,6 +21,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from . import keyring
 from .settings import gossip_tags, lan_timing, wan_timing
+from .tag_limit import fit_tags, reserve_later_tags
 
 _LAN_FILES: Final = ("serf/local.snapshot", LAN_KEYRING)
 _WAN_FILES: Final = ("serf/remote.snapshot", "serf/remote.keyring")
@@ -33,8 +34,8 @@ _limited_log: Final = RateLimitedLog(getLogger(__name__))
 def create_lan_pool(
     schema: Schema, options: Options, node_id: str, data_dir: Path | None, on_event: OnEvent, metrics: Metrics | None = None
 ) -> GossipPool:
-    """Create the pool of all agents of this datacenter. Raises `KeyringError`."""
-    tags = gossip_tags(schema, options, node_id)
+    """Create the pool of all agents of this datacenter. Raises `KeyringError` and `StartFailed`."""
+    tags = fit_tags(gossip_tags(schema, options, node_id), reserve_later_tags(schema, options))
     address = join_host_port(options.advertise_addr, options.ports.serf_lan)
     rules = MergeRules(options.datacenter, options.node_name, node_id, tags.get(CLUSTER_NAME_TAG, ""), address)
     snapshot, key_file = _pool_files(options, data_dir, _LAN_FILES)
@@ -65,7 +66,10 @@ def create_lan_pool(
 def create_wan_pool(
     schema: Schema, options: Options, node_id: str, data_dir: Path | None, on_event: OnEvent, metrics: Metrics | None = None
 ) -> GossipPool:
-    """Create the pool of the servers of all datacenters. Member names end with the datacenter. Raises `KeyringError`."""
+    """Create the pool of the servers of all datacenters. Member names end with the datacenter.
+
+    Raises `KeyringError` and `StartFailed`.
+    """
     snapshot, key_file = _pool_files(options, data_dir, _WAN_FILES)
     pool = PoolOptions(
         name=f"{options.node_name}.{options.datacenter}",
@@ -73,7 +77,7 @@ def create_wan_pool(
         advertise_address=options.advertise_addr_wan or options.advertise_addr,
         port=options.ports.serf_wan,
         timing=wan_timing(options),
-        tags=gossip_tags(schema, options, node_id, wan=True),
+        tags=fit_tags(gossip_tags(schema, options, node_id, wan=True), {}),
         keyring=keyring.load(key_file, options.encrypt, pool="WAN"),
         verify_incoming=options.encrypt_verify_incoming,
         verify_outgoing=options.encrypt_verify_outgoing,

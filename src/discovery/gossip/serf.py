@@ -94,7 +94,7 @@ MEMBER_OF_TAG: Final = "member_of"
 
 _RELAY_MIN_VERSION: Final = 5
 """Minimum version of Serf's protocol for relayed responses."""
-_MAX_CLUSTER_BYTES: Final = 32
+MAX_CLUSTER_BYTES: Final = 32
 """Maximum length of a valid `CLUSTER_TAG`.
 
 This node copies the value into its own tags, which a longer, forged value could make too large.
@@ -603,7 +603,7 @@ class Serf:
 
     def _update_cluster(self, changed: _MemberState, now: float) -> None:
         """Update the cluster of this node, and its `MEMBER_OF_TAG`, after a member has changed."""
-        is_valid = 0 < len(changed.tags.get(CLUSTER_TAG, "").encode()) <= _MAX_CLUSTER_BYTES
+        is_valid = 0 < len(changed.tags.get(CLUSTER_TAG, "").encode()) <= MAX_CLUSTER_BYTES
         if is_valid and changed.status in (MemberStatus.ALIVE, MemberStatus.LEAVING):
             self._clusters[changed.name] = changed.tags[CLUSTER_TAG]
         else:

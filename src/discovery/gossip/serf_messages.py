@@ -186,6 +186,11 @@ class TagsTooLarge(ValueError):
     """The encoded tags exceed the limit for the metadata of a node."""
 
 
+def measure_tags(tags: dict[str, str]) -> int:
+    """Return the size of encoded tags in bytes, which may exceed the limit."""
+    return len(_TAGS_PREFIX + pack_value(tags))
+
+
 def encode_tags(tags: dict[str, str]) -> bytes:
     """Encode tags as node metadata. Raises `TagsTooLarge`."""
     meta = _TAGS_PREFIX + pack_value(tags)

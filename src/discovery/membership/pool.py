@@ -36,6 +36,7 @@ from discovery.gossip.keys import INSTALL, LIST, REMOVE, USE, KeyResult
 from discovery.gossip.members import MAX_INCARNATION, Address
 from discovery.gossip.security import KeyRefused, Keyring, Protection
 from discovery.gossip.serf import (
+    MEMBER_OF_TAG,
     RefusedMerge,
     Serf,
     SerfOptions,
@@ -482,7 +483,7 @@ class GossipPool:
         if self._core is None:
             self._options = msgspec.structs.replace(self._options, tags=self._options.tags | tags)
         elif (local := self.local_member()).status is MemberStatus.ALIVE and local.tags.get(CLUSTER_TAG) != cluster:
-            self.update_tags(local.tags | tags)
+            self.update_tags({name: value for name, value in local.tags.items() if name != MEMBER_OF_TAG} | tags)
 
     def set_tag(self, name: str, value: str) -> None:
         """Set one tag of this member, or remove it if `value` is empty.

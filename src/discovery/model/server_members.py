@@ -30,6 +30,18 @@ A secondary datacenter that runs Consul replicates these entries only if the pri
 CAPABILITIES_TAG: Final = "features"
 """Gossip tag with the names of an agent's capabilities. Consul has no such tag."""
 
+GROUP_NAME: Final = "v5"
+"""Name in `CAPABILITIES_TAG` that stands for all of `GROUPED_CAPABILITIES`. Only an agent whose tags are too large uses it."""
+
+GROUPED_CAPABILITIES: Final = (
+    "etcd", "eread", "gkeys", "ranges", "vault", "subca", "entries", "vip", "proxies", "apigw", "closed", "oidc", "origin",
+    "pods", "commands", "history", "edit", "ui", "digest", "delays", "callers", "peering", "rows", "rules", "trust",
+)  # fmt: skip
+"""Capabilities of release 0.5.0. Never change the set after that release.
+
+Names are left out of the tag from the end. Release 0.4.0 does not know `GROUP_NAME`, so the names that it needs most come first.
+"""
+
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
 
@@ -115,7 +127,8 @@ def id_of(member: Member) -> str:
 
 
 def parse_capabilities(member: Member) -> frozenset[str]:
-    return frozenset(member.tags.get(CAPABILITIES_TAG, "").split())
+    names = frozenset(member.tags.get(CAPABILITIES_TAG, "").split())
+    return names.union(GROUPED_CAPABILITIES) if GROUP_NAME in names else names
 
 
 def has_unsupported_release(tags: Mapping[str, str]) -> bool:

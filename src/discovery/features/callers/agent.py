@@ -15,9 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from discovery.config.interfaces import list_interfaces
-from discovery.daemon.errors import StartFailed
 from discovery.daemon.features import AgentContext
-from discovery.membership.pool import TagsTooLarge
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import fold
 from discovery.model.methods import CATALOG_LIST_SERVICES
@@ -104,10 +102,7 @@ class Reporter:
         self._collector = collector
         self._node = counter.record.node
         self._secret = runtime.create_secret(16).hex()
-        try:
-            agent.gossip.lan.set_tag(r.TAG, r.digest(self._secret)[: 2 if collector else None])
-        except TagsTooLarge as error:
-            raise StartFailed(f"callers.enabled needs a further gossip tag, turn it off on this agent: {error}") from None
+        agent.gossip.lan.set_tag(r.TAG, r.digest(self._secret)[: 2 if collector else None])
         self._sent: r.Record | None = None
         """Record that a server has stored last. None until the agent has the servers' time and their copy."""
         self._failures = 0
