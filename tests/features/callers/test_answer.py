@@ -13,7 +13,7 @@ from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, Identity
 from discovery.acl.rules import parse
 from discovery.features.callers import schema as s
 from discovery.features.callers.answer import GONE_SECONDS, MIN_PERIOD_SECONDS, RESTART_SECONDS, Cluster, compute, format_time
-from discovery.features.callers.record import RETENTION_SECONDS, SILENT_SECONDS, TAG, Entry, Period, Record, shorten
+from discovery.features.callers.record import ANY, RETENTION_SECONDS, SILENT_SECONDS, TAG, Entry, Period, Record, shorten
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, FAILED, LEFT
 
 NOW: Final = 1_900_000_000
@@ -222,15 +222,16 @@ def test_time_before_any_agent_counted_is_no_gap() -> None:
     assert ask(record("a", first=START - DAY)).complete
 
 
-@pytest.mark.parametrize(
-    ("question", "concerns_other_names"),
-    [({"service": "web"}, False), ({"unused": True}, False), ({"service": "old"}, True), ({"missing": True}, True), ({}, True)],
-)
-def test_dropped_entries_are_lacking_where_they_could_matter(question: dict[str, Any], concerns_other_names: bool) -> None:
-    expected = [lack("a", s.DROPPED, end=NOW - DAY)]
-    assert ask(record("a", dropped_known=NOW - DAY), **question).lacking == expected
-    assert ask(record("a", dropped_other=NOW - DAY), **question).lacking == expected * concerns_other_names
-    assert ask(record("a", dropped_known=NOW - DAY), seconds=HOUR, **question).complete
+@pytest.mark.parametrize("question", [{"service": "web"}, {"unused": True}, {"service": "old"}, {"missing": True}, {}])
+def test_dropped_entries_are_lacking_until_their_last_use(question: dict[str, Any]) -> None:
+    assert ask(record("a", dropped=NOW - DAY), **question).lacking == [lack("a", s.DROPPED, end=NOW - DAY)]
+    assert ask(record("a", dropped=NOW - DAY), seconds=HOUR, **question).complete
+
+
+def test_folded_entry_may_have_the_lookups_of_another_node() -> None:
+    folded = record("a", use("web", DAY, address=ANY))
+    assert ask(folded, node="b").lacking == [lack("a", s.DROPPED, end=NOW - DAY)]
+    assert [ask(folded, node="a").complete, ask(folded, service="web").complete] == [True, True]
 
 
 @pytest.mark.parametrize(("exported", "is_lacking"), [("web", True), ("*", True), ("db", False)])

@@ -81,9 +81,7 @@ def test_limit_keeps_each_use_or_states_the_drop(monkeypatch: pytest.MonkeyPatch
         assert len(limited.periods) <= 2
         for entry in record.entries:
             last = max((each.last for each in limited.entries if each.target == entry.target), default=0)
-            is_known = any(e.is_known and e.target == entry.target and e.last >= NOW - 35 * DAY for e in record.entries)
-            dropped = limited.dropped_known if is_known else limited.dropped_other
-            assert entry.last <= max(last, dropped) or entry.last < NOW - 35 * DAY
+            assert entry.last <= max(last, limited.dropped) or entry.last < NOW - 35 * DAY
 
 
 def test_repeated_report_does_not_raise_the_count_of_a_folded_entry() -> None:
@@ -157,7 +155,7 @@ def test_flood_keeps_the_entries_of_registered_services(clocks: Clocks) -> None:
     ]
     assert sum(entry.count for entry in record.entries if entry.is_known) == 100 + 2 * 3000 + 2
     assert len(record.entries) <= 33 * (r.OWN_ENTRIES + 1) + r.MAX_SHARED_ENTRIES + r.MAX_OTHER_ENTRIES
-    assert (record.dropped_known, record.dropped_other) == (0, clocks.now)
+    assert record.dropped == clocks.now
 
 
 def test_open_lookup_is_in_use_until_its_last_holder_ends(clocks: Clocks) -> None:

@@ -23,7 +23,7 @@ from discovery.model.timestamp import Timestamp
 from discovery.state.lookup import is_uuid
 
 from . import schema as s
-from .record import ANY, CLOCK_TOLERANCE_SECONDS, RETENTION_SECONDS, SILENT_SECONDS, TAG, Entry, Record, shorten
+from .record import ANY, CLOCK_TOLERANCE_SECONDS, RETENTION_SECONDS, SILENT_SECONDS, TAG, Entry, Record, find_earlier, shorten
 
 MIN_PERIOD_SECONDS: Final = 300
 """Shortest period of an answer. An agent reports a repeated lookup late, so a shorter period could miss a steady caller."""
@@ -136,6 +136,8 @@ class _Builder:
         self._oldest = max(self._asked_start, cluster.now - RETENTION_SECONDS)
         self._first = cluster.now
         """Start of the first period of any agent."""
+        self._kept_since = 0
+        """Time of the first report. Before it, no server noted the agents that did not count, or kept those that are gone."""
         self._others_start = 0
         """Time since which all other datacenters have counted."""
         self._rows: list[tuple[str, int, s.Caller]] = []
@@ -161,12 +163,14 @@ class _Builder:
         is_gone = not reason and to_key(record.node) not in cluster.members
         if record.periods:
             self._first = min(self._first, record.periods[0].start)
+        self._kept_since = find_earlier(self._kept_since, record.kept_since)
         counted_until = record.periods[-1].end if record.periods else record.first
         self._add_lack(record.node, _find_gaps(record, is_gone=is_gone))
         if reason:
             self._add_lack(record.node, [_Period(reason, counted_until, cluster.now)])
-        is_registered = self._request.unused or (self._service in cluster.services and not self._request.origin)
-        if dropped := max(record.dropped_known, 0 if is_registered else record.dropped_other):
+        # A folded entry may have lookups from the address of the requested node.
+        folded = record.entries if self._node and self._node != to_key(record.node) else ()
+        if dropped := max([record.dropped, *(entry.last for entry in folded if entry.address == ANY)]):
             self._add_lack(record.node, [_Period(s.DROPPED, 0, dropped)])
 
         rows: dict[object, s.Caller] = {}
@@ -278,7 +282,7 @@ class _Builder:
         self._is_hidden |= len(visible) < len(names)
         if self._concerns_peers(visible):
             self._add_lack("", [_Period(s.PEERS, 0, cluster.now)])
-        start = min(max(self._oldest, self._first, self._others_start), cluster.now)
+        start = min(max(self._oldest, self._first, self._kept_since, self._others_start), cluster.now)
         start_text = format_time(start)
         lacking = [replace(lack, start=max(lack.start, start_text)) for lack in self._lacking_elsewhere if lack.end >= start_text]
         for node, datacenter, periods in self._lacking:

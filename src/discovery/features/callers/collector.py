@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
-from discovery.model.identifiers import Address
-from discovery.model.server_members import ALIVE, parse_server
+from discovery.model.identifiers import Address, fold
+from discovery.model.server_members import ALIVE, Member, parse_server
 from discovery.server.access.call import SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
 from discovery.tasks import keep_running, runtime
@@ -162,21 +162,22 @@ class Collector:
         return ReportReply(time=runtime.time(), is_stored=True)
 
     async def note_other_agents(self) -> None:
-        """Keep a record without periods for each agent that runs without counting.
+        """Keep a record without periods for each agent that runs without counting, or without reporting.
 
-        Otherwise an answer could not tell an agent that has turned the feature on from one that has just joined.
+        Otherwise an answer could not tell an agent that has turned the feature on from one that has just joined, and would not
+        lack such an agent once gossip has forgotten it.
         """
         store, earlier, noted = self._require_store(), set[str](), dict[str, int]()
         while True:
-            now = int(runtime.time())
-            names = {each.name for each in self._server.members() if each.status == ALIVE and r.TAG not in each.tags}
-            # An agent may join before it sets its tag.
-            noted = {name: noted.get(name, 0) for name in sorted(names & earlier)}
-            if due := [name for name, time in noted.items() if now - time >= r.IDLE_SECONDS]:
-                with suppress(StoreUnavailable):
-                    await store.put_copies(await asyncio.to_thread(_encode_notes, due, now), now)
+            with suppress(StoreUnavailable):
+                times, now, members = await store.read_times(), int(runtime.time()), self._server.members()
+                noted = {name: time for name, time in noted.items() if now - time < r.IDLE_SECONDS}
+                lacking = {each.name: each for each in members if _is_lacking(each, times.get(fold(each.name)), now)}
+                # An agent may join before it sets its tag, and before its first report.
+                if due := sorted((lacking.keys() & earlier) - noted.keys()):
+                    await store.put_copies(await asyncio.to_thread(_encode_notes, [lacking[name] for name in due], now), now)
                     noted |= dict.fromkeys(due, now)
-            earlier = names
+                earlier = set(lacking)
             await sleep_until_tick(_NOTE_SECONDS)
 
     # --- Copies ---
@@ -245,8 +246,17 @@ def _decode(report: Report, now: int) -> r.Record | None:
     return r.admit(replace(record, node=report.node), now) if abs(record.time - now) <= r.CLOCK_TOLERANCE_SECONDS else None
 
 
-def _encode_notes(nodes: list[str], now: int) -> list[bytes]:
-    return [r.encode(r.Record(node, now, first=now - 2 * int(_NOTE_SECONDS))) for node in nodes]
+def _is_lacking(member: Member, time: int | None, now: int) -> bool:
+    """Return whether a member does not count, or does not report. `time` is that of its record, if there is one."""
+    if r.TAG not in member.tags:
+        return member.status == ALIVE
+    return time is None or (member.status == ALIVE and now - time > r.SILENT_SECONDS)
+
+
+def _encode_notes(members: list[Member], now: int) -> list[bytes]:
+    # An agent that counts may still report its real start, and an earlier time would look like a gap.
+    start = now - 2 * int(_NOTE_SECONDS)
+    return [r.encode(r.Record(each.name, now, first=now if r.TAG in each.tags else start)) for each in members]
 
 
 def check_report(call: Call) -> None:

@@ -106,10 +106,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The latest periods, oldest first. They do not overlap."""
     first: int = 0
     """Time since which the agent is known to run, even without counting. `periods` may begin later."""
-    dropped_known: int = 0
-    """Last use among the dropped entries of known services, or 0."""
-    dropped_other: int = 0
-    """Last use among the dropped entries of other names, or 0."""
+    dropped: int = 0
+    """Last use among the dropped entries, or 0. A name that was not known may still be that of a registered service."""
+    kept_since: int = 0
+    """Time at which a server first stored a report of the node, or 0."""
 
 
 _decoder: Final = msgspec.msgpack.Decoder(Record)
@@ -164,10 +164,15 @@ def merge(one: Record, other: Record) -> Record:
         time=time,
         entries=_combine(entries, max),
         periods=_join(one.periods + other.periods),
-        first=min(one.first or other.first, other.first or one.first),
-        dropped_known=max(one.dropped_known, other.dropped_known),
-        dropped_other=max(one.dropped_other, other.dropped_other),
+        first=find_earlier(one.first, other.first),
+        dropped=max(one.dropped, other.dropped),
+        kept_since=find_earlier(one.kept_since, other.kept_since),
     )
+
+
+def find_earlier(one: int, other: int) -> int:
+    """Return the earlier of two times, of which 0 stands for none."""
+    return min(one or other, other or one)
 
 
 def add(record: Record, entries: Iterable[Entry], period: Period) -> Record:
@@ -192,7 +197,7 @@ def has_news(old: Record, new: Record) -> bool:
             or (not entry.is_open and entry.last > known.last + _REST_SECONDS)
             for entry in new.entries
         )
-        or max(new.dropped_known - old.dropped_known, new.dropped_other - old.dropped_other) > _REST_SECONDS
+        or new.dropped - old.dropped > _REST_SECONDS
     )
 
 
@@ -213,8 +218,8 @@ def move_times(record: Record, move: Callable[[int], int]) -> Record:
         entries=tuple(replace(entry, first=move(entry.first), last=move(entry.last)) for entry in record.entries),
         periods=_join(Period(move(each.start), move(each.end), each.is_stopped) for each in record.periods),
         first=move(record.first),
-        dropped_known=move(record.dropped_known),
-        dropped_other=move(record.dropped_other),
+        dropped=move(record.dropped),
+        kept_since=move(record.kept_since),
     )
 
 
@@ -262,8 +267,7 @@ def limit(record: Record, now: int, max_shared: int = MAX_SHARED_ENTRIES, count:
         record,
         entries=_combine(chain(others[:MAX_OTHER_ENTRIES], *folded), max),
         periods=tuple(period for period in record.periods if period.end >= oldest)[-MAX_PERIODS:],
-        dropped_known=max([record.dropped_known, *(entry.last for entry in dropped)]),
-        dropped_other=max([record.dropped_other, *(entry.last for entry in others[MAX_OTHER_ENTRIES:])]),
+        dropped=max([record.dropped, *(entry.last for entry in chain(dropped, others[MAX_OTHER_ENTRIES:]))]),
     )
 
 

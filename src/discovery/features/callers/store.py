@@ -67,6 +67,10 @@ class RecordStore(SqliteFile):
         """Return the encoded records of all nodes, or of one. None of them is damaged."""
         return await self._access(lambda connection: [data for data, _ in _select(connection, node)])
 
+    async def read_times(self) -> dict[str, int]:
+        """Return the time of each record, by the folded name of its node."""
+        return await self._access(lambda connection: dict(connection.execute("SELECT node, time FROM records").fetchall()))
+
     async def read_changes(self, after: int) -> Page:
         """Return the first records that have changed after a sequence number."""
         return await self._access(partial(_read_page, after))
@@ -126,7 +130,7 @@ class RecordStore(SqliteFile):
     def _put_report(self, record: r.Record, now: int, connection: sqlite3.Connection) -> int:
         old = _find(connection, record.node, now)
         # The report must be the newer version, even if the previous one came in the same second.
-        new = self._merge(connection, old, replace(record, time=max(now, old.time + 1)), now)
+        new = self._merge(connection, old, replace(record, time=max(now, old.time + 1), kept_since=now), now)
         return self._sequence if _summarize(new) != _summarize(old) else 0
 
     def _put_copies(self, records: Sequence[bytes], now: int, connection: sqlite3.Connection) -> None:
@@ -156,7 +160,7 @@ class RecordStore(SqliteFile):
 def _summarize(record: r.Record) -> object:
     """Return the parts of a record that do not change while its agent is idle."""
     entries = [(entry.key, entry.count, entry.is_open) for entry in record.entries]
-    return entries, [(each.start, each.is_stopped) for each in record.periods], record.dropped_known, record.dropped_other
+    return entries, [(each.start, each.is_stopped) for each in record.periods], record.dropped
 
 
 def _find(connection: sqlite3.Connection, node: str, now: int) -> r.Record:
