@@ -115,7 +115,8 @@ CALLERS: Final = ArgumentFirstAction(
         Flag("missing", FlagType.BOOL, "Whether to show the lookups of names that have no instance."),
         Flag(
             "since",
-            help="Length of the period, such as 90m or 30d. Default: 7d with -unused, and otherwise all that is recorded.",
+            help="Length of the period, such as 90m or 30d. A shorter period than 5m counts as 5m. "
+            "Default: 7d with -unused, and otherwise all that is recorded.",
             metavar="age",
             refuses_empty=True,
         ),
