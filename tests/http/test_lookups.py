@@ -353,3 +353,26 @@ async def test_query_that_is_run_again_after_a_change_of_permissions_counts_once
     callbacks[0]()
     assert (await client.receive()).status == 200
     assert (list_uses(counter), counter.open, len(api.delegate.calls)) == ([WATCH], [], 2)
+
+
+async def test_request_with_many_names_multiplies_no_long_text_and_holds_few(api: ApiHarness, counter: RecordingCounter) -> None:
+    """The counter revisits each text of each open lookup, so their product must be small."""
+    api.delegate.replies[methods.INTERNAL_SERVICE_DUMP] = wait_forever
+    names, long = "&".join(f"service=a{number}" for number in range(500)), "x" * 5000
+    target = f"/v1/discovery/prometheus?index=5&{names}&tag={long}&peer={long}"
+    await start_request(api, counter, target, **{"X-Discovery-Purpose": f"upstream {long}"})
+    assert [use.service for use in list_uses(counter)] == [f"a{number}" for number in range(500)]
+    assert sum(len("".join(each.use)) for each in counter.open) < 60_000
+    assert len(counter.open) <= 64
+
+
+async def test_query_id_is_recorded_only_as_the_name_of_a_service_with_instances(
+    api: ApiHarness, counter: RecordingCounter
+) -> None:
+    reply = requests.PreparedQueryExecuteResponse(service=QUERY_ID, nodes=[INSTANCE], datacenter="dc1")
+    for nodes in ([], [INSTANCE]):
+        api.delegate.replies[methods.PREPARED_QUERY_EXECUTE] = replace(reply, nodes=nodes)
+        await api.get(f"/v1/query/{QUERY_ID}/execute")
+    api.delegate.replies[methods.PREPARED_QUERY_EXECUTE] = NoLeader()
+    await api.get(f"/v1/query/{QUERY_ID}%0D/execute")
+    assert list_uses(counter) == [Use(QUERY_ID, "query")]

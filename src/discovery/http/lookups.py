@@ -30,6 +30,10 @@ T = TypeVar("T")
 
 _TOKEN_SECONDS: Final = 1.0
 """Longest wait for the accessor of a token that this agent does not know yet. The lookup then counts without it."""
+_MAX_SHARED_LENGTH: Final = 256
+"""Length at which a text is cut that all uses of a request share. A request can name thousands of services."""
+_MAX_HELD: Final = 64
+"""Number of services that one request keeps open. Further ones count each time that the blocking query is repeated."""
 _NAME_IN_FILTER: Final = re.compile(r"""\bService(?:Name)?(?:["`]\])?\s*==\s*(?:"([^"]*)"|`([^`]*)`|([\w./]+))""")
 """Comparison with the name of a service, in any kind of record. One that is negated matches too, which hides no caller."""
 
@@ -73,6 +77,7 @@ def _list_uses(context: RequestContext, names: Sequence[str]) -> dict[Use, bool]
     if "=" in "".join((*names, tag, datacenter, peer)):
         # A wrong separator in a URL makes the parameter `token` a part of one of these texts.
         *names, tag, datacenter, peer = map(hide_credentials, (*names, tag, datacenter, peer))
+    tag, datacenter, peer = tag[:_MAX_SHARED_LENGTH], datacenter[:_MAX_SHARED_LENGTH], peer[:_MAX_SHARED_LENGTH]
     return {Use(name, "http", tag, "", datacenter, peer): name in found for name in map(fold, names) if name}
 
 
@@ -116,8 +121,12 @@ async def count_lookup(
 
 def hold_uses(counter: LookupCounter, uses: dict[Use, bool], address: str, accessor: str, holds: ExitStack) -> None:
     """Count a request that waits for changes. It is open until `holds` is closed."""
-    for use, found in uses.items():
-        holds.callback(counter.hold(use._replace(via="watch") if use.via == "http" else use, address, accessor, found))
+    for number, (use, found) in enumerate(uses.items()):
+        watched = use._replace(via="watch") if use.via == "http" else use
+        if number < _MAX_HELD:
+            holds.callback(counter.hold(watched, address, accessor, found))
+        else:
+            counter.count(watched, address, accessor, found)
 
 
 def _apply_purpose(uses: dict[Use, bool], purpose: str) -> dict[Use, bool]:
@@ -125,7 +134,8 @@ def _apply_purpose(uses: dict[Use, bool], purpose: str) -> dict[Use, bool]:
         return {use._replace(via="watch"): found for use, found in uses.items()}
     kind, _, source = purpose.partition(" ")
     if kind == UPSTREAM:
-        return {use._replace(via="upstream", detail=fold(clean_text(unquote(source)))): found for use, found in uses.items()}
+        detail = fold(clean_text(unquote(source[:_MAX_SHARED_LENGTH])))
+        return {use._replace(via="upstream", detail=detail): found for use, found in uses.items()}
     return uses
 
 

@@ -53,8 +53,9 @@ def list_query_uses(query: str, reply: PreparedQueryExecuteResponse | None, data
     """
     name = "" if _QUERY_ID.fullmatch(fold(query)) else fold(query)
     service = fold(reply.service) if reply else name
-    # A template can put the text of the request into the name of the service.
-    if not service or (not name and fold(query) in service):
+    # A template can put the text of the request into the name of the service, and a mistyped request may still contain an ID.
+    has_id = (not name and fold(query) in service and not reply.nodes) if reply else _QUERY_ID.search(name)
+    if not service or has_id:
         return {}
     first = Use(service, "query", detail=name, datacenter="" if datacenter == own else datacenter)
     if reply is None:

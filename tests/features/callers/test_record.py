@@ -191,3 +191,19 @@ def test_wrong_clock_makes_no_use_look_old_and_no_period_look_covered(clocks: Cl
     record = counter.collect()
     assert record.entries == (earlier, replace(earlier, service="web", first=NOW + 100, last=NOW + 100))
     assert list(map(msgspec.structs.astuple, record.periods)) == [(NOW - 2 * DAY, NOW - DAY, False), (NOW, NOW + 200, False)]
+
+
+def test_flood_does_not_revisit_the_open_lookups(clocks: Clocks, monkeypatch: pytest.MonkeyPatch) -> None:
+    counter, clean, cleaned = Counter(r.Record("n1"), NOW, ()), r.clean, []
+    counter.hold(Use("web", "watch"), "", "", True)
+    counter.collect()
+
+    def note(entry: r.Entry) -> r.Entry:
+        cleaned.append(entry.service)
+        return clean(entry)
+
+    monkeypatch.setattr(r, "clean", note)
+    for number in range(2000):
+        counter.count(Use(f"invented-{number}", "dns"), "", "", False)
+    assert [entry.service for entry in counter.collect().entries if entry.is_open] == ["web"]
+    assert cleaned.count("web") == 1

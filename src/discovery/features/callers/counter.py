@@ -7,7 +7,7 @@ That time is the servers': the agent's own clock may be wrong, or may jump. So t
 """
 
 import asyncio
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from functools import lru_cache, partial
 from ipaddress import ip_address
 from typing import Final
@@ -65,18 +65,22 @@ class Counter:
 
     def _add_pending(self, lookup: _Lookup, count: int) -> None:
         if self._pending_bytes > _MAX_PENDING_BYTES:
-            self.collect()
+            # There may be many more open lookups than pending ones. The next `collect` opens their entries again.
+            self._update(())
         self._pending[lookup] = count
         self._pending_bytes += _LOOKUP_BYTES + sum(map(len, lookup[0]))
         self.has_pending.set()
 
     def collect(self, *, is_stopped: bool = False) -> r.Record:
         """Bring `record` up to date, and return it."""
+        return self._update(dict.fromkeys(self._open.values()), is_stopped=is_stopped)
+
+    def _update(self, held: Iterable[_Lookup], *, is_stopped: bool = False) -> r.Record:
         now = max(self._start, int(runtime.monotonic() + self._offset))
         pending, self._pending, self._pending_bytes = self._pending, {}, 0
         self.has_pending.clear()
         uses = [self._create_entry(lookup, count, now, is_open=False) for lookup, count in pending.items()]
-        uses += [self._create_entry(lookup, 0, now, is_open=not is_stopped) for lookup in dict.fromkeys(self._open.values())]
+        uses += [self._create_entry(lookup, 0, now, is_open=not is_stopped) for lookup in held]
         record = r.add(self.record, uses, r.Period(self._start, now, is_stopped))
         record = r.mark_known(record, self.registered) if self.registered else record
         # A clock that is ahead must not make entries expire.
