@@ -16,6 +16,7 @@ from tests.cluster.agents import SEEDS, BackEnd
 from tests.cluster.virtual_time import START_TIME, ManualClock
 from tests.support import back_ends
 from tests.support.namespaces import isolate_process
+from tests.support.shares import Share
 from tests.support.skips import SkipCheck
 from tests.support.slowest_files import LongestFirst, SlowestFiles
 from tests.support.steady_clock import use_steady_clock
@@ -111,6 +112,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--longest-first", action="store_true", help="distribute whole files, and start with the longest ones")
     parser.addoption("--effect-of", metavar="SETTING", help="run only the tests whose mark effect_of names this setting")
+    parser.addoption("--share", metavar="K/N", help="divide the tests into N shares, and run only share K, counted from 1")
     parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the seconds of the N slowest files")
 
 
@@ -142,6 +144,8 @@ def pytest_configure(config: pytest.Config) -> None:
         isolate_process()
     if not is_worker and config.getoption("only_listed_skips"):
         config.pluginmanager.register(SkipCheck())
+    if share := config.getoption("share"):
+        config.pluginmanager.register(Share(share))
     if config.getoption("longest_first"):
         config.pluginmanager.register(LongestFirst())
     if not is_worker and (count := config.getoption("slowest_files")):

@@ -20,14 +20,13 @@ import pytest
 
 from tests.support.namespaces import moved_into, package_registries
 
+from . import PREVIOUS_COMMIT
 from .builds import PROJECT, require, require_debian
 from .debian_root import bootstrap, run
 from .kubelets import wait_for
 
 ADDRESS: Final = "10.0.2.15"
 """Address that QEMU's network expects the machine to have."""
-PREVIOUS_COMMIT: Final = "5b090487"
-"""Commit of release 0.4.0."""
 WAIT_SECONDS: Final = 600
 """Longest time for one step. Emulation is more than ten times slower than the host."""
 _QEMU: Final = "qemu-system-x86_64"

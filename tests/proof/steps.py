@@ -1,0 +1,89 @@
+"""The steps that prove a release. Their minutes are estimates; `scripts/prove --list` shows the actual ones beside them.
+
+An interruption loses the current step, so divide one that takes more than 20 minutes. Only `ci` and `soak` cannot be divided.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from tests.fuzz.target import TARGETS
+from tests.release import PREVIOUS_COMMIT
+
+from .runner import Step
+
+SETUP: Final = ".ci/run"
+
+
+@dataclass(frozen=True)
+class _Group:
+    """Long tests below `paths`, without those that an earlier group has."""
+
+    name: str
+    paths: str
+    minutes: float
+    """Duration of each share."""
+    shares: int = 1
+    is_parallel: bool = True
+
+
+_GROUPS: Final = (
+    # `scripts/test` explains why these run alone.
+    _Group("suites", "consul_clients/test_go_client.py consul_clients/test_py_consul_suite.py", 10, is_parallel=False),
+    _Group("upgrade", "upgrade", 10),
+    _Group("machine", "release/test_machine.py", 20, shares=3),
+    # Each step with files of this folder builds the release again.
+    _Group("operations", "release/test_operations.py release/test_kubernetes_install.py", 20),
+    _Group("chart", "release/test_kubernetes_page.py release/test_chart_options.py release/test_chart_sync.py", 20),
+    _Group("release", "release", 20),
+    _Group("pages", "docs", 20),
+    _Group("cluster", "cluster", 15, shares=4),
+    _Group("programs", "consul_clients programs discovery_client", 15),
+    _Group("consul", "peers differential conformance", 15),
+    _Group("security", "security", 15, shares=2),
+    _Group("etcd", "features/etcd", 15),
+    _Group("mesh", "features/mesh features/peering", 15),
+    _Group("ranges", "features/ranges", 15),
+    _Group("features", "features", 15),
+    _Group("fleets", "simulation/fleet/test_fleets.py", 15, shares=8),
+    _Group("raft", "simulation storage", 20),
+    _Group("rest", "", 15),
+)
+
+
+def _list_long_tests() -> Iterator[Step]:
+    earlier: list[str] = []
+    for group in _GROUPS:
+        paths = [f"tests/{path}" for path in group.paths.split()] or ["tests"]
+        ignored = [f"--ignore={old}" for old in earlier if any(old.startswith(f"{path}/") for path in paths)]
+        earlier += paths
+        command = " ".join(["scripts/test", "--marked" if group.is_parallel else "-m", "long", *paths, *ignored])
+        if group.shares == 1:
+            yield Step(f"long-{group.name}", group.minutes, command)
+        else:
+            for share in range(1, group.shares + 1):
+                yield Step(f"long-{group.name}-{share}", group.minutes, f"{command} --share={share}/{group.shares}")
+
+
+def _list_steps() -> Iterator[Step]:
+    yield Step("ci", 35, ".ci/run", needs_setup=False)
+    yield from _list_long_tests()
+    for seed in range(1, 5):  # `ci` has run seed 0.
+        yield Step(f"virtual-seed-{seed}", 15, f"CLUSTER_SEEDS={seed} scripts/test --marked 'not long' -k seed{seed}")
+    yield Step("newest-python", 8, "scripts/support/test-newest-python")
+    for part in range(4):
+        yield Step(f"simulate-{part + 1}", 18, f"scripts/simulate --seed {100 + 1000 * part} --seeds 1000 --minutes 15 --jobs 2")
+    ranges = ".venv/bin/python -m tests.features.ranges"
+    for part in range(2):
+        yield Step(f"ranges-simulation-{part + 1}", 15, f"{ranges}.simulation --seed {5000 * part} --seeds 5000 --jobs 2")
+    for part in range(2):
+        yield Step(f"ranges-faults-{part + 1}", 15, f"{ranges}.faults --seed {10 * part} --seeds 10 --seconds 60")
+    yield Step("soak", 65, "scripts/soak")
+    for part, first in enumerate(range(0, len(TARGETS), 2)):
+        yield Step(f"fuzz-{part + 1}", 10, f"echo {' '.join(TARGETS[first : first + 2])} | xargs -n 1 -P 2 scripts/fuzz")
+    for name in ("varied_load", "watchers", "client_agent"):
+        command = f"scripts/bench {name} --commit {PREVIOUS_COMMIT} --rounds 3"
+        yield Step(f"bench-{name}", 15, command, remark="compare the figures in its log")
+
+
+STEPS: Final = tuple(_list_steps())
