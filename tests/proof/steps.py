@@ -32,7 +32,8 @@ _GROUPS: Final = (
     _Group("suites", "consul_clients/test_go_client.py consul_clients/test_py_consul_suite.py", 10, is_parallel=False),
     _Group("upgrade", "upgrade", 10),
     _Group("machine", "release/test_machine.py", 20, shares=3),
-    # Each step with files of this folder builds the release again.
+    _Group("arm", "release/test_arm.py", 5),
+    # Each further step with files of this folder builds the release again.
     _Group("operations", "release/test_operations.py release/test_kubernetes_install.py", 20),
     _Group("chart", "release/test_kubernetes_page.py release/test_chart_options.py release/test_chart_sync.py", 20),
     _Group("release", "release", 20),

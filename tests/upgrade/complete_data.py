@@ -23,7 +23,7 @@ from tests.transport.certificates import Authority
 from . import sample_data
 from .releases import BACKUP, DATA_DIR, FREQUENT_SNAPSHOTS, RESPONSES, Release, save_data_dirs, stop, wait_for_snapshot
 
-_FLAGS = (
+FLAGS = (
     *sample_data.FLAGS,
     etcd_flag(),
     "-grpc-tls-port=8503",
@@ -58,13 +58,13 @@ WITHOUT_SAMPLE = {
 def record(release: Release, work: Path, recording: Path) -> None:
     """Let `release` write data directories with objects in a snapshot and others only in the log. Save them in `recording`."""
     recording.mkdir()
-    (recording / _RECORDED_FLAGS).write_text(json.dumps(_FLAGS, indent=2) + "\n")
+    (recording / _RECORDED_FLAGS).write_text(json.dumps(FLAGS, indent=2) + "\n")
     with run_servers(release, work, recording, FREQUENT_SNAPSHOTS) as cluster:
-        responses = _write(cluster, "in-snapshot")
+        responses = write(cluster, "in-snapshot")
         for server in cluster.servers:
             wait_for_snapshot(server)
     with run_servers(release, work, recording) as cluster:
-        responses |= _write(cluster, "in-log")
+        responses |= write(cluster, "in-log")
         verify(cluster.servers[0], responses)
         (recording / BACKUP.name).write_bytes(cluster.servers[0].exchange("GET", "/v1/snapshot")[2])
     (recording / RESPONSES.name).write_text(json.dumps(responses, indent=2) + "\n")
@@ -113,7 +113,7 @@ def _read(server: Agent, name: str) -> Any:
 # --- Objects ---
 
 
-def _write(cluster: RangeCluster, name: str) -> dict[str, Any]:
+def write(cluster: RangeCluster, name: str) -> dict[str, Any]:
     """Create objects called `name` through the first server. Return the responses to reads of them."""
     server = cluster.servers[0]
     reads = [
