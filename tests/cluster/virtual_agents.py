@@ -25,7 +25,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TextIO, cast
@@ -37,7 +37,7 @@ from discovery.__main__ import load_schema
 from discovery.cli.commands.agent import FLAGS, create_sources
 from discovery.cli.flags import read_flags
 from discovery.config.load import load
-from discovery.daemon import settings
+from discovery.daemon import garbage_collection, memory_limit, settings
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.children.child import _LineFormatter
 from discovery.daemon.run import _Process
@@ -47,6 +47,7 @@ from discovery.model.redaction import Redactor
 from discovery.tasks import report_failure, runtime, supervise
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs
+from discovery.telemetry.process_memory import read_memory_limit
 
 from .agents import DNS_PORT, Agent, BackEnd, current_back_end, use_back_end
 from .synced_files import mark_as_synced
@@ -638,6 +639,9 @@ def run_virtual_agents(seed: int) -> Iterator[VirtualBackEnd]:
         stack.enter_context(mock.patch.object(socket, "create_connection", back_end.connect))
         stack.enter_context(mock.patch.object(ssl.SSLContext, "sslsocket_class", _WaitingTlsSocket))
         stack.enter_context(mock.patch.object(logging.Logger, "isEnabledFor", _is_enabled_for))
+        # Each agent would measure the process of the tests every few virtual seconds, at a cost that grows with their number.
+        stack.enter_context(mock.patch.object(garbage_collection, "measure_heap", partial(garbage_collection.HeapSize, 1, 1)))
+        stack.enter_context(mock.patch.object(memory_limit, "read_memory_limit", cache(read_memory_limit)))
         stack.enter_context(back_end.links.intercept_sockets())
         stack.enter_context(use_back_end(back_end))
         try:
