@@ -10,11 +10,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cryptography.x509.verification import PolicyBuilder, Store
 
-from tests.cli.programs import Result, run
+from tests.cli.programs import Result, run_in_process
 
 
 def run_tls(folder: Path, *arguments: str) -> Result:
-    return run("tls", *arguments, folder=folder)
+    return run_in_process("tls", *arguments, folder=folder)
 
 
 def format_saved(*names: str) -> str:
@@ -175,7 +175,7 @@ def test_certificate_and_key_load_in_openssl(folder: Path) -> None:
 
 
 def test_cluster_id_becomes_the_spiffe_id_of_the_ca(tmp_path: Path) -> None:
-    assert run("tls", "ca", "create", "-cluster-id=abc", folder=tmp_path).code == 0
+    assert run_tls(tmp_path, "ca", "create", "-cluster-id=abc").code == 0
     certificate = x509.load_pem_x509_certificate((tmp_path / "consul-agent-ca.pem").read_bytes())
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert names.get_values_for_type(x509.UniformResourceIdentifier) == ["spiffe://abc.consul"]

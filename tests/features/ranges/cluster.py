@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import psutil
 
+from tests.cli.programs import run
 from tests.cluster.agents import HTTP_PORT, Agent, Cluster, current_back_end, until
 from tests.cluster.virtual_agents import list_children
 
@@ -89,7 +90,12 @@ class RangeCluster(Cluster):
 
 def run_command(agent: Agent, *arguments: str, must_succeed: bool = True) -> str:
     """Run a command of the program against an agent, and return its output. Raises `AssertionError` with its errors."""
-    environment = {**os.environ, "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}"}
+    address = f"{agent.address}:{HTTP_PORT}"
+    if current_back_end().is_virtual:
+        code, out, err = run(*arguments, address=address)
+        assert not must_succeed or code == 0, err
+        return out
+    environment = {**os.environ, "CONSUL_HTTP_ADDR": address}
     result = subprocess.run(
         [*agent.program, *arguments], env=environment, capture_output=True, text=True, timeout=2 * SETTLE_SECONDS, check=False
     )

@@ -1,11 +1,10 @@
-"""Backups of clusters with ranges, with real processes. `test_backup_state.py` has the cases that need none."""
+"""Backups of clusters with ranges. `test_backup_state.py` has the cases that need no agents."""
 
 import json
 import os
 import shutil
 import urllib.error
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,7 +17,7 @@ from discovery.features.migration.from_consul.takeover import refuse_ranges
 from discovery.model.snapshot_rows import ScopeRow
 from discovery.state.snapshot import Snapshot, read_rows, split_snapshots
 from discovery.wire.archive import VERSION, ArchiveMeta, read_state
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, background, until
 from tests.support.archives import pack
 from tests.support.schema import SCHEMA
 
@@ -30,6 +29,8 @@ from .cluster import (
     run_command,
     run_ranges,
 )
+
+pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 LARGE_KEYS = [f"a/large/{number:02}" for number in range(16)]
 """Keys whose values together exceed the buffers of a connection."""
@@ -149,7 +150,7 @@ def count_keys(agent: Agent) -> Any:
 
 
 def test_restores_replace_keys_and_ranges_and_raise_indexes(saved: Saved, tmp_path: Path) -> None:
-    with run_ranges(RangeCluster(tmp_path)) as cluster, ThreadPoolExecutor(1) as thread:
+    with run_ranges(RangeCluster(tmp_path)) as cluster, background(1) as thread:
         server, leader = cluster.followers()[0], cluster.leader()
         assert server.put("a/key", b"plain")
         plain, plain_keys = server.exchange("GET", "/v1/snapshot")[2], read_all(server)
