@@ -13,7 +13,7 @@ from discovery.dns.wire import MalformedMessage, parse_query, parse_response
 from tests.dns.catalog import reference_catalog
 from tests.dns.fuzzing import fuzz
 from tests.dns.helpers import make_server
-from tests.support.tiers import split_cases
+from tests.support.tiers import split_cases, split_examples
 
 NAMES = [
     "web.service.consul",
@@ -50,7 +50,8 @@ async def get_response(packet: bytes, *, tcp: bool) -> bytes:
     return response
 
 
-@settings(max_examples=400, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@split_examples(short=100, long=400)
+@settings(suppress_health_check=[HealthCheck.too_slow])
 @given(packet=packets(), tcp=st.booleans())
 def test_mutated_query_gets_valid_response_or_none(packet: bytes, tcp: bool) -> None:
     response = asyncio.run(get_response(packet, tcp=tcp))

@@ -39,7 +39,7 @@ def list_data(response: Response) -> list[str]:
     return [str(records[0]) for records in response.message.answer]
 
 
-@pytest.mark.parametrize(("domain", "alt_domain"), DOMAINS)
+@pytest.mark.parametrize(("domain", "alt_domain"), [pytest.param(*DOMAINS[0], marks=pytest.mark.long), *DOMAINS[1:]])
 async def test_names_exist_for_all_types_or_for_none(domain: str, alt_domain: str) -> None:
     catalog = reference_catalog()
     catalog.datacenters.add("dc2")

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -161,7 +161,7 @@ definitions = st.builds(
 )
 
 
-@settings(max_examples=60, deadline=None)
+@split_examples(short=20, long=60)
 @given(st.lists(st.tuples(st.sampled_from(["register", "replace", "reload", "restart"]), definitions), max_size=5))
 @example([("replace", WEB)])
 def test_no_definition_ends_maintenance(steps: list[tuple[str, ServiceSpec]]) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -13,6 +13,7 @@ from discovery.features.callers import record as r
 from discovery.features.callers.counter import Counter
 from discovery.model.lookups import Use
 from discovery.tasks import runtime
+from tests.support.tiers import split_examples
 
 DAY = 86400
 NOW = 1_800_000_000
@@ -90,7 +91,7 @@ def test_repeated_report_does_not_raise_the_count_of_a_folded_entry() -> None:
     assert r.limit(r.merge(stored, report), NOW) == stored
 
 
-@settings(max_examples=100, deadline=None)
+@split_examples(short=25, long=100)
 @given(st.text(st.characters(), max_size=5), st.integers(1, 200), st.integers(-(2**63), 2**63 - 1))
 def test_any_entry_is_admitted_with_short_texts_and_possible_numbers(text: str, repeat: int, number: int) -> None:
     long = text * repeat

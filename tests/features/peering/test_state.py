@@ -18,6 +18,7 @@ from discovery.state.store import StateStore, verify_snapshot
 from tests.security.cost.counting import count_work
 from tests.state.store_helpers import StoreHarness, check, config_entry, encode_snapshot, service
 from tests.support.schema import SCHEMA
+from tests.support.tiers import split_cases
 
 from .cases import DIALER, export, instance
 
@@ -54,7 +55,7 @@ def list_rows(store: StateStore) -> list[Any]:
     return [list(snapshot.rows(name)) for name, _ in SCHEMA.sections.values()]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", split_cases(short=[0], long=range(1, 4)))
 def test_each_catalog_has_the_latest_imports_of_its_peer(harness: StoreHarness, seed: int) -> None:
     """Also checks the prediction, the size, the watches, and that a restored store continues in the same way."""
     rng, store, copy = random.Random(seed), harness.store, StateStore(SCHEMA)

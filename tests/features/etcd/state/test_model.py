@@ -4,12 +4,13 @@ from collections.abc import Iterator
 from random import Random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.features.etcd.state import history, key_index, keyspace, ranges
 from discovery.features.etcd.state import operations as o
 from discovery.model import commands as c
+from tests.support.tiers import split_examples
 
 from .helpers import RandomOperations, Store, count_keys, etcd_of, finish
 from .model import Model, encode
@@ -39,7 +40,7 @@ def check_history(store: Store, model: Model) -> None:
         assert (found and found.encoded) == (expected and encode(expected))
 
 
-@settings(max_examples=100)
+@split_examples(short=25, long=100)
 @given(st.randoms(use_true_random=True), st.lists(st.integers(1, 40), min_size=4, max_size=10))
 def test_store_equals_model(random: Random, rounds: list[int]) -> None:
     leader, follower, model = Store(), Store(), Model()
@@ -57,7 +58,7 @@ def test_store_equals_model(random: Random, rounds: list[int]) -> None:
         assert b"".join(captured.chunks()) == saved
 
 
-@settings(max_examples=100)
+@split_examples(short=25, long=100)
 @given(st.randoms(use_true_random=True), st.integers(1, 4))
 def test_paused_read_sees_one_revision(random: Random, pause_at: int) -> None:
     store, model = Store(), Model()
