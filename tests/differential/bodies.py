@@ -217,7 +217,7 @@ NOT_SENT: Final = _set("""
     HTTPRoute.Status TCPRoute.Status ParsedFromCheck LocallyRegisteredAsSidecar CentrallyConfigured
     AclLink.ID AclPolicy.ID AclRole.ID BindingRule.ID PreparedQuery.ID AccessorID SecretID AclToken.AuthMethod ExpirationTime
     RegisterRequest.Token DeregisterRequest.Token ServiceSpec.Token CheckSpec.Token RegisterRequest.Datacenter
-    DeregisterRequest.Datacenter LockDelay ReceivedBy
+    DeregisterRequest.Datacenter LockDelay ReceivedBy PeerName PeerMeta
     ScriptArgs Args DockerContainerID Shell OSService
     Namespace Partition DestinationNamespace DestinationPartition SamenessGroup
     EnvoyExtension.Required EnvoyListenerJSON EnvoyClusterJSON JWT SDS
