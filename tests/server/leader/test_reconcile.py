@@ -132,6 +132,19 @@ async def test_reconciliation_preserves_metadata_of_node(tmp_path: Path) -> None
         assert (node.address, node.meta, node.tagged_addresses) == ("10.9.9.1", {"zone": "a"}, {"wan": "1.2.3.4"})
 
 
+async def test_tagged_addresses_move_with_the_member(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        cluster.pool.put(client_member("client", node_id=node_id(9), address="10.9.9.1"))
+        await wait_for_status(only, "client", "passing")
+        await only.register("client", id=node_id(9), tagged_addresses={"wan": "10.9.9.1", "public": "1.2.3.4"})
+        await only.server.duties._reconciler.reconcile_all()
+        cluster.pool.put(client_member("client", node_id=node_id(9), address="10.9.9.2"))
+        catalog = only.server.store.catalog
+        await wait_until(lambda: catalog.nodes.rows["client"].address == "10.9.9.2", "the new address")
+        assert catalog.nodes.rows["client"].tagged_addresses == {"wan": "10.9.9.2", "public": "1.2.3.4"}
+
+
 async def test_unchanged_member_causes_no_log_entry(tmp_path: Path) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes

@@ -506,7 +506,7 @@ class Reconciler:
             node=member.name,
             id=member.tags.get("id", ""),
             address=member.address,
-            tagged_addresses=node.tagged_addresses if node is not None else None,
+            tagged_addresses=_move_tagged_addresses(node, member.address) if node is not None else None,
             node_meta=node.meta if node is not None else None,
             locality=node.locality if node is not None else None,
             # The agent may register its metadata before this request is applied, and would not notice the loss for a minute.
@@ -706,6 +706,16 @@ class Reconciler:
         self._log.info("removing server from the cluster", extra=fields(server=server.name, id=server.id))
         await self._replica.remove_server(server.id)
         return True
+
+
+def _move_tagged_addresses(node: Node, address: str) -> dict[str, str] | None:
+    """Return the tagged addresses of a node, with `address` in place of the node's old address.
+
+    The agent registers its new addresses itself. But the leader's registration may be applied just after that one, and would
+    then restore the old ones until the agent's next full sync.
+    """
+    tagged = node.tagged_addresses
+    return tagged and {tag: address if each == node.address else each for tag, each in tagged.items()}
 
 
 def _serf_check(node: str, status: str, output: str) -> HealthCheck:
