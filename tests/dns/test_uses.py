@@ -31,7 +31,7 @@ class Counts:
         self.calls[use, address, accessor, found] += 1
 
     def hold(self, use: Use, address: str, accessor: str, found: bool) -> Callable[[], None]:
-        raise NotImplementedError
+        raise AssertionError("a DNS query ends with its response, so it must never count as open")
 
 
 NAMES: dict[str, dict[Use, bool]] = {

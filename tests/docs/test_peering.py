@@ -23,6 +23,7 @@ def test_two_clusters_are_connected_as_the_page_says(tmp_path: Path) -> None:
         run_commands(add_programs_to_path(SECTIONS[CONNECT]), tmp_path)
 
 
+# Peering needs Consul 1.13 or later, and the package registries offer only 1.8.7.
 @pytest.mark.skipif(not CONSUL, reason="the Consul of CI has no peering; set CONSUL_PEERING_PROGRAM")
 def test_service_moves_from_consul_as_the_page_says(tmp_path: Path) -> None:
     with network(0):

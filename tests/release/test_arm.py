@@ -52,6 +52,7 @@ def test_extra_installs_from_wheels_and_can_be_imported(python: Path, extra: str
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[RangeCluster]:
     """Yield three servers of this machine, with mutual TLS, gossip encryption and access control lists."""
+    # On an ARM machine, all servers would be ARM servers, and the test would not compare two architectures.
     if platform.machine() != "x86_64":
         pytest.skip("the other servers must run on x86-64")
     # `complete_data` writes an authority with the default name into this folder.

@@ -32,12 +32,12 @@ async def test_dial_skips_addresses_that_are_not_the_peer(tmp_path: Path) -> Non
     peer, other = Authority(tmp_path), Authority(tmp_path, "other")
     roots = [await asyncio.to_thread(Path(peer.file).read_text)]
     async with (
-        listen(other.issue("stranger", NAME)) as stranger,
+        listen(other.issue("other_ca", NAME)) as other_ca,
         listen(peer.issue(NAME)) as service,
         listen(peer.issue("server", NAME)) as server,
     ):
-        wrong = ["127.0.0.1:1", "127.0.0.1:none", stranger, service]
-        with pytest.raises(GrpcError, match=f"{stranger}: its certificate .*{service}: its certificate") as caught:
+        wrong = ["127.0.0.1:1", "127.0.0.1:none", other_ca, service]
+        with pytest.raises(GrpcError, match=f"{other_ca}: its certificate .*{service}: its certificate") as caught:
             await dial(wrong, NAME, roots)
         assert caught.value.status == Status.UNAVAILABLE
         assert await (await dial([*wrong, server], NAME, roots)).call(PATH, b"hello") == b"hello"

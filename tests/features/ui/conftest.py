@@ -34,6 +34,7 @@ def npm_packages() -> None:
 @pytest.fixture(scope="package")
 def browser(npm_packages: None) -> Iterator[BrowserContext]:
     # The shell has the same engine, but builds no window with toolbars for each tab.
+    # pip cannot install a browser, so a developer may lack one. `.ci/run` installs it.
     chromium = shutil.which("chromium-headless-shell") or shutil.which("chromium") or pytest.skip("needs chromium")
     expect.set_options(timeout=_TIMEOUT_MS)
     with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium, args=_FLAGS) as process:

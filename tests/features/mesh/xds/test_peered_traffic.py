@@ -196,7 +196,7 @@ def check_that_only_web_may_call(direction: Direction) -> None:
     claim = {CALLER_HEADER: f"By=a;Hash=0;URI={service_uri(near.domain, near.name, 'web')}"}
     assert [far.call_export(name, admin, **claim) for name in ("db", "api")] == [REFUSED, "403"]
     local_name = service_host(far.domain, far.name, "api")
-    assert far.call(GATEWAY, local_name, far.read_leaf("stranger"), **claim) == "403"
+    assert far.call(GATEWAY, local_name, far.read_leaf("outsider"), **claim) == "403"
     for name in ("db", "api"):
         far.write(INTENTIONS, name, Sources=allow("web", "*"))
     near.expect(REFUSED, DB)
@@ -308,7 +308,7 @@ def test_sanitized_header_still_identifies_the_caller(direction: Direction) -> N
 def test_authority_of_the_peer_cannot_issue_local_identities(direction: Direction) -> None:
     near, far = direction
     forge = partial(issue, *near.rotate_root())
-    web, stranger = (service_uri(near.domain, near.name, name) for name in ("web", "stranger"))
+    web, outsider = (service_uri(near.domain, near.name, name) for name in ("web", "outsider"))
     admin, gateway = service_uri(far.domain, far.name, "admin"), gateway_uri(far.domain, far.name)
     for name in ("db", "api"):
         # This also shows that the proxies have the new root.
@@ -316,7 +316,7 @@ def test_authority_of_the_peer_cannot_issue_local_identities(direction: Directio
         assert far.call(GATEWAY, service_host(far.domain, far.name, name), far.read_leaf("admin")) == f"{name}-{far.name}"
         port, claim = far.public_ports[f"{name}-{far.name}"], {CALLER_HEADER: f"By=a;Hash=0;URI={web}"}
         hosts = (service_host(far.domain, far.name, name), exported_host(far.domain, near.name, name))
-        for uris in ([admin], [gateway], [stranger, admin], [admin, stranger], [stranger, gateway]):
+        for uris in ([admin], [gateway], [outsider, admin], [admin, outsider], [outsider, gateway]):
             results = {far.call(each, host, forge(*uris), **claim) for each in (GATEWAY, port) for host in hosts}
             assert results <= {REFUSED, "403"}, (name, uris)
     assert far.call_export("api", forge(web, admin)) == "403"
