@@ -110,11 +110,11 @@ def test_intention_is_written_and_read_by_its_names(server: Agent) -> None:
     assert [entry["Sources"][0]["Name"] for entry in entries[1::2] if entry["Name"] == "b"] == ["a"]
 
 
-def test_matches_have_jwt_requirement_and_no_sources_of_peers(server: Agent) -> None:
+def test_matches_have_jwt_requirement(server: Agent) -> None:
     provider = {"Name": "p", "JSONWebKeySet": {"Remote": {"URI": "https://example.com/keys"}}}
     assert change(server, "jwt-provider", provider) is True
     try:
-        sources = [{"Name": "a", "Action": "allow"}, {"Name": "c", "Peer": "other", "Action": "allow"}]
+        sources = [{"Name": "a", "Action": "allow"}]
         entry = {"Name": "guarded", "Sources": sources, "JWT": {"Providers": [{"Name": "p"}]}}
         assert change(server, "service-intentions", entry) is True
         match = {"Type": "destination", "Entries": [{"Partition": "", "Namespace": "default", "Name": "guarded"}]}
@@ -131,8 +131,10 @@ async def test_sources_of_peers_go_only_to_releases_that_know_peers(tmp_path: Pa
     match = {"Type": "destination", "Entries": [{"Namespace": "default", "Name": "db"}]}
     async with start_cluster(tmp_path, 1, connect_ca={}) as cluster:
         leader = await cluster.leader()
-        cluster.pool.put(client_member("consul", build=release))
         await leader.call(CONFIG_ENTRY_APPLY, ConfigEntryRequest(op="upsert", kind="service-intentions", name="db", entry=entry))
+        # Until gossip tells the release, neither reply is safe.
+        assert "gossip lists no agent of Consul" in await exchange(leader.address, "Intention.Match", {**READ, "Match": match})
+        cluster.pool.put(client_member("consul", build=release))
         [found] = (await exchange(leader.address, "Intention.Match", {**READ, "Match": match}))["Matches"]
     assert [each.get("SourcePeer", "") for each in found] == peers
 

@@ -18,7 +18,7 @@ from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.config_entries import with_protocol
 from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest, NotFound
+from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.requests import Empty, QueryMeta
@@ -309,8 +309,15 @@ async def _match_intentions(members: Callable[[], Iterable[Member]], call: _Call
     request = await call.read()
     reply = await call.execute("Intention.Match", request)
     matches = [[each for each in found if not each.get("SourceSamenessGroup")] for found in reply["Matches"]]
-    if any(each.get("SourcePeer") for found in matches for each in found) and (_find_release(members) or ()) < _PEERING_RELEASE:
-        matches = [[each for each in found if not each.get("SourcePeer")] for found in matches]
+    if any(each.get("SourcePeer") for found in matches for each in found):
+        if (release := _find_release(members)) is None:
+            # A newer agent would keep a reply without the denials of peers until the next change. After an error it asks again.
+            raise RequestFailed(
+                "cannot return intentions that name a cluster peer, because gossip lists no agent of Consul in this datacenter, "
+                "so the caller's version is unknown. Try again, or ask an agent of this datacenter"
+            )
+        if release < _PEERING_RELEASE:
+            matches = [[each for each in found if not each.get("SourcePeer")] for found in matches]
     if request["Match"].get("Type") == "destination":
         requirements = {}
         for name in {intention["DestinationName"] for found in matches for intention in found}:
