@@ -12,6 +12,8 @@ from discovery.features.peering import exporter, importer, status, wire
 from discovery.features.peering.token import decode_token
 from discovery.model import records
 from discovery.model.sizes import MAX_TEXT
+from discovery.server.replication import disk_space
+from discovery.storage.disk import Space
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from discovery.wire.health_events import encode_instance
 from discovery.wire.http2 import frames
@@ -286,6 +288,21 @@ def test_known_instances_stay_current_at_the_limit_of_bytes(side: Side, peer: Pe
     assert side.read_health(NAME, "api") == {}
     assert peer.offer_service("api", build("api")) == ""
     until(lambda: "Error" not in side.read_peering(NAME), "the error to end")
+
+
+def test_known_instances_stay_current_while_disk_space_is_low(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert peer.offer_service("api", build("api")) == ""
+    instances = build("api", health="critical"), build("api", "n2")
+    with monkeypatch.context() as patch:
+        patch.setattr(disk_space, "measure_space", lambda _directory: Space(2**20, 2**40))
+        until(lambda: "disk space is low" in side.agent.log(), "the low space to be noticed")
+        peer.write(wire.encode(wire.Response(wire.SERVICE, "api", encode_service(*instances), "1")))
+        peer.take(1)
+        assert side.read_health(NAME, "api") == {"n1": "critical"}
+        wait_for_error(side, "too little disk space")
+    until(lambda: "disk space is sufficient again" in side.agent.log(), "the space to be sufficient")
+    assert peer.offer_service("api", *instances) == ""
+    assert side.read_health(NAME, "api") == {"n1": "critical", "n2": "passing"}
 
 
 def test_flood_of_changes_is_delayed_and_reported(side: Side, peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -178,6 +178,8 @@ class Importer:
         imports = self._get_imports()
         instances, problem = await run_in_steps(select_valid(name, content))
         known = [each for each in instances if imports.catalog.find_service(each.node.node, each.service.id)]
+        if self._server.replica.space.is_low and len(known) < len(instances):
+            instances, problem = known, "new instances are left out, because the importing leader has too little disk space"
         # At the limit, the known instances still get their updates, if these fit.
         for attempt in (instances, known, []):
             growth = await run_in_steps(imports.predict(name, attempt))

@@ -228,7 +228,8 @@ SECTIONS: Final[Mapping[int, tuple[str, Any]]] = {
 
 
 def needs_space(command: Command) -> bool:
-    return isinstance(command, TokenCreation | Establishment) or (isinstance(command, ServiceImport) and bool(command.instances))
+    """Leave out imports, which carry the health of instances. The importer adds no instances while space is low."""
+    return isinstance(command, TokenCreation | Establishment)
 
 
 # --- RPC methods ------------------------------------------------------------------------------------------------------
