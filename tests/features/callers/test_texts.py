@@ -3,6 +3,7 @@
 import json
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -114,3 +115,10 @@ def test_warning_does_not_wait_for_a_silent_agent(monkeypatch: pytest.MonkeyPatc
     with socket.create_server(("127.0.0.1", 0)) as listener:
         callers.warn_of_last_instances(Client(Endpoint(*listener.getsockname())), CHANGE, "", [], [])
     assert capsys.readouterr() == ("", "")
+
+
+def test_web_interface_explains_each_reason_as_the_commands_do() -> None:
+    script = Path(schema.__file__).with_name("static").joinpath("coverage.js").read_text()
+    lines = [f'  {reason}: "{callers.explain_lack({"Reason": reason})}",' for reason in REASONS]
+    assert lines
+    assert [line for line in lines if line not in script] == []
