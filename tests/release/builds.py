@@ -18,6 +18,8 @@ PROJECT = Path(__file__).parents[2]
 PACKAGING = PROJECT / "packaging"
 PROGRAM = Path(sys.executable).with_name("discovery")
 IMAGE_REPOSITORY = "registry.example/team/discovery"
+RELEASE_PYTHON = (shutil.which("python3.11") or "python3") if Path(sys.base_prefix, "conda-meta").exists() else sys.executable
+"""Interpreter for a release. `.ci/run` may choose conda's for the tests, but `scripts/release` refuses its libraries."""
 
 
 def require(*programs: str) -> None:
@@ -51,7 +53,7 @@ def build_release(folder: Path) -> None:
         targets = threads.submit(prepare_targets, folder, suite, mirror)
         run(
             "env",
-            f"PYTHON={sys.executable}",
+            f"PYTHON={RELEASE_PYTHON}",
             f"IMAGE_REPOSITORY={IMAGE_REPOSITORY}",
             PROJECT / "scripts/release",
             folder / "dist",

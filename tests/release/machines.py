@@ -9,7 +9,6 @@ import json
 import platform
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -21,7 +20,7 @@ import pytest
 from tests.support.namespaces import moved_into, package_registries
 
 from . import PREVIOUS_COMMIT
-from .builds import PROJECT, require, require_debian
+from .builds import PROJECT, RELEASE_PYTHON, require, require_debian
 from .debian_root import bootstrap, run
 from .kubelets import wait_for
 
@@ -64,7 +63,7 @@ def prepare_system(folder: Path) -> None:
     with package_registries(), ThreadPoolExecutor() as threads:
         system = threads.submit(bootstrap, folder / "root", suite, mirror, *_PACKAGES, *_TOOLS)
         for name, project in (("current", PROJECT), ("previous", source)):
-            run("env", f"PYTHON={sys.executable}", project / "scripts/release", "--deb", folder / name)
+            run("env", f"PYTHON={RELEASE_PYTHON}", project / "scripts/release", "--deb", folder / name)
         system.result()
 
 

@@ -6,7 +6,6 @@ import marshal
 import platform
 import re
 import shutil
-import ssl
 import subprocess
 import sys
 import tarfile
@@ -34,7 +33,7 @@ from tests.features.sql.agents import SqlAgent
 from tests.test_dependencies import normalize, read_lock
 from tests.transport.certificates import Authority
 
-from .builds import IMAGE_REPOSITORY, PACKAGING, PROJECT, require
+from .builds import IMAGE_REPOSITORY, PACKAGING, PROJECT, RELEASE_PYTHON, require
 from .debian_root import DebianRoot, run
 
 ARCHIVE = f"discovery-{__version__}-linux-{platform.machine()}.tar.gz"
@@ -200,11 +199,13 @@ def test_bill_lists_the_package_of_each_shared_library(dist: Path, contents: Pat
 
 def test_bill_has_the_versions_of_python_and_both_openssls(dist: Path, contents: Path) -> None:
     generic = read_components(dist, "generic")
-    assert generic["python"]["cpe"].startswith(f"cpe:2.3:a:python:python:{platform.python_version()}:")
-    assert f"{platform.python_version()}\0".encode() in next(contents.rglob("libpython*")).read_bytes()
+    code = "import platform, ssl; print(platform.python_version(), ssl.OPENSSL_VERSION.split()[1])"
+    python_version, openssl_version = run(RELEASE_PYTHON, "-c", code).split()
+    assert generic["python"]["cpe"].startswith(f"cpe:2.3:a:python:python:{python_version}:")
+    assert f"{python_version}\0".encode() in next(contents.rglob("libpython*")).read_bytes()
     assert f"OpenSSL {generic['openssl']['version']} ".encode() in next(contents.rglob("_rust.abi3.so")).read_bytes()
     [package] = [one for one in read_components(dist, "deb").values() if one["purl"].endswith("upstream=openssl")]
-    assert package["version"].startswith(f"{ssl.OPENSSL_VERSION.split()[1]}-")
+    assert package["version"].startswith(f"{openssl_version}-")
 
 
 def test_bill_lists_the_libraries_of_the_web_interface(dist: Path, contents: Path) -> None:
