@@ -157,6 +157,25 @@ def test_refuted_death_is_reported_and_cancels_leave_intent() -> None:
     assert set(take_sent_user_messages(rig)) == {serf_messages.encode(JoinIntent(21, LOCAL_NAME))}
 
 
+@pytest.mark.parametrize("incarnation", [1, 2, MAX_INCARNATION])
+def test_report_of_a_past_failure_only_informs_its_subject(incarnation: int) -> None:
+    leader, subject, bystander = create_rig(), create_rig("n3"), create_rig()
+    for rig in (leader, bystander):
+        rig.receive(alive("n2", incarnation))
+    leader.take_sent()
+    leader.swim.report_past_failure("n2")
+    leader.swim.report_past_failure("unknown")
+    [(destination, message)] = leader.take_sent()
+    assert destination == address_of("n2")
+    assert isinstance(message, Dead)
+    bystander.receive(message)
+    assert bystander.state("n2") is NodeState.ALIVE
+    subject.swim.local_node.incarnation = incarnation
+    subject.receive(msgspec.structs.replace(message, node=LOCAL_NAME))
+    assert subject.take_events() == [ClaimRefuted(outdated=True)]
+    assert subject.swim.local_node.incarnation == incarnation
+
+
 @pytest.mark.parametrize(
     ("state", "incarnation", "events"), [(NodeState.SUSPECT, 1, []), (NodeState.DEAD, 0, []), (NodeState.DEAD, 1, [ClaimRefuted])]
 )

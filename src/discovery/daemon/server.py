@@ -69,6 +69,7 @@ class ServerMode:
                 wait_for_first_join=gossip.wait_for_first_join,
                 wan=WanPool(members=gossip.wan_members, coordinate_of=gossip.wan_coordinate_of),
                 has_leave_intent=lambda name: gossip.lan.has_leave_intent(name),
+                report_past_failure=lambda name: gossip.lan.report_past_failure(name),
                 set_tag=lambda name, value: gossip.lan.set_tag(name, value),
                 set_cluster_id=gossip.set_cluster_id,
             ),

@@ -507,6 +507,16 @@ class Swim:
         crc = node is not None and node.protocol_max >= _CRC_MIN_VERSION
         self._packets.append(Packet(self._codec.encode([bytes((Kind.USER,)) + data], crc=crc), destination))
 
+    def report_past_failure(self, name: str) -> None:
+        """Tell a live node that it had been declared dead. It emits `ClaimRefuted`, unless the packet is lost.
+
+        A node may never have learned this: one that was forgotten is accepted again without a refutation. The message has an
+        outdated incarnation, so it changes no member's state, and HashiCorp's memberlist ignores it.
+        """
+        node = self.members.get(name)
+        if node is not None and not node.is_dead_or_left:
+            self._send_alone(Dead(node.incarnation - 1, name, ""), node.address)
+
     def update_meta(self, meta: bytes, now: float) -> None:
         self.local_node.meta = meta
         self.local_node.incarnation = next_incarnation(self.local_node.incarnation)

@@ -506,6 +506,11 @@ class GossipPool:
         """Return whether a node that is not in the member list was reported as left within the last minutes."""
         return self._require_core().has_leave_intent(name)
 
+    def report_past_failure(self, name: str) -> None:
+        """Tell a live member that it had been declared failed. See `Swim.report_past_failure`."""
+        self._require_core().swim.report_past_failure(name)
+        self._process_output()
+
     def force_leave(self, name: str, prune: bool = False, *, allow_unknown: bool = False) -> None:
         """Force a failed member into the left state. `prune` also removes it. Raises `UnknownMember` without `allow_unknown`."""
         self._require_core().force_leave(name, prune, runtime.monotonic(), allow_unknown=allow_unknown)

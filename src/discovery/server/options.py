@@ -93,6 +93,8 @@ class Gossip(msgspec.Struct, frozen=True):
     """
     has_leave_intent: Callable[[str], bool] = lambda name: False
     """Returns whether a node that is not in `members` was recently reported as left, for example by `force-leave`."""
+    report_past_failure: Callable[[str], None] = lambda name: None
+    """Tells a live member of the LAN pool that it had been declared failed, so that its agent syncs."""
     set_tag: Callable[[str, str], None] = lambda name, value: None
     """Sets a tag of this server in the LAN pool. An empty value removes it."""
     set_cluster_id: Callable[[str, Mapping[str, str]], None] = lambda cluster_id, tags: None

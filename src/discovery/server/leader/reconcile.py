@@ -3,6 +3,7 @@
 - Alive members are registered with a passing check `serfHealth`. The check of failed members becomes critical, after a
   wait if they have announced a restart.
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
+  An agent that has not noticed its failure is told of it.
 - A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
   node whose name belongs to a dead member with another ID.
 - Members that left are deregistered. So are failed members that were reaped, but only when they have no session that depends on
@@ -82,6 +83,8 @@ from .node_claims import NodeClaims
 _BATCH_SIZE: Final = 50
 _MAX_SYNC_WAIT: Final = 30.0
 """Maximum seconds for which a member that returns from a failure stays critical while its agent has not reported a sync."""
+_UNPROMPTED_SYNC_WAIT: Final = 3.0
+"""Seconds after which the leader tells such a member of its failure. Most agents have noticed it, and have synced by then."""
 _SILENT_SYNC_WAIT: Final = 8.0
 """Seconds for which a Consul agent that returns from a failure stays critical.
 
@@ -118,7 +121,7 @@ class Reconciler:
     - `is_trusted` returns whether a server may move to the address of a member.
     - `keeps_server` returns whether a server with this gossip status stays in the Raft configuration although it is gone.
     - `is_needed` returns whether another Raft group would have no majority without a server.
-    - `has_leave_intent` is described in `Gossip`, and `reconnect_timeout` in `ServerOptions`.
+    - `has_leave_intent` and `report_past_failure` are described in `Gossip`, and `reconnect_timeout` in `ServerOptions`.
     - `awaits_members` is described in `AutopilotHooks`.
     """
 
@@ -137,6 +140,7 @@ class Reconciler:
         keeps_server: Callable[[int], bool],
         is_needed: Callable[[ServerId], bool],
         has_leave_intent: Callable[[str], bool],
+        report_past_failure: Callable[[str], None],
         reconnect_timeout: float,
         metrics: Metrics,
         log: logging.Logger,
@@ -144,6 +148,7 @@ class Reconciler:
     ) -> None:
         self._awaits_members = awaits_members
         self._has_leave_intent = has_leave_intent
+        self._report_past_failure = report_past_failure
         self._reconnect_timeout = reconnect_timeout
         self.is_catalog_restored = False
         """Whether the nodes of a restored catalog have yet to be compared with the members."""
@@ -386,6 +391,8 @@ class Reconciler:
         await self._remove_replaced_node(member)
         request = self._build_registration(member, server)
         if self._awaits_sync(member):
+            if runtime.monotonic() - self._returned[member.name][1] >= _UNPROMPTED_SYNC_WAIT:
+                self._report_past_failure(member.name)
             self.queue.postpone(member)
             return
         if self._is_registered(request):
