@@ -149,7 +149,8 @@ class Deadlines(Background):
         instance.is_up, instance.changed_at = True, math.inf
         fleet.run(instance.target.set_up(True))
         fleet.sleep(DEADLINE_SECONDS)
-        if rng.random() < 0.5:
+        # The fleets with faults of disks lack the part that disturbs links.
+        if rng.random() < 0.5 or not any(isinstance(part, Faults) for part in fleet.parts):
             fleet.stop(victim)
         else:
             fleet.find_part(Faults).separate(victim, [], fleet.back_end.links.silence, is_total=True)
