@@ -1,5 +1,6 @@
 """The fields that the exceptions in `model/sizes.py` apply to."""
 
+import inspect
 from collections import defaultdict
 from typing import Any, Final, get_args
 
@@ -78,7 +79,7 @@ def test_exceptions_apply_only_to_the_listed_fields() -> None:
     for kind in structs:
         for field in kind.__struct_fields__:
             for name in names & {field, f"{kind.__name__}.{field}"}:
-                declaring = next(base for base in reversed(kind.__mro__) if field in vars(base).get("__annotations__", ()))
+                declaring = next(base for base in reversed(kind.__mro__) if field in inspect.get_annotations(base))
                 owners[name].add(declaring.__name__)
     assert {name: owners[name] for name in names} == {name: set(types.split()) for name, types in EXEMPTED.items()}, (
         "A field has a different limit because of its name. If that is intended, add its type to EXEMPTED. "
