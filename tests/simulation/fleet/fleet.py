@@ -463,13 +463,15 @@ class Fleet:
     def try_damage(self, machine: Machine) -> bool:
         """Count a server as damaged and return True, unless the damaged ones would no longer be a minority."""
         if machine.is_server:
-            # After its promotion, a new server and its predecessor are two voters.
-            may_vote_twice = self.now() > self.replaced_at.get(machine, math.inf) + _PROMOTION_SECONDS
             damaged = {each for each in self.damaged if each.datacenter == machine.datacenter} | {machine}
-            if may_vote_twice or 2 * len(damaged) >= self.sizes[machine.datacenter]:
+            if self._may_vote_twice(machine) or 2 * len(damaged) >= self.sizes[machine.datacenter]:
                 return False
             self.damaged.add(machine)
         return True
+
+    def _may_vote_twice(self, server: Machine) -> bool:
+        """Return whether a new server may have been promoted while its dead predecessor is still a voter."""
+        return self.now() > self.replaced_at.get(server, math.inf) + _PROMOTION_SECONDS
 
     def list_running(self) -> list[Machine]:
         return [machine for machine in self.machines if not self.has_fault(machine, "stopped", "paused")]
@@ -480,7 +482,8 @@ class Fleet:
         return [machine for machine in self.machines if machine not in bad]
 
     def has_one_bad_server_at_most(self) -> bool:
-        return len({fault.machine for fault in self.faults if fault.machine.is_server} | self.damaged) <= 1
+        faulty = {fault.machine for fault in self.faults if fault.machine.is_server}
+        return len(faulty | self.damaged) <= 1 and not any(map(self._may_vote_twice, faulty))
 
     def pick(self, rng: random.Random) -> Machine:
         """Return the agent for a request: mostly a sound one."""
