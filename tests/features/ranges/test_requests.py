@@ -134,7 +134,9 @@ def test_no_request_fails_while_a_prefix_moves_into_a_range_and_back(cluster: Ra
             is_done.set()
             client.put("m/watched", b"new")
         assert [query.result() for query in queries] == [b"new"] * len(queries)
-        assert client.http("GET", "/v1/kv/m/?keys") == [*writers[0].result(), *writers[1].result(), "m/watched"]
+        # A writer may still be in its last request, so wait for both before listing the keys.
+        written = [key for writer in writers for key in writer.result()]
+        assert client.http("GET", "/v1/kv/m/?keys") == [*written, "m/watched"]
 
 
 def test_range_without_a_majority_affects_only_its_keys(cluster: RangeCluster) -> None:
