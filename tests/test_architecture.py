@@ -86,6 +86,7 @@ SYSTEM_USES = {
     "features.etcd.api.access.passwords": {_POOL},
     "features.mesh.leader.vault": {_POOL},
     "features.mesh.xds.turns": {_POOL},
+    "tasks.threads": {"threading.Thread"},
     # The same, and a thread that reads ahead. Its caller waits for each chunk.
     "tasks.imports": {_POOL},
     "tasks.steps": {_POOL},

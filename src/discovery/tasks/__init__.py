@@ -32,6 +32,7 @@ from .supervision import (
     stop_agent_on_failure,
     supervise,
 )
+from .threads import ThreadPool
 from .timeouts import MinimumRate, interrupted_by
 
 __all__ = [
@@ -49,6 +50,7 @@ __all__ = [
     "OrderedSet",
     "Pacing",
     "Pauses",
+    "ThreadPool",
     "Usage",
     "WorkScheduler",
     "cancel_task",
