@@ -32,10 +32,12 @@ from .supervision import (
     stop_agent_on_failure,
     supervise,
 )
-from .threads import ThreadPool
+from .threads import CONFIG_THREADS, DATA_THREADS, ThreadPool
 from .timeouts import MinimumRate, interrupted_by
 
 __all__ = [
+    "CONFIG_THREADS",
+    "DATA_THREADS",
     "LARGE_GROUP",
     "MAX_GROUP",
     "MAX_WORK_SECONDS",

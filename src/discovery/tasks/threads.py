@@ -93,3 +93,9 @@ class ThreadPool(Executor):
         # An exception's traceback refers to this frame, so these names would form a reference cycle.
         del future, call, finish
         return True
+
+
+DATA_THREADS: Final = ThreadPool("data-files", 8)
+"""Threads for the files in the data directory."""
+CONFIG_THREADS: Final = ThreadPool("config-files", 4)
+"""Threads that read the configuration and the files that it names, such as certificates."""
