@@ -237,8 +237,11 @@ class Leader:
         if now < self._heartbeat_due:
             return
         late = now - self._heartbeat_due > self._timings.heartbeat_interval
-        if self._has_lost_quorum(now, late=late) or self._is_disk_stuck(now, late=late):
+        if self._has_lost_quorum(now, late=late):
             self.must_step_down = True
+        elif self._is_disk_stuck(now, late=late):
+            # The followers' election timeout can be longer than the time for which requests wait for a leader.
+            self._step_down_for_successor()
         else:
             self._send_heartbeats(now)
 
@@ -547,9 +550,9 @@ class Leader:
         self.progress = {peer: progress for peer, progress in self.progress.items() if peer in members}
         self._rebuilds = {peer: rebuild for peer, rebuild in self._rebuilds.items() if peer in members}
         if self._server_id not in self._log.membership.voters:
-            self._step_down_after_removal()
+            self._step_down_for_successor()
 
-    def _step_down_after_removal(self) -> None:
+    def _step_down_for_successor(self) -> None:
         """Step down, and let the most advanced voter campaign at once."""
         successor = self._choose_successor()
         if successor is not None:
