@@ -3,6 +3,7 @@
 import asyncio
 import random
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -57,7 +58,9 @@ class Catalog:
 
     def start(self, api: FakeApi, **settings: Any) -> asyncio.Future[Any]:
         mirror, metrics = Mirror(api.connect, with_nodes=True), Metrics(node="a", of_features=SCHEMA.metrics)
-        synchronizer = Synchronizer(mirror, cast(Delegate, self), KubernetesSync(**settings), "dc1", str, metrics)
+        synchronizer = Synchronizer(
+            mirror, cast(Delegate, self), KubernetesSync(**settings), "dc1", AsyncMock(return_value=""), metrics
+        )
 
         async def run() -> None:
             await asyncio.gather(mirror.run(), synchronizer.run())

@@ -3,7 +3,6 @@
 Source: API references of EC2 (DescribeInstances) and ECS (ListClusters, ListTasks, DescribeTasks).
 """
 
-import asyncio
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -17,6 +16,7 @@ from botocore.session import Session
 from botocore.utils import ContainerMetadataFetcher, IMDSRegionProvider
 
 from discovery.model.errors import RequestFailed
+from discovery.tasks import ThreadPool
 
 _ADDRESS_PATHS: Final = {
     "private_v4": "PrivateIpAddress",
@@ -24,6 +24,7 @@ _ADDRESS_PATHS: Final = {
     "public_v6": "NetworkInterfaces[].Ipv6Addresses[].Ipv6Address",
 }
 """JMESPath expressions inside an instance, by `addr_type`."""
+_THREADS: Final = ThreadPool("aws", 4)
 _MODELS: Final = Loader()
 """Shared by all lookups, because no other thread runs while the description of EC2 is parsed."""
 
@@ -32,7 +33,7 @@ async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
     """Return the IP addresses. Raises `RequestFailed`, and `OSError` for an unreadable file."""
     find = _find_tasks if parameters.get("service") == "ecs" else _find_instances
     try:
-        return await asyncio.to_thread(lambda: list(find(_create_client(parameters), parameters)))
+        return await _THREADS.run(lambda: list(find(_create_client(parameters), parameters)))
     except exceptions.ClientError as error:
         # After the first line, AWS quotes the headers of the request.
         reason = str(error).partition("\n")[0][:400]

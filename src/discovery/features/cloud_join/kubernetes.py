@@ -7,6 +7,7 @@ import asyncio
 import logging
 import os
 import re
+import ssl
 import urllib.request
 from collections.abc import Mapping
 from typing import Any, Final
@@ -22,12 +23,17 @@ from discovery.model.errors import RequestFailed
 from discovery.model.go_text import parse_bool
 from discovery.model.identifiers import join_host_port
 from discovery.model.limits import MAX_PORT
+from discovery.tasks import ThreadPool
 from discovery.telemetry import fields
 
 _log = logging.getLogger("discovery.cloud")
 
 _PORT_ANNOTATION: Final = "consul.hashicorp.com/auto-join-port"
 _MAX_RESPONSE_BYTES: Final = 64 << 20
+_READ_BUFFER_BYTES: Final = 2 << 20
+"""Buffer for one event of a watch. Kubernetes stores objects of up to 1.5 MiB."""
+_CREDENTIALS_SECONDS: Final = 120.0
+_THREADS: Final = ThreadPool("kubeconfig", 4)
 
 
 async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
@@ -35,8 +41,7 @@ async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
     host_network = parse_bool(parameters.get("host_network", "false"))
     query: dict[str, Any] = {name: parameters[name] for name in ("label_selector", "field_selector") if name in parameters}
     addresses: list[str] = []
-    async with ApiClient(await configure(parameters.get("kubeconfig", ""))) as client:
-        client.set_default_header("Accept", "application/json")
+    async with await create_client(parameters.get("kubeconfig", "")) as client:
         while True:
             page = await _fetch_page(client, parameters.get("namespace", "default"), query)
             addresses += filter(None, (_find_address(pod, host_network=host_network) for pod in page["items"] or ()))
@@ -45,7 +50,34 @@ async def find_addresses(parameters: Mapping[str, str]) -> list[str]:
                 return addresses
 
 
-async def configure(kubeconfig: str) -> Configuration:
+async def create_client(kubeconfig: str) -> ApiClient:
+    """Read the credentials, and return a client that the caller must close.
+
+    The library reads files and starts credential plugins inside its coroutines, so they run on a temporary event loop in a
+    thread. An HTTP session works only on the loop that created it, so the client then gets a new session.
+    """
+    client, context = await _THREADS.run(lambda: asyncio.run(_load_client(kubeconfig)))
+    connector = aiohttp.TCPConnector(ssl=context)
+    client.rest_client.pool_manager = aiohttp.ClientSession(connector=connector, read_bufsize=_READ_BUFFER_BYTES)
+    client.set_default_header("Accept", "application/json")
+    return client
+
+
+async def _load_client(kubeconfig: str) -> tuple[ApiClient, ssl.SSLContext]:
+    """Return a client whose session is closed, and the TLS context for its next session. Blocks."""
+    # Cancelling the caller does not reach this loop, so a plugin that hangs would occupy the thread forever.
+    configuration = await asyncio.wait_for(_configure(kubeconfig), _CREDENTIALS_SECONDS)
+    context = ssl.create_default_context(cafile=configuration.ssl_ca_cert)
+    if configuration.cert_file:
+        context.load_cert_chain(configuration.cert_file, configuration.key_file, password="")
+    if not configuration.verify_ssl:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    async with ApiClient(configuration) as client:
+        return client, context
+
+
+async def _configure(kubeconfig: str) -> Configuration:
     """Return the access to the API of `kubeconfig`, else of the default files, else of the pod."""
     configuration = Configuration()
     wanted = kubeconfig or os.environ.get("KUBECONFIG") or os.path.expanduser("~/.kube/config")  # noqa: ASYNC240 (no file access)
@@ -55,7 +87,7 @@ async def configure(kubeconfig: str) -> Configuration:
         raise RequestFailed(f"cannot read {wanted}. Outside of a pod, the entry needs kubeconfig=PATH with a readable file")
     else:
         try:
-            await asyncio.to_thread(incluster_config.load_incluster_config, configuration, try_refresh_token=False)
+            incluster_config.load_incluster_config(configuration, try_refresh_token=False)
         except ConfigException as error:
             raise RequestFailed(f"cannot use the service account of the pod: {error}") from None
     # A file with a token may end with a newline, which a header must not contain.
@@ -70,7 +102,7 @@ async def configure(kubeconfig: str) -> Configuration:
 
 async def _load_kubeconfig(paths: str, configuration: Configuration) -> None:
     try:
-        files = await asyncio.to_thread(kube_config.KubeConfigMerger, paths)
+        files = kube_config.KubeConfigMerger(paths)
         # For kubectl the first file with a current context decides, for the library the last one.
         context = next(filter(None, (file.get("current-context") for file in files.config_files.values())), None)
         await kube_config.KubeConfigLoader(files.config, context, config_base_path=None).load_and_set(configuration)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from discovery.daemon.features import AgentContext
 from discovery.model.errors import RequestFailed
+from discovery.tasks import CONFIG_THREADS
 
 from .api import connect
 from .mirror import Mirror
@@ -30,11 +31,11 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     yield
 
 
-def _read_token(agent: AgentContext, path: str) -> str:
+async def _read_token(agent: AgentContext, path: str) -> str:
     if not path:
         return agent.tokens.node_token
     try:
-        token = Path(path).read_text(errors="replace").strip()
+        token = (await CONFIG_THREADS.run(Path(path).read_text, errors="replace")).strip()
     except OSError as error:
         raise RequestFailed(f"cannot read kubernetes_sync.token_file: {error}") from None
     if not token:

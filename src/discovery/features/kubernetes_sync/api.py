@@ -12,7 +12,7 @@ import aiohttp
 import msgspec
 from kubernetes_asyncio.client import ApiClient, CoreV1Api, DiscoveryV1Api
 
-from discovery.features.cloud_join.kubernetes import configure, describe_client_error
+from discovery.features.cloud_join.kubernetes import create_client, describe_client_error
 from discovery.model.errors import RequestFailed
 
 from .mirror import WATCH_SECONDS, Expired, OnEvent
@@ -46,7 +46,7 @@ class _Status(msgspec.Struct):
 async def connect(kubeconfig: str) -> AsyncIterator["HttpApi"]:
     """Read the credentials again, because they expire. Raises `RequestFailed`, whose text never contains them."""
     try:
-        client = ApiClient(await configure(kubeconfig))
+        client = await create_client(kubeconfig)
     except RequestFailed:
         raise
     except OSError as error:
@@ -55,7 +55,6 @@ async def connect(kubeconfig: str) -> AsyncIterator["HttpApi"]:
         # The library raises many types for malformed input, with texts that may quote it.
         raise RequestFailed(f"malformed credentials ({type(error).__name__})") from None
     async with client:
-        client.set_default_header("Accept", "application/json")
         yield HttpApi(client)
 
 

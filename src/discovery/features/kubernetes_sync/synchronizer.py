@@ -33,7 +33,7 @@ callers to a pod that no longer exists.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -95,7 +95,7 @@ class Synchronizer:
         delegate: Delegate,
         settings: KubernetesSync,
         datacenter: str,
-        read_token: Callable[[], str],
+        read_token: Callable[[], Awaitable[str]],
         metrics: Metrics,
     ) -> None:
         self._mirror, self._delegate, self._settings = mirror, delegate, settings
@@ -166,7 +166,7 @@ class Synchronizer:
                 await wait_for(self._mirror.has_changed, read_at - runtime.monotonic())
 
     async def _read_catalog(self) -> None:
-        self._options["token"] = self._read_token()
+        self._options["token"] = await self._read_token()
         request = r.NodeSpecificRequest(node=self._settings.node_name, require_consistent=True, **self._options)
         found = (await self._delegate.call(methods.CATALOG_NODE_SERVICE_LIST, request)).node_services
         stored: dict[Key, dict[str, NodeService]] = {}
