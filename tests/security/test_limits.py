@@ -171,8 +171,8 @@ async def test_unfinished_grpc_requests_share_one_budget(monkeypatch: pytest.Mon
     router.add_bidi_stream("/a", receive)
     server, address = grpc_server.GrpcServer(ClientQuota(), router), fresh_address()
     await server.start([Listener(host=address, port=GRPC_PORT)])
-    with contextlib.ExitStack() as stack:
-        stack.callback(server.stop)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(server.stop)
         for size in (15_000, 3000, 3000):
             http2 = H2Connection()
             http2.initiate_connection()

@@ -493,7 +493,7 @@ class Agent:
         grpc_listeners = settings.grpc_listeners(self.options, self.certificates.grpc)
         with opening(f"gRPC on {_format_listeners(grpc_listeners)}"):
             await grpc.start(grpc_listeners)
-        self._cleanup.callback(grpc.stop)
+        self._cleanup.push_async_callback(grpc.stop)
         http_listeners = settings.http_listeners(self.options, self.certificates.https)
         with opening(f"HTTP on {_format_listeners(http_listeners)}"):
             await self.http.start(http_listeners)

@@ -138,7 +138,7 @@ class HttpServer:
 
     async def stop(self) -> None:
         """Close the listeners, answer blocking queries, wait briefly for requests in progress, and close all connections."""
-        self._listeners.close()
+        await self._listeners.close()
         if self._connections is not None:
             for end_wait in list(self._waiting):
                 end_wait()

@@ -36,9 +36,9 @@ class GrpcServer:
         """Open the listeners. Raises `OSError`."""
         await self._listeners.open(listeners, self._connections.accept, self._connections.quota)
 
-    def stop(self) -> None:
+    async def stop(self) -> None:
         """Close the listeners and all connections."""
-        self._listeners.close()
+        await self._listeners.close()
         self._connections.abort()
         if self._named:
             self._named.abort()

@@ -7,15 +7,20 @@ import os
 import pwd
 import socket
 import stat
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from discovery.model.limits import ClientQuota
+from discovery.tasks import ThreadPool
 
 from .options import Listener
 from .tls_listener import NamedService, TlsListener
 
+_UNLINK_SECONDS: Final = 1.0
+_KEEP_SOCKET_FILE: Final[dict[str, Any]] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+"""Option that keeps the event loop from deleting the socket file itself, which could block it."""
 _BACKLOG: Final = 1024
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 15, "TCP_KEEPCNT": 8}
 """Options that close a quiet connection 150 s after its host has disappeared.
@@ -79,6 +84,7 @@ class ListenerSet:
         self._tls_name = tls_name
         self._open: list[asyncio.Server | TlsListener] = []
         self._socket_files: list[str] = []
+        self._file_thread = ThreadPool("socket-files", 1)
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
@@ -102,16 +108,17 @@ class ListenerSet:
                         if hasattr(socket, name):
                             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         except OSError:
-            self.close()
+            await self.close()
             raise
 
-    def close(self) -> None:
+    async def close(self) -> None:
         """Stop listening, and remove the socket files. Established connections stay open."""
         while self._open:
             self._open.pop().close()
         while self._socket_files:
-            with suppress(FileNotFoundError):
-                os.unlink(self._socket_files.pop())
+            # If the disk hangs, the file stays, and the next start replaces it.
+            with suppress(FileNotFoundError, TimeoutError):
+                await asyncio.wait_for(self._file_thread.run(os.unlink, self._socket_files.pop()), _UNLINK_SECONDS)
 
     async def _listen(self, listener: Listener, factory: ProtocolFactory, quota: ClientQuota) -> asyncio.Server | TlsListener:
         loop = asyncio.get_running_loop()
@@ -124,6 +131,6 @@ class ListenerSet:
             family = socket.AF_INET6 if ":" in listener.host else socket.AF_INET
             bound = socket.create_server((listener.host, listener.port), family=family, backlog=_BACKLOG)
         if listener.tls_context is None:
-            return await loop.create_unix_server(factory, sock=bound, backlog=_BACKLOG)
+            return await loop.create_unix_server(factory, sock=bound, backlog=_BACKLOG, **_KEEP_SOCKET_FILE)
         bound.listen(_BACKLOG)
         return TlsListener(bound, factory, listener.tls_context, listener.handshake_timeout, self._tls_name, quota, self._named)

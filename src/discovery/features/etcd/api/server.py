@@ -76,7 +76,7 @@ class EtcdServer:
 
     async def stop(self) -> None:
         """Close the listeners, then the connections, and then stop the services."""
-        self._listeners.close()
+        await self._listeners.close()
         await asyncio.gather(self._clients.close(), self._monitoring.close())
         await self._context.close()
 
