@@ -26,7 +26,7 @@ PACKAGES: dict[str, set[str]] = {
     "acl": {"model"},
     "state": {"acl", "model"},
     "config": {"model"},
-    "storage": {"model", "raft"},
+    "storage": {"model", "raft", "tasks"},
     "membership": {"gossip", "model", "storage", "tasks", "telemetry"},
     "transport": {"model", "tasks", "telemetry", "wire"},
     "server": {"acl", "config", "model", "raft", "state", "storage", "tasks", "telemetry", "transport", "wire"},
@@ -80,16 +80,9 @@ OTHER_PROCESSES = (
     "features.login.browser_login", "features.sql", "features.ui.commands",
 )  # fmt: skip
 """Commands, libraries and the SQL process, which do not run in the agent; and the profiler, whose subject is the real process."""
-_POOL = "concurrent.futures.ThreadPoolExecutor"
 SYSTEM_USES = {
     # These pools get their work through `loop.run_in_executor`, so the loop decides whether they are used.
-    "features.etcd.api.access.passwords": {_POOL},
-    "features.mesh.leader.vault": {_POOL},
-    "features.mesh.xds.turns": {_POOL},
     "tasks.threads": {"threading.Thread"},
-    # The same, and a thread that reads ahead. Its caller waits for each chunk.
-    "tasks.imports": {_POOL},
-    "tasks.steps": {_POOL},
     # The message to systemd needs the clock of the machine.
     "daemon.agent": {"time.monotonic_ns"},
     # These threads and the name of a temporary file do not change what the agent reads.

@@ -584,11 +584,11 @@ class Server:
         """Stop at once. Call `transfer_leadership` before, so that the cluster is not without a leader for a while."""
         await self.duties.close()
         await self._tasks.cancel_all()
-        self.identities.uses.save()
         await self.raft_node.stop()
         await self._listener.close()
         await self._pool.close()
         await self._forwarder.close()
+        await self.identities.uses.save()
         await self.raft_node.close()
 
     def _find_name(self, server_id: ServerId) -> str:

@@ -18,7 +18,7 @@ from discovery.server.replication.replica import Replica
 from discovery.server.replication.snapshots import Snapshots
 from discovery.state.store import StateStore
 from discovery.storage.archive_file import ArchiveFile, require_space
-from discovery.tasks import MinimumRate, run_in_steps, runtime
+from discovery.tasks import RAFT_THREADS, MinimumRate, run_in_steps, runtime
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.datacenters import DatacenterForwarder
 from discovery.transport.rpc.forwarder import as_discovery_errors
@@ -62,8 +62,8 @@ class ArchiveReceiver:
                 file = await files.enter_async_context(self._store(chunks))
                 # The HTTP API has compressed a file that is not an archive.
                 if self._schema.find_format(await self._run(archive.peek_compressed, file)):
-                    file = await files.enter_async_context(self._store(_iterate_in_thread(archive.decompress(file))))
-                    size = os.fstat(file.fileno()).st_size
+                    file = await files.enter_async_context(self._store(self._read(archive.decompress(file))))
+                    size = (await self._run(os.fstat, file.fileno())).st_size
                 else:
                     size = (await self._run(archive.verify, file)).size
                 # The state is written to the log, on the same disk.
@@ -82,7 +82,7 @@ class ArchiveReceiver:
             yield file
         finally:
             # The file system needs time to free gigabytes.
-            await asyncio.shield(asyncio.to_thread(_close, writer, file))
+            await asyncio.shield(RAFT_THREADS.run(_close, writer, file))
 
     def _create_file(self) -> tuple[ArchiveFile, BinaryIO]:
         """Create a temporary file, and return a writer and a reader for it.
@@ -98,14 +98,13 @@ class ArchiveReceiver:
     async def _run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run an operation on the file in a thread. Raises `RequestFailed`."""
         try:
-            return await asyncio.to_thread(function, *args, **kwargs)
+            return await RAFT_THREADS.run(function, *args, **kwargs)
         except OSError as error:
             raise RequestFailed(f"cannot store the snapshot in {self._directory}: {error.strerror}") from None
 
-
-async def _iterate_in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
-    while chunk := await asyncio.to_thread(next, chunks, b""):
-        yield chunk
+    async def _read(self, chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+        while chunk := await self._run(next, chunks, b""):
+            yield chunk
 
 
 def _close(writer: ArchiveFile, file: BinaryIO) -> None:
@@ -202,7 +201,7 @@ class SnapshotArchive:
         drops, rate = self._store.drops, MinimumRate()
 
         async def send(pieces: Iterator[bytes]) -> None:
-            async for piece in _iterate_in_thread(pieces):
+            while piece := await asyncio.to_thread(next, pieces, b""):
                 if self._store.drops != drops:
                     # The view would keep the whole old state in memory.
                     raise RequestFailed("the state was replaced while the snapshot was saved, try again")

@@ -153,6 +153,8 @@ class LogStore:
 
         Measured after each large write.
         """
+        self.file_bytes = 0
+        """Size of the database file at the last call of `measure_growth`."""
         self.unused_bytes = 0
         """Size of the free pages when the database was opened."""
         self.is_shrinking = False
@@ -386,7 +388,8 @@ class LogStore:
 
         This may run concurrently with other methods.
         """
-        return max(0, self._page_bytes - self.path.stat().st_size)
+        self.file_bytes = self.path.stat().st_size
+        return max(0, self._page_bytes - self.file_bytes)
 
     def reset(self, meta: SnapshotMeta) -> None:
         """Delete all entries. The log continues after the durable snapshot `meta`. Raise `StorageFailed`."""

@@ -15,6 +15,7 @@ import os
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TypeAlias
 
@@ -22,6 +23,7 @@ import msgspec
 
 from discovery.model.errors import NewerFormat, RequestFailed
 from discovery.raft.messages import SnapshotMeta
+from discovery.tasks import RAFT_THREADS
 
 from .errors import CorruptSnapshot, UnsupportedFormat
 from .files import LargeFile, fsync_dir, make_directory, remove_large_file
@@ -199,11 +201,17 @@ class _SnapshotFile(LargeFile):
 
 def _read_state(path: Path, meta: SnapshotMeta) -> Iterator[bytes]:
     digest, left = hashlib.sha256(), meta.size
-    with path.open("rb") as file:
+    with ExitStack() as cleanup:
+        file = cleanup.enter_context(path.open("rb"))
         while left and (chunk := file.read(min(CHUNK_SIZE, left))):
             digest.update(chunk)
             left -= len(chunk)
-            yield chunk
+            try:
+                yield chunk
+            except GeneratorExit:
+                # The event loop finalizes the generator of an abandoned transfer, and even closing a file can hang.
+                RAFT_THREADS.submit(cleanup.pop_all().close)
+                raise
     if left or digest.hexdigest() != meta.checksum:
         raise CorruptSnapshot(f"{path} is damaged: size or checksum do not match")
 

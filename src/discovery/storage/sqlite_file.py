@@ -1,9 +1,7 @@
 """An SQLite file beside the replicated state, such as that of the history: opening it, and access from the event loop."""
 
-import asyncio
 import os
 import sqlite3
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -11,6 +9,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat
+from discovery.tasks import ThreadPool
 
 T = TypeVar("T")
 
@@ -19,7 +18,7 @@ _LOG_BYTES: Final = 4 << 20
 
 
 class SqliteFile(ABC):
-    """Database in the file `path`, or in memory if that is None. One thread at a time uses its only connection.
+    """Database in the file `path`, or in memory if that is None. It has one connection, and its own thread.
 
     `version` is the format that this release writes. `advice` tells an operator what to do about a file with an earlier format.
     """
@@ -29,7 +28,7 @@ class SqliteFile(ABC):
         self._version = version
         self._advice = advice
         self._connection: sqlite3.Connection | None = None
-        self._lock = threading.Lock()
+        self._thread = ThreadPool("sqlite", 1)
 
     @abstractmethod
     def prepare(self, connection: sqlite3.Connection, *, is_new: bool) -> None:
@@ -37,23 +36,21 @@ class SqliteFile(ABC):
 
     async def run(self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Open the file if necessary, and call `function` in a thread. Raises `sqlite3.Error`, `OSError` and `NewerFormat`."""
-        return await asyncio.to_thread(self._run, function)
+        return await self._thread.run(self._run, function)
 
     async def close(self) -> None:
         """Close the file. The next access opens it again. A database in memory remains, because it would be lost."""
         if self.path is not None:
-            await asyncio.to_thread(self._close)
+            await self._thread.run(self._close)
 
     def _run(self, function: Callable[[sqlite3.Connection], T]) -> T:
-        with self._lock:
-            self._connection = self._connection or self._open()
-            return function(self._connection)
+        self._connection = self._connection or self._open()
+        return function(self._connection)
 
     def _close(self) -> None:
-        with self._lock:
-            connection, self._connection = self._connection, None
-            if connection is not None:
-                connection.close()
+        if (connection := self._connection) is not None:
+            self._connection = None
+            connection.close()
 
     def _open(self) -> sqlite3.Connection:
         if self.path is not None:

@@ -19,7 +19,7 @@ from .imports import is_loaded, load_module
 from .ordered_set import OrderedSet
 from .request_context import client_address, is_request_counted
 from .scheduler import MAX_WORK_SECONDS, STEP_SECONDS, Account, Pauses, Usage, WorkScheduler, charge, get_scheduler
-from .steps import find_long_lists, in_batches, join_in_steps, read_in_thread, release_in_steps, run_in_steps, sort_in_steps
+from .steps import ReadAhead, find_long_lists, in_batches, join_in_steps, release_in_steps, run_in_steps, sort_in_steps
 from .supervision import (
     RESTART_SECONDS,
     BackgroundTasks,
@@ -32,7 +32,7 @@ from .supervision import (
     stop_agent_on_failure,
     supervise,
 )
-from .threads import CONFIG_THREADS, DATA_THREADS, ThreadPool
+from .threads import CONFIG_THREADS, DATA_THREADS, RAFT_THREADS, ThreadPool
 from .timeouts import MinimumRate, interrupted_by
 
 __all__ = [
@@ -41,6 +41,7 @@ __all__ = [
     "LARGE_GROUP",
     "MAX_GROUP",
     "MAX_WORK_SECONDS",
+    "RAFT_THREADS",
     "RESTART_SECONDS",
     "STEP_SECONDS",
     "Account",
@@ -52,6 +53,7 @@ __all__ = [
     "OrderedSet",
     "Pacing",
     "Pauses",
+    "ReadAhead",
     "ThreadPool",
     "Usage",
     "WorkScheduler",
@@ -68,7 +70,6 @@ __all__ = [
     "join_in_steps",
     "keep_running",
     "load_module",
-    "read_in_thread",
     "release_in_steps",
     "replace_outcomes",
     "report_failure",

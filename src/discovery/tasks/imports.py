@@ -1,14 +1,13 @@
 """Import of large modules in a thread."""
 
-import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from types import ModuleType
 from typing import Final
 
 from . import runtime
+from .threads import ThreadPool
 
-_IMPORT_THREAD: Final = ThreadPoolExecutor(1, "import")
+_IMPORT_THREAD: Final = ThreadPool("import", 1)
 """Thread that runs all imports.
 
 The default thread pool is not used, because many callers that wait for the same library would occupy all its threads.
@@ -25,6 +24,6 @@ def is_loaded(name: str) -> bool:
 async def load_module(name: str) -> ModuleType:
     """Import a module in a thread, so that the event loop and Raft are not blocked. Raises `ImportError` and `OSError`."""
     if name not in _loaded.get():
-        await asyncio.get_running_loop().run_in_executor(_IMPORT_THREAD, import_module, name)
+        await _IMPORT_THREAD.run(import_module, name)
         _loaded.get().add(name)
     return import_module(name)

@@ -1,13 +1,14 @@
 """Long work on the event loop, divided into short steps with pauses between them."""
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from .scheduler import MAX_WORK_SECONDS, Pauses
+from .scheduler import Pauses
+from .threads import ThreadPool
 
 T = TypeVar("T")
 
@@ -27,24 +28,39 @@ async def run_in_steps(steps: Generator[object, None, T]) -> T:
         await pauses.pause_if_due()
 
 
-def read_in_thread(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Yield the items of `chunks`, which a thread reads, so that a slow disk does not block the event loop.
+class ReadAhead:
+    """Reader that lets steps on the event loop consume a file without blocking.
 
-    If the next chunk is not ready within `MAX_WORK_SECONDS`, yield an empty chunk, so that the caller can pause.
+    A step cannot await, so it gets an empty chunk if the next one is not ready. The code that runs the steps must then wait for
+    `pending`, or it would spin for as long as the disk hangs.
     """
-    thread = ThreadPoolExecutor(1, "reader")
-    try:
-        reading = thread.submit(next, chunks, None)
+
+    def __init__(self, threads: ThreadPool) -> None:
+        self._threads = threads
+        self.pending: asyncio.Future[bytes | None] | None = None
+        """Read that the next step needs, or None if the steps can continue."""
+
+    def read(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        """Yield the items of `chunks`, while a thread reads the next one."""
+        loop = asyncio.get_running_loop()
+        reading = loop.run_in_executor(self._threads, next, chunks, None)
         while True:
-            if not wait([reading], MAX_WORK_SECONDS).done:
+            while not reading.done():
+                self.pending = reading
                 yield b""
-            elif (chunk := reading.result()) is None:
+            self.pending = None
+            if (chunk := reading.result()) is None:
                 return
-            else:
-                reading = thread.submit(next, chunks, None)
-                yield chunk
-    finally:
-        thread.shutdown(wait=False)
+            reading = loop.run_in_executor(self._threads, next, chunks, None)
+            yield chunk
+
+    async def run(self, steps: Iterable[object]) -> None:
+        """Run steps that consume `read`, with pauses between them."""
+        pauses = Pauses()
+        for _ in steps:
+            if self.pending is not None:
+                await asyncio.wait([self.pending])
+            await pauses.pause_if_due()
 
 
 async def join_in_steps(chunks: Iterable[Iterable[T]]) -> list[T]:

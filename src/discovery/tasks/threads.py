@@ -97,5 +97,7 @@ class ThreadPool(Executor):
 
 DATA_THREADS: Final = ThreadPool("data-files", 8)
 """Threads for the files in the data directory."""
+RAFT_THREADS: Final = ThreadPool("raft-files", 16)
+"""Threads for the files in the Raft directory, which may be on a separate disk. Log writes have their own thread."""
 CONFIG_THREADS: Final = ThreadPool("config-files", 4)
 """Threads that read the configuration and the files that it names, such as certificates."""

@@ -194,7 +194,7 @@ async def test_no_snapshot_is_taken_during_installation(tmp_path: Path, monkeypa
 async def test_malformed_metadata_is_refused(tmp_path: Path, metadata: bytes) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         with pytest.raises(SnapshotRefused, match="malformed metadata"):
-            cluster.nodes[0].server.raft_node.snapshots.receive("leader", metadata)
+            await cluster.nodes[0].server.raft_node.snapshots.receive("leader", metadata)
 
 
 async def test_refusal_after_the_transfer_is_no_internal_error(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -533,7 +533,7 @@ async def test_partial_snapshot_is_deleted_when_the_log_has_replaced_it(tmp_path
         (only,) = cluster.nodes
         node, directory = only.server.raft_node, only.directory / "snapshots"
         meta = replace(node.replica.describe_snapshot(), index=node.replica.last_index + 20, size=100)
-        node.snapshots.keep_interrupted(node.snapshots._open_receiver(meta))
+        node.snapshots.keep_interrupted(await node.snapshots._open_receiver(meta))
         assert list(directory.glob("*.partial"))
         await fill(only, 20)
         await wait_until(lambda: not list(directory.glob("*.partial")), "the partial snapshot to be deleted")
@@ -587,3 +587,46 @@ async def test_interrupted_restore_says_that_the_state_is_unchanged(tmp_path: Pa
         with leader.isolated(), pytest.raises(DiscoveryError, match="the leader changed; the state is unchanged"):
             await restore(leader, archive)
         assert await leader.get("later") == b"1"
+
+
+async def test_restore_does_not_poll_while_the_disk_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start_cluster(tmp_path, 1) as cluster:
+        (only,) = cluster.nodes
+        await only.put("key", b"1")
+        is_reading = threading.Event()
+        is_healed = threading.Event()
+
+        def read_again(chunk: bytes) -> bytes:
+            is_reading.set()
+            is_healed.wait(60)
+            return chunk
+
+        monkeypatch.setattr(only.server.store, "keep_chunk", lambda chunk: lambda: read_again(chunk))
+        restoring = asyncio.create_task(restore(only, await save(only)))
+        await wait_until(is_reading.is_set, "the read to hang")
+        with mock.patch.object(only.server.replica, "_apply_entries", wraps=only.server.replica._apply_entries) as apply:
+            for _ in range(20):
+                await asyncio.sleep(0)
+        is_healed.set()
+        await restoring
+        assert apply.call_count == 0
+        assert await only.get("key") == b"1"
+
+
+async def test_snapshot_offers_do_not_accumulate_while_the_disk_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_healed = threading.Event()
+    require_space = mock.Mock(side_effect=lambda _size: is_healed.wait(60))
+    monkeypatch.setattr(snapshots.Snapshots, "_require_space", require_space)
+    async with start_cluster(tmp_path, 3) as cluster:
+        behind = (await cluster.followers())[0]
+        await fall_behind(cluster, behind)
+        with mock.patch.object(snapshots.Snapshots, "receive", autospec=True, side_effect=snapshots.Snapshots.receive) as receive:
+            await behind.start()
+            await wait_until(lambda: require_space.called, "the first offer to hang")
+            with (
+                mock.patch.object(behind.server.replica, "check_snapshot"),
+                pytest.raises(SnapshotRefused, match="still waiting"),
+            ):
+                await receive(*receive.call_args.args)
+        is_healed.set()
+        await cluster.wait_for_replication()

@@ -49,7 +49,7 @@ class Sink:
     def pause(self) -> None:
         self.paused.set()
 
-    def abort(self) -> None:
+    async def abort(self) -> None:
         self.aborted.set()
 
 
@@ -91,7 +91,7 @@ class Server:
         self.unreachable.append(address)
         self.changed.set()
 
-    def _receive_snapshot(self, server_id: str, meta: bytes) -> SnapshotSink:
+    async def _receive_snapshot(self, server_id: str, meta: bytes) -> SnapshotSink:
         if meta == b"unwanted":
             raise SnapshotRefused(f"no snapshot expected from {server_id}")
         interrupted = self.sinks[-1].data if self.resumes_transfers and self.sinks else b""

@@ -14,7 +14,7 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
 from discovery.model.requests import QueryMeta
 from discovery.storage.archive_file import ArchiveFile
-from discovery.tasks import runtime
+from discovery.tasks import ThreadPool, runtime
 from discovery.telemetry import Metrics, fields
 
 from . import CONSECUTIVE_FAILURES, LAST_SAVED, OVERDUE_SECONDS, SIZE_BYTES
@@ -26,6 +26,7 @@ _FILE_VARIABLE: Final = "DISCOVERY_BACKUP_FILE"
 _OUTPUT_BYTES: Final = 4096
 _RETRY_SECONDS: Final = 60.0
 _LEADER_POLL_SECONDS: Final = 1.0
+_THREAD: Final = ThreadPool("backup-files", 1)
 
 
 class _FileSink:
@@ -36,7 +37,7 @@ class _FileSink:
         pass
 
     async def write(self, chunk: bytes) -> None:
-        await asyncio.to_thread(self._file.write, chunk)
+        await _THREAD.run(self._file.write, chunk)
 
 
 class BackupSchedule:
@@ -77,7 +78,7 @@ class BackupSchedule:
     async def _resume(self) -> None:
         """Continue from the newest file, so that frequent restarts neither prevent backups nor replace all old ones."""
         try:
-            newest = await asyncio.to_thread(self._directory.find_newest)
+            newest = await _THREAD.run(self._directory.find_newest)
         except OSError as error:
             _log.warning("earlier backups cannot be read, making a new one", extra=fields(error=error))
             return
@@ -86,13 +87,13 @@ class BackupSchedule:
 
     async def _back_up(self) -> None:
         await self._wait_until_current()
-        temporary = await asyncio.to_thread(self._directory.create)
+        temporary = await _THREAD.run(self._directory.create)
         try:
             await self._save(_FileSink(temporary))
         except BaseException:
-            await asyncio.to_thread(temporary.discard)
+            await _THREAD.run(temporary.discard)
             raise
-        file = await asyncio.to_thread(self._directory.add, temporary)
+        file = await _THREAD.run(self._directory.add, temporary)
         self._record(file, age_seconds=0.0)
         _log.info("backup saved and verified", extra=fields(file=file.path, bytes=file.size_bytes))
         if all([await self._delete_old(file), await self._run_command(file)]):
@@ -113,7 +114,7 @@ class BackupSchedule:
     async def _delete_old(self, newest: BackupFile) -> bool:
         """Apply `retain`, and return whether that succeeded."""
         try:
-            await asyncio.to_thread(self._directory.delete_old, self._options.retain, newest.path)
+            await _THREAD.run(self._directory.delete_old, self._options.retain, newest.path)
         except OSError as error:
             _log.error("old backup not deleted, will retry after the next backup", extra=fields(error=error))
             return False

@@ -22,7 +22,7 @@ from discovery.model.methods import CATALOG_LIST_SERVICES
 from discovery.model.requests import DCSpecificRequest
 from discovery.model.server_members import ALIVE, parse_server
 from discovery.storage.files import atomic_write
-from discovery.tasks import runtime
+from discovery.tasks import DATA_THREADS, runtime
 from discovery.telemetry import fields
 
 from . import FEATURE
@@ -52,7 +52,7 @@ _log = logging.getLogger(__name__)
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
     path = None if agent.options.dev_mode else Path(agent.options.data_dir, FILE_NAME)
-    record, confirmed = await asyncio.to_thread(_load, path, agent.options.node_name)
+    record, confirmed = await DATA_THREADS.run(_load, path, agent.options.node_name)
     own = {agent.gossip.lan.local_member().address, *await asyncio.to_thread(_list_own_addresses)}
     counter = Counter(record, confirmed, own)
     collector: Collector | None = None
@@ -231,7 +231,7 @@ class Reporter:
         confirmed = self._counter.confirmed if self._sent is None else record.time
         try:
             if self._path is not None:
-                await asyncio.to_thread(atomic_write, self._path, confirmed.to_bytes(8) + data)
+                await DATA_THREADS.run(atomic_write, self._path, confirmed.to_bytes(8) + data)
             self._can_save = True
         except OSError as error:
             if self._can_save:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from discovery.model.errors import NewerFormat, RequestFailed
 from discovery.model.identifiers import fold
 from discovery.storage.sqlite_file import SqliteFile
-from discovery.tasks import runtime
+from discovery.tasks import DATA_THREADS, runtime
 from discovery.telemetry import fields
 
 from . import record as r
@@ -24,6 +24,8 @@ from . import record as r
 T = TypeVar("T")
 
 FILE_NAME: Final = "callers.db"
+_ACCESS_SECONDS: Final = 20.0
+"""Timeout of an access, so that reports go to another server instead of accumulating while the disk hangs."""
 MAX_BYTES: Final = 128 << 20
 _FEW_SHARED_ENTRIES: Final = 64
 """Limit for each record while half of the file is used, so that floods at many agents leave space for the uses of services."""
@@ -60,7 +62,7 @@ class RecordStore(SqliteFile):
         self.is_behind = False
         """Whether the last write has failed, so that the file lacks lookups."""
         self._has_failed = False
-        # Without it, many reports at once would occupy all threads of the agent while they wait for the connection.
+        # No call may open a corrupt file again while it is being replaced.
         self._turn = asyncio.Lock()
 
     async def load(self, node: str = "") -> list[bytes]:
@@ -105,6 +107,13 @@ class RecordStore(SqliteFile):
         return result
 
     async def _access(self, function: Callable[[sqlite3.Connection], T]) -> T:
+        try:
+            async with asyncio.timeout(_ACCESS_SECONDS):
+                return await self._access_in_turn(function)
+        except TimeoutError:
+            raise StoreUnavailable(f"this server could not use {FILE_NAME} in {_ACCESS_SECONDS:g} s; check its disk") from None
+
+    async def _access_in_turn(self, function: Callable[[sqlite3.Connection], T]) -> T:
         async with self._turn:
             try:
                 return await self.run(function)
@@ -121,7 +130,7 @@ class RecordStore(SqliteFile):
         await self.close()
         try:
             for suffix in ("-wal", "-shm", ""):
-                await asyncio.to_thread(Path(f"{path}{suffix}").unlink, missing_ok=True)
+                await DATA_THREADS.run(Path(f"{path}{suffix}").unlink, missing_ok=True)
         except OSError as error:
             raise StoreUnavailable(f"this server cannot remove its damaged file {FILE_NAME}: {error}") from None
         self.id = runtime.create_uuid()

@@ -1,5 +1,6 @@
 """Start of etcd's API, and the directories of a server that was configured like a member of etcd."""
 
+import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Sequence
@@ -18,7 +19,7 @@ from discovery.model.urls import Url, parse_socket_url, parse_url
 from discovery.server.replication.recovery import RecoveryRefused
 from discovery.storage.files import LOG_FILE, atomic_write, fsync_dir, has_had_log
 from discovery.storage.log import LogStore
-from discovery.tasks import keep_running
+from discovery.tasks import DATA_THREADS, keep_running
 from discovery.telemetry import fields
 from discovery.transport.listeners.options import Listener
 
@@ -32,6 +33,7 @@ from .rpc.backend import ServerBackend
 _log = logging.getLogger("discovery.daemon")
 
 _REMOVED_FILE: Final = "member-removed"
+_MARK_SECONDS: Final = 5.0
 INCOMPLETE_MARKER: Final = "migration-incomplete"
 """File in the data directory while it has only a part of the copy that `migrate etcd` makes."""
 
@@ -113,7 +115,7 @@ async def start_member(agent: AgentContext) -> ServerBackend:
     """Start what the server needs among its peers, and return the backend of the API."""
     assert agent.server is not None
     backend: ServerBackend = await agent.server.load_feature("etcd")
-    backend.membership.start_leaving = partial(_leave_for_good, agent)
+    backend.membership.start_leaving = lambda: agent.tasks.spawn(_leave_for_good(agent))
     if agent.options.etcd.exchange_gossip_keys:
         backend.gossip_keys.attach(agent.gossip.lan)
         agent.tasks.spawn(keep_running(backend.gossip_keys.run))
@@ -143,17 +145,22 @@ async def serve(agent: AgentContext, backend: ServerBackend) -> AsyncIterator[No
         await server.stop()
 
 
-def _leave_for_good(agent: AgentContext) -> None:
-    """Exit, and mark the data directory. After a restart, the server might not find a leader that tells it of its removal."""
-    agent.start_leaving()
+async def _leave_for_good(agent: AgentContext) -> None:
+    """Mark the data directory, and exit. After a restart, the server might not find a leader that tells it of its removal."""
     if not agent.options.dev_mode:
         try:
-            # An unfinished `force-new-cluster` would continue at the next start, and remove the members of the running cluster.
-            if (forced := ForcedCluster(agent.options.data_dir)).read_dropped() is not None:
-                forced.finish()
-            atomic_write(Path(agent.options.data_dir, _REMOVED_FILE), b"")
+            await asyncio.wait_for(DATA_THREADS.run(_mark_removed, agent.options.data_dir), _MARK_SECONDS)
         except OSError as error:
-            _log.warning("failed to mark data_dir as that of a removed member, do not start it again", extra=fields(error=error))
+            values = fields(error=str(error) or "the disk did not respond in time")
+            _log.warning("failed to mark data_dir as that of a removed member, do not start it again", extra=values)
+    agent.start_leaving()
+
+
+def _mark_removed(data_dir: str) -> None:
+    # An unfinished `force-new-cluster` would continue at the next start, and remove the members of the running cluster.
+    if (forced := ForcedCluster(data_dir)).read_dropped() is not None:
+        forced.finish()
+    atomic_write(Path(data_dir, _REMOVED_FILE), b"")
 
 
 def _list_bound_urls(texts: Sequence[str]) -> list[Url]:

@@ -15,6 +15,8 @@ from .records import Gap
 T = TypeVar("T")
 
 FILE_NAME: Final = "history.db"
+_READ_SECONDS: Final = 60.0
+"""Timeout of a read, so that requests do not accumulate while the disk hangs."""
 
 
 class HistoryUnavailable(RequestFailed):
@@ -52,7 +54,10 @@ class HistoryStore(SqliteFile):
     async def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Return the result of `function`, which runs in a thread. Raises `HistoryUnavailable`."""
         try:
-            return await self.run(function)
+            async with asyncio.timeout(_READ_SECONDS):
+                return await self.run(function)
+        except TimeoutError:
+            raise HistoryUnavailable(f"this agent could not read its history in {_READ_SECONDS:g} s; check its disk") from None
         except (sqlite3.Error, OSError, NewerFormat) as error:
             raise HistoryUnavailable(f"the history of this agent cannot be read, see its log: {error}") from None
 

@@ -22,10 +22,13 @@ from discovery import __version__
 from discovery.http.request.context import RequestContext
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import GZIP_ENCODING, Reply, header
+from discovery.tasks import ThreadPool
 
 FEATURES_FOLDER: Final = Path(__file__).parents[1]
 _CORE: Final = "ui/static/"
 _PAGE: Final = "index.html"
+_THREADS: Final = ThreadPool("ui-files", 2)
+_READ_SECONDS: Final = 10.0
 _FIRST_ROWS: Final = 100
 """`limit` of the first request of the page Services, enough for a tall screen."""
 _COMMENT_LINES: Final = re.compile(rb"^ *(?://.*|/\*(?:[^*]|\*(?!/))*\*/)$", re.MULTILINE)
@@ -143,7 +146,10 @@ def _render_data_preload(context: RequestContext) -> str:
 async def _serve_folder(context: RequestContext) -> Reply:
     """Serve a file of `ui_dir`. There is no content security policy, because other interfaces may need inline scripts."""
     try:
-        name, data = await asyncio.to_thread(_read_file, Path(context.api.options.ui_dir), context.subpath)
+        async with asyncio.timeout(_READ_SECONDS):
+            name, data = await _THREADS.run(_read_file, Path(context.api.options.ui_dir), context.subpath)
+    except TimeoutError:
+        return text_reply(503, f"ui_dir could not be read within {_READ_SECONDS:g} s; check its disk")
     except (OSError, ValueError):
         return text_reply(404, f"ui_dir has neither this file nor a readable {_PAGE}")
     return _build_reply(context, name, data, _HEADERS)

@@ -24,13 +24,13 @@ from discovery.http.routes import Route, without_namespaces
 from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds, unknown_id_error
 from discovery.model.authors import WITHOUT_TOKEN
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
+from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.filters.evaluation import compile_filter
 from discovery.model.go_text import parse_bool
 from discovery.model.naming import always
 from discovery.model.purposes import COUNTING_HEADER
 from discovery.model.records import CRITICAL, NODE_MAINTENANCE, PASSING, WARNING, Coordinate, HealthCheck, Record
-from discovery.tasks import load_module, runtime
+from discovery.tasks import ThreadPool, load_module, runtime
 from discovery.telemetry import parse_level
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
 from discovery.transport.filtering import load_parser
@@ -58,6 +58,8 @@ from .access import (
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
+_ROOT_DISK_THREAD: Final = ThreadPool("root-disk", 1)
+_ROOT_DISK_SECONDS: Final = 5.0
 
 
 _CHECK_SNAKE_CASE: Final = (
@@ -143,7 +145,7 @@ async def read_host(context: RequestContext) -> Reply:
                 "platformVersion": platform.release(),
                 "kernelArch": platform.machine(),
             },
-            "Disk": _read_disk_usage(),
+            "Disk": await _read_disk_usage(),
             "CollectionTime": runtime.time_ns(),
             "Errors": None,
         }
@@ -156,8 +158,11 @@ def _read_memory_usage() -> dict[str, int]:
     return {"total": total, "available": free, "free": free, "used": total - free}
 
 
-def _read_disk_usage() -> dict[str, object]:
-    usage = os.statvfs("/")
+async def _read_disk_usage() -> dict[str, object]:
+    try:
+        usage = await asyncio.wait_for(_ROOT_DISK_THREAD.run(os.statvfs, "/"), _ROOT_DISK_SECONDS)
+    except TimeoutError:
+        raise RequestFailed(f"the root file system did not respond within {_ROOT_DISK_SECONDS:g} s; check its disk") from None
     total, free = usage.f_blocks * usage.f_frsize, usage.f_bavail * usage.f_frsize
     return {"path": "/", "total": total, "free": free, "used": total - free}
 

@@ -14,6 +14,7 @@ import msgspec
 
 from discovery.model.acl import TokenUse
 from discovery.storage.files import atomic_write
+from discovery.tasks import DATA_THREADS
 from discovery.telemetry import fields
 
 _SAVE_SECONDS: Final = 3600.0
@@ -62,13 +63,13 @@ class TokenUseLog:
             await asyncio.sleep(_SAVE_SECONDS)
             present = existing()
             self.last_uses = {accessor: time for accessor, time in self.last_uses.items() if accessor in present}
-            await asyncio.to_thread(self.save)
+            await self.save()
 
-    def save(self) -> None:
+    async def save(self) -> None:
         if self._file is None:
             return
         try:
-            atomic_write(self._file, msgspec.json.encode(self.report()))
+            await DATA_THREADS.run(atomic_write, self._file, msgspec.json.encode(self.report()))
         except OSError as error:
             self._log.warning(
                 "the last uses of tokens are not saved, and will be unknown after a restart",

@@ -1,5 +1,7 @@
 """`ACL` methods about the whole system: bootstrap, state of the replication, and checks of permissions."""
 
+import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -11,16 +13,17 @@ from discovery.acl.permissions import KEY, Access, Permission
 from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.commands import AclBootstrap
-from discovery.model.errors import InvalidRequest
+from discovery.model.errors import InvalidRequest, RequestFailed
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.tokens import create_token
 from discovery.state.acl import ANONYMOUS_SECRET
-from discovery.tasks import Pauses, runtime
+from discovery.tasks import DATA_THREADS, Pauses, runtime
 from discovery.telemetry import fields
 
 from .acl_base import AclDisabled, AclService
 
 _DESCRIPTION: Final = "Bootstrap Token (Global Management)"
+_DISK_SECONDS: Final = 5.0
 
 
 def install(service: AclService) -> None:
@@ -40,22 +43,27 @@ async def _bootstrap(service: AclService, request: a.BootstrapTokensRequest) -> 
     await service.server.access_duty.wait_until_ready()
     await service.server.access_duty.close_bootstrap_if_set_up()
     file = service.server.options.bootstrap_reset_file
-    reset_index = _read_reset_index(service, file) if file is not None and service.acl.bootstrap_index else 0
+    reset_index = await _read_reset_index(service, file) if file is not None and service.acl.bootstrap_index else 0
     # A refused request must not enter the log, where it could follow the restore of a state without a bootstrap index.
     service.acl.check_bootstrap(reset_index)
     token = a.AclToken(secret_id=request.bootstrap_secret, description=_DESCRIPTION, policies=[a.AclLink(GLOBAL_MANAGEMENT.id)])
     row = create_token(service.acl, token, runtime.time_ns())
     (stored,) = await service.server.propose(AclBootstrap(row, reset_index))
     if reset_index and file is not None:
-        file.unlink(missing_ok=True)
+        # The caller must get the new token even if the disk hangs. The index in the file is no longer valid.
+        with suppress(TimeoutError):
+            await asyncio.wait_for(DATA_THREADS.run(file.unlink, missing_ok=True), _DISK_SECONDS)
     service.server.log.warning("management token created by ACL bootstrap", extra=fields(accessor=stored.accessor))
     return service.acl.show_token(stored)
 
 
-def _read_reset_index(service: AclService, file: Path) -> int:
+async def _read_reset_index(service: AclService, file: Path) -> int:
     """Return the number in the reset file, or 0 if there is no such file or it contains something else."""
     try:
-        return int(file.read_text(encoding="utf-8").strip())
+        async with asyncio.timeout(_DISK_SECONDS):
+            return int(await DATA_THREADS.run(file.read_text, encoding="utf-8"))
+    except TimeoutError:
+        raise RequestFailed(f"the leader could not read {file.name} within {_DISK_SECONDS:g} s; check its disk") from None
     except FileNotFoundError:
         return 0
     except (OSError, ValueError) as error:

@@ -19,7 +19,7 @@ from discovery.server.external_data import FindExternalData
 from discovery.server.replication.replica import Replica
 from discovery.state.snapshot import OLD_MAX_FRAME_BYTES, InvalidSnapshot, limit_frames, split_snapshots
 from discovery.state.store import Result, StateStore, verify_backup
-from discovery.tasks import load_module, runtime
+from discovery.tasks import RAFT_THREADS, load_module, runtime
 from discovery.telemetry import fields
 from discovery.wire.archive import read_start, read_state
 
@@ -56,9 +56,10 @@ class Restores:
 
         Raises `RequestFailed` if the state is unchanged, and the errors of `Replica.propose` for the last chunk.
         """
-        schema, size = self._store.schema, archive.seek(0, os.SEEK_END)
-        if foreign := schema.find_format(await asyncio.to_thread(read_start, archive)):
-            conversion = await asyncio.to_thread((await load_module(foreign.module)).Conversion, archive)
+        schema = self._store.schema
+        size = await RAFT_THREADS.run(archive.seek, 0, os.SEEK_END)
+        if foreign := schema.find_format(await RAFT_THREADS.run(read_start, archive)):
+            conversion = await RAFT_THREADS.run((await load_module(foreign.module)).Conversion, archive)
             for loss in conversion.describe_losses():
                 _log.warning(f"part of {foreign.program}'s snapshot is not restored", extra=fields(part=loss))
             await self._restore_snapshots(conversion.encode, size)
@@ -70,7 +71,7 @@ class Restores:
 
         Each call of `read` returns a new iterator over the bytes of the archive's snapshots.
         """
-        used_capabilities, *others = await asyncio.to_thread(verify_backup, self._store.schema, read(), archive_bytes)
+        used_capabilities, *others = await RAFT_THREADS.run(verify_backup, self._store.schema, read(), archive_bytes)
         if others and not await self._find_external_data(used_capabilities):
             raise InvalidSnapshot("there is data after the footer")
         external = await self._find_external_data(used_capabilities | self._store.used_capabilities)
@@ -78,7 +79,7 @@ class Restores:
         # Another leader discards the external data of an unfinished restore.
         term = self._replica.term
         async with external.restore(split_snapshots(read())) if external else nullcontext():
-            await self._write_chunks(next(split_snapshots(read())), term)
+            await self._write_chunks(await RAFT_THREADS.run(lambda: next(split_snapshots(read()))), term)
             self._announce()
 
     async def replace_state(self, chunks: Iterator[bytes], used_capabilities: Iterable[str]) -> None:
@@ -97,7 +98,7 @@ class Restores:
             # All servers must accept the chunks, and those of release 0.4.0 refuse the longest frames of their own backups.
             frames, pending = limit_frames(chunks), bytearray()
             try:
-                while chunk := await asyncio.to_thread(_take_chunk, frames, pending):
+                while chunk := await RAFT_THREADS.run(_take_chunk, frames, pending):
                     if len(chunk) + len(pending) > OLD_MAX_FRAME_BYTES:
                         self._replica.hooks.require_capability(LARGE_ROWS)
                     await _wait_for_results(proposed, remaining=_CHUNKS_IN_FLIGHT - 1)

@@ -65,11 +65,11 @@ class Compaction:
         return self._applied.measure_after(self._raft.snapshot.index if self._raft.snapshot else 0)
 
     def measure_reclaimable_bytes(self) -> int:
-        """Return the bytes of the log that only a new snapshot can return to the file system. Raises `OSError`."""
+        """Return the bytes of the log that only a new snapshot can return to the file system."""
         log_bytes, snapshot = self.measure_log()[1], self._raft.snapshot
         if snapshot is not None and self.can_shrink(snapshot):
             return log_bytes
-        return max(log_bytes, self._log_store.path.stat().st_size)
+        return max(log_bytes, self._log_store.file_bytes)
 
     @property
     def unused_bytes(self) -> int:

@@ -26,6 +26,7 @@ import asyncio
 import contextlib
 import errno
 import logging
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -36,7 +37,7 @@ from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema
 from discovery.storage.disk import measure_space
-from discovery.tasks import BackgroundTasks, keep_running, runtime
+from discovery.tasks import RAFT_THREADS, BackgroundTasks, keep_running, runtime
 from discovery.telemetry import Metrics, fields
 
 _CHECK_INTERVAL: Final = 1.0
@@ -83,6 +84,11 @@ class DiskSpace:
         """Free space that remains when all accepted commands are stored."""
         self._unchecked_bytes = 0
         """Bytes that may still be proposed before the space is checked again."""
+        self._proposed_bytes = 0
+        """Total size of all commands that this server has accepted."""
+        self._measured_bytes = 0
+        """Part of `_proposed_bytes` that was already on the disk when the free space was last measured."""
+        self._is_check_due = asyncio.Event()
         self.measure_proposals: Callable[[], int] = lambda: 0
         """Returns the bytes of the accepted commands that may not be on the disk yet."""
         self.measure_growth: Callable[[], int] = lambda: 0
@@ -125,22 +131,20 @@ class DiskSpace:
         return max(self._free_bytes - int(self._required_bytes * kept_reserves), self._free_bytes // 2)
 
     def measure_snapshot_space(self) -> int:
-        """Measure the free space now, and return the maximum size of a new snapshot. Raises `OSError`."""
+        """Measure the free space now, and return the maximum size of a new snapshot. Blocks, and raises `OSError`."""
         self._measure()
         return self.snapshot_bytes
 
     def record_proposal(self, size: int) -> None:
-        """Count a proposal of `size` bytes, and measure the free space at once if many bytes were proposed since the last check.
+        """Count a proposal of `size` bytes, and start the next check early if many bytes were proposed since the last one.
 
         Fast writers could otherwise fill the disk before the next periodic check, and a full disk does not even accept deletions.
         """
+        self._proposed_bytes += size
         self._unchecked_bytes -= size
         if self._unchecked_bytes < 0:
-            self._unchecked_bytes = _MIN_UNCHECKED_BYTES
-            # The periodic check reports the error.
-            with contextlib.suppress(OSError):
-                self._measure()
-                self._update()
+            self._update()
+            self._is_check_due.set()
 
     def guard(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the chunks of a snapshot, but raise `OSError` before they take the space that the log needs. Blocks."""
@@ -154,14 +158,22 @@ class DiskSpace:
 
     async def _check_periodically(self) -> None:
         while True:
-            pause = _CHECK_INTERVAL
+            self._is_check_due.clear()
+            stored_bytes = self._proposed_bytes - self.measure_proposals()
             try:
-                await asyncio.to_thread(self._measure)
-                self._update()
+                await RAFT_THREADS.run(self._measure)
             except OSError as error:
-                pause = _RETRY_PAUSE
-                self._log.warning("cannot read the free disk space, will retry", extra=fields(error=error, retry_seconds=pause))
-            await asyncio.sleep(pause)
+                values = fields(error=error, retry_seconds=_RETRY_PAUSE)
+                self._log.warning("cannot read the free disk space, will retry", extra=values)
+                # Without measurements, the estimate would only fall, until the server rejects writes that the disk has space for.
+                self._unchecked_bytes = sys.maxsize
+                await asyncio.sleep(_RETRY_PAUSE)
+                continue
+            self._measured_bytes = stored_bytes
+            self._update()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_CHECK_INTERVAL):
+                    await self._is_check_due.wait()
 
     def _measure(self) -> None:
         self._growth_bytes = self.measure_growth()
@@ -169,8 +181,9 @@ class DiskSpace:
         self._required_bytes = self._reserve.compute_bytes(total_bytes)
 
     def _update(self) -> None:
+        unmeasured_bytes = self._proposed_bytes - self._measured_bytes
         # A command is written twice: to the write-ahead log, and to the database.
-        free_bytes = self._left_bytes = max(0, self._free_bytes - self._growth_bytes - 2 * self.measure_proposals())
+        free_bytes = self._left_bytes = max(0, self._free_bytes - self._growth_bytes - 2 * unmeasured_bytes)
         # Some network file systems report no sizes, and so have no reserve.
         limit = _MAX_SNAPSHOT_RESERVE if self._required_bytes else 0
         self._snapshot_reserve = max(0, min(self.estimate_snapshot(), limit) - self.new_snapshot_bytes)

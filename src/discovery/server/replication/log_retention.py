@@ -126,7 +126,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
     """Number of commands that were applied after the last snapshot. `log_bytes` is their size."""
     log_bytes: int
     measure_reclaimable_bytes: Callable[[], int]
-    """Returns the bytes of the log that only a new snapshot can free. It accesses the disk, so it is called only if needed."""
+    """Returns the bytes of the log that only a new snapshot can free."""
     threshold: int | None
     """Configured number of commands after which a snapshot is taken.
 

@@ -22,7 +22,7 @@ from discovery.storage.log import LogStore
 from discovery.storage.recovery import RecoveredState, recover
 from discovery.storage.replacement import estimate_repair_bytes, finish_replacement, repair_alone, set_aside, trust_without_count
 from discovery.storage.snapshots import SnapshotStore
-from discovery.tasks import runtime
+from discovery.tasks import RAFT_THREADS, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
 
@@ -150,8 +150,8 @@ class RaftNode:
     async def close(self) -> None:
         """Close connections and files. Close the server's listener before."""
         await self.transport.close()
-        await asyncio.to_thread(self.log_writer.stop)
-        self.log_store.close()
+        await RAFT_THREADS.run(self.log_writer.stop)
+        await RAFT_THREADS.run(self.log_store.close)
 
 
 def open_storage(

@@ -64,7 +64,7 @@ from discovery.state.store import ReadChunk, Result, StateLost, StateStore
 from discovery.storage.errors import StorageError
 from discovery.storage.force_configuration import is_forced
 from discovery.storage.log import LogStore
-from discovery.tasks import BackgroundTasks, OrderedSet, read_in_thread, runtime
+from discovery.tasks import RAFT_THREADS, BackgroundTasks, OrderedSet, ReadAhead, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.delays import Delays
 
@@ -228,7 +228,9 @@ class Replica:
         writer.on_hang = self._on_disk_hang
         self.space = space
         self._store = store
-        store.keep_chunk, store.read_ahead = self._locate_chunk, read_in_thread
+        self._restore_reader = ReadAhead(RAFT_THREADS)
+        store.keep_chunk = self._locate_chunk
+        store.read_ahead = self._restore_reader.read
         self._send: Send = lambda server_id, frame: None
         self._address_of = address_of
         self._metrics = metrics
@@ -893,10 +895,8 @@ class Replica:
             self._send_all(ready.messages)
             self._persist(ready)
             if ready.install_snapshot is not None:
-                # The snapshot covers all entries that wait to be applied. One that has begun must end, or its locks and
-                # watches would be in an undefined state until the snapshot is installed.
-                if self._application is not None:
-                    self._continue_application(self._to_apply[0], math.inf)
+                assert self._application is None, "a snapshot is only received after finish_entry"
+                # The snapshot covers all entries that wait to be applied.
                 self._to_apply.clear()
                 self.compaction.forget_applied(ready.install_snapshot)
                 self._received_blocks.clear()
@@ -915,7 +915,7 @@ class Replica:
 
     async def _read_log(self, read: LogRead) -> None:
         try:
-            entries = await asyncio.to_thread(self._log_store.read, read.low, read.high, READ_BYTES)
+            entries = await RAFT_THREADS.run(self._log_store.read, read.low, read.high, READ_BYTES)
             self._raft.finish_log_read(read, entries)
         except StorageError as error:
             self._on_disk_failure(error, "failed to read the Raft log")
@@ -971,7 +971,7 @@ class Replica:
 
     def _apply(self) -> None:
         """Apply committed entries for at most `APPLY_BUDGET` seconds."""
-        if self._to_apply:
+        if self._to_apply and not self._is_waiting_for_chunk():
             started = runtime.monotonic()
             last = self._apply_entries(started + APPLY_BUDGET)
             seconds = runtime.monotonic() - started
@@ -984,6 +984,11 @@ class Replica:
             if self._proposals.waiting or self._has_unapplied():
                 self._schedule()
         self._barriers.applied_to(self._raft.applied_index)
+
+    def _is_waiting_for_chunk(self) -> bool:
+        """Return whether a restore cannot continue until a thread has read its next chunk from the log."""
+        reading = self._restore_reader.pending
+        return reading is not None and not reading.done()
 
     def _apply_entries(self, deadline: float) -> int | None:
         """Apply entries until `deadline`, and return the last applied index, or None if no entry was completed.
@@ -1035,6 +1040,9 @@ class Replica:
         self._application = application
         self._store.feed.time = "" if self._may_be_old(entry) else current_time()
         for _ in application.steps:
+            if (reading := self._restore_reader.pending) is not None:
+                reading.add_done_callback(lambda _: self._schedule())
+                return False
             if runtime.monotonic() >= deadline:
                 return False
         self._end_application()

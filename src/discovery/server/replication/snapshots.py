@@ -38,7 +38,7 @@ from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import StateStore, pass_verified, verify_snapshot
 from discovery.storage.errors import CorruptSnapshot
 from discovery.storage.snapshots import Receiver, SnapshotStore
-from discovery.tasks import BackgroundTasks, keep_running, read_in_thread, run_in_steps, runtime
+from discovery.tasks import RAFT_THREADS, BackgroundTasks, ReadAhead, keep_running, run_in_steps, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.raft.snapshots import SnapshotRefused
@@ -109,6 +109,7 @@ class Snapshots:
         self._must_shrink = False
         """Whether so much data was deleted that the files must be made smaller, and that has not been done yet."""
         self._lock = asyncio.Lock()
+        self._opening = asyncio.Lock()
         self._installation: asyncio.Task[None] | None = None
         """Task that verifies and installs the last received snapshot."""
         self._installed = asyncio.Event()
@@ -125,7 +126,7 @@ class Snapshots:
     async def stop(self) -> None:
         """Cancel all work. The next start removes partial files."""
         await self._tasks.cancel_all()
-        self._discard_interrupted()
+        await self._discard_interrupted()
 
     # --- Take ---
 
@@ -137,7 +138,7 @@ class Snapshots:
             if checks_threshold := now - checked_at >= self.policy.interval:
                 checked_at = now
             if self._interrupted is not None and self._interrupted.meta.index <= self._replica.applied_index:
-                self._discard_interrupted()
+                await self._discard_interrupted()
             if self._is_outdated():
                 continue
             decision = decide_snapshot(self._describe_situation(now, checks_threshold=checks_threshold))
@@ -162,7 +163,7 @@ class Snapshots:
 
     async def _remove_older(self, snapshot: SnapshotMeta) -> None:
         try:
-            await asyncio.to_thread(self._files.remove_older, snapshot)
+            await RAFT_THREADS.run(self._files.remove_older, snapshot)
         except OSError as error:
             self._progress_log.warning("failed to delete an old snapshot, check the disk", error=error)
 
@@ -258,9 +259,9 @@ class Snapshots:
         try:
             expected_bytes = self._last.estimate_remaining_bytes(state) + self._compaction.measure_log()[1]
             if self._replica.space.spare_bytes < expected_bytes and self._replica.snapshot is not None:
-                await asyncio.to_thread(self._files.remove_older, self._replica.snapshot)
+                await RAFT_THREADS.run(self._files.remove_older, self._replica.snapshot)
             chunks = self._throttle(pass_verified(self._store.schema, view.chunks()), drops)
-            finished = await asyncio.to_thread(self._files.save, meta, self._replica.space.guard(chunks))
+            finished = await RAFT_THREADS.run(self._files.save, meta, self._replica.space.guard(chunks))
         except (OSError, RequestFailed, _StateReplaced):
             await run_in_steps(view.release())
             raise
@@ -303,7 +304,7 @@ class Snapshots:
 
     # --- Receive and install ---
 
-    def receive(self, sender: str, meta: bytes) -> "_IncomingSnapshot":
+    async def receive(self, sender: str, meta: bytes) -> "_IncomingSnapshot":
         """Begin to receive a snapshot from the leader. `meta` is an encoded `InstallSnapshot`.
 
         Raises `SnapshotRefused` or `MessageRefused` if this server does not accept the snapshot.
@@ -320,7 +321,11 @@ class Snapshots:
             # Raft's reply tells the leader which entries are applied here.
             self._replica.receive([header])
             raise SnapshotRefused(f"all entries up to index {self._replica.applied_index} are applied already")
-        receiver = self._open_receiver(header.meta)
+        if self._opening.locked():
+            # The leader retries for as long as the disk hangs, and each attempt would occupy another thread.
+            raise SnapshotRefused(f"an earlier transfer is still waiting for {self._files.directory}; check the disk")
+        async with self._opening:
+            receiver = await self._open_receiver(header.meta)
         self._log.info("receiving snapshot", extra=fields(sender=sender, index=header.meta.index, bytes=header.meta.size))
         return _IncomingSnapshot(self, self._replica, receiver, header)
 
@@ -344,26 +349,26 @@ class Snapshots:
             self._installation = None
 
     async def _verify_and_install(self, header: InstallSnapshot, receiver: Receiver) -> None:
-        await asyncio.to_thread(lambda: verify_snapshot(self._store.schema, receiver.read_chunks()))
+        await RAFT_THREADS.run(lambda: verify_snapshot(self._store.schema, receiver.read_chunks()))
         self._replica.check_snapshot(header)
-        await asyncio.to_thread(receiver.finish)
-        # The replica would otherwise finish the entry without a pause, and it may be a restore of gigabytes.
+        await RAFT_THREADS.run(receiver.finish)
+        # A half applied entry would leave its locks and watches in an undefined state until the snapshot is installed.
         await self._replica.finish_entry()
         self._installed.clear()
         self._replica.receive([header])
         if self._replica.installing:
             await self._installed.wait()
 
-    def _open_receiver(self, meta: SnapshotMeta) -> Receiver:
+    async def _open_receiver(self, meta: SnapshotMeta) -> Receiver:
         """Resume the interrupted transfer if it was of the same snapshot. Otherwise start a new one."""
         interrupted, self._interrupted = self._interrupted, None
         if interrupted is not None and interrupted.meta == meta:
             self._log.info("resuming interrupted snapshot transfer", extra=fields(index=meta.index, offset=interrupted.offset))
             return interrupted
         if interrupted is not None:
-            interrupted.abort()
-        self._require_space(meta.size)
-        return self._files.receive(meta)
+            await RAFT_THREADS.run(interrupted.abort)
+        await RAFT_THREADS.run(self._require_space, meta.size)
+        return await RAFT_THREADS.run(self._files.receive, meta)
 
     def _require_space(self, size: int) -> None:
         """Refuse a snapshot that does not fit. The leader would otherwise fill the disk with it again and again."""
@@ -378,13 +383,15 @@ class Snapshots:
 
     def keep_interrupted(self, receiver: Receiver) -> None:
         """Keep a partial snapshot, so that the leader can resume the transfer."""
-        self._discard_interrupted()
+        previous = self._interrupted
         self._interrupted = receiver
+        if previous is not None:
+            self._tasks.spawn(RAFT_THREADS.run(previous.abort))
 
-    def _discard_interrupted(self) -> None:
-        if self._interrupted is not None:
-            self._interrupted.abort()
+    async def _discard_interrupted(self) -> None:
+        if (receiver := self._interrupted) is not None:
             self._interrupted = None
+            await RAFT_THREADS.run(receiver.abort)
 
     def _start_install(self, meta: SnapshotMeta) -> None:
         self._tasks.spawn(self._replace_state(meta))
@@ -393,8 +400,9 @@ class Snapshots:
         """Drop the state, load a stored snapshot, and restart the log after it. Reads wait or go to the leader meanwhile."""
         started = runtime.monotonic()
         self._log.info("loading snapshot", extra=fields(index=meta.index, bytes=meta.size))
+        reader = ReadAhead(RAFT_THREADS)
         try:
-            await run_in_steps(self._store.install_snapshot(read_in_thread(self._files.read_chunks(meta))))
+            await reader.run(self._store.install_snapshot(reader.read(self._files.read_chunks(meta))))
         except Exception as error:
             # The old state is lost. The next start loads the newest intact snapshot.
             self._replica.fail(error)
@@ -429,7 +437,7 @@ class _IncomingSnapshot:
         return self._receiver.offset
 
     async def write(self, data: bytes) -> None:
-        await asyncio.to_thread(self._receiver.write, self._receiver.offset, data)
+        await RAFT_THREADS.run(self._receiver.write, self._receiver.offset, data)
         self._owner.log_progress(self._receiver)
         header = self._header
         self._replica.receive([SnapshotProgress(sender=header.sender, target=header.target, term=header.term)])
@@ -441,5 +449,5 @@ class _IncomingSnapshot:
     def pause(self) -> None:
         self._owner.keep_interrupted(self._receiver)
 
-    def abort(self) -> None:
-        self._receiver.abort()
+    async def abort(self) -> None:
+        await RAFT_THREADS.run(self._receiver.abort)

@@ -17,10 +17,10 @@ import logging
 import struct
 import zlib
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Final, Protocol
 
-from discovery.tasks import start_task
+from discovery.tasks import RAFT_THREADS, start_task
 from discovery.telemetry import fields
 
 from .frames import FrameConnection
@@ -61,11 +61,11 @@ class SnapshotSink(Protocol):
     def pause(self) -> None:
         """Prepare to resume the transfer, because the connection was lost."""
 
-    def abort(self) -> None:
+    async def abort(self) -> None:
         """Discard the snapshot, because it was refused."""
 
 
-ReceiveSnapshot = Callable[[str, bytes], SnapshotSink]
+ReceiveSnapshot = Callable[[str, bytes], Awaitable[SnapshotSink]]
 """Function that returns the destination of a snapshot, given the sender's ID and the metadata. Raises `SnapshotRefused`."""
 
 
@@ -190,7 +190,7 @@ class InboundSnapshot:
                 await self._handle_frame(frame)
                 reason = b""
             except Exception as error:
-                reason = self._refuse(str(error) or type(error).__name__)
+                reason = await self._refuse(str(error) or type(error).__name__)
             if not self._connection.closing:
                 self._connection.send_frames([_OFFSET.pack(self._offset) + reason])
                 if self._queued_bytes <= _MAX_QUEUED_BYTES:
@@ -203,7 +203,7 @@ class InboundSnapshot:
     async def _handle_frame(self, frame: bytes) -> None:
         kind = frame[0] if frame else None
         if kind == _OFFER and self._sink is None:
-            self._sink = self._receive_snapshot(self._sender, frame[1:])
+            self._sink = await self._receive_snapshot(self._sender, frame[1:])
             self._offset = self._sink.offset
         elif kind == _CHUNK and len(frame) >= _CHECKED_HEADER.size and self._sink is not None:
             await self._handle_chunk(self._sink, frame)
@@ -232,13 +232,13 @@ class InboundSnapshot:
         await sink.finish()
         self._sink = None
 
-    def _refuse(self, reason: str) -> bytes:
+    async def _refuse(self, reason: str) -> bytes:
         """Discard the snapshot, and return the reason for the acknowledgement."""
         log.warning("refusing snapshot", extra=fields(sender=self._sender, peer=self._connection.peer, reason=reason))
         self._is_refused, self._queued_bytes = True, 0
         self._frames.clear()
         if self._sink is not None:
-            self._sink.abort()
+            await self._sink.abort()
             self._sink = None
         return reason.encode()
 
@@ -252,5 +252,5 @@ async def _iterate_in_thread(chunks: AsyncIterator[bytes] | Iterator[bytes]) -> 
         async for chunk in chunks:
             yield chunk
         return
-    while (next_chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+    while (next_chunk := await RAFT_THREADS.run(next, chunks, None)) is not None:
         yield next_chunk

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, RequestFailed, get_client_status, get_kind
 from discovery.model.methods import PEER_READS, Method
-from discovery.tasks import OrderedSet, cancel_task, charge, client_address, get_scheduler, run_in_steps, start_task
+from discovery.tasks import OrderedSet, ThreadPool, cancel_task, charge, client_address, get_scheduler, run_in_steps, start_task
 from discovery.tasks.response_memory import Share, response_share
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -167,6 +167,8 @@ class RpcServer:
         self.is_server = is_server
         self.buffers = buffers or RpcBuffers(is_server=is_server)
         self.limited_log = RateLimitedLog(log)
+        # In the default pool, a request would hold `_decoding` while it waits behind unrelated computations.
+        self._decoding_thread = ThreadPool("rpc-decoding", 1)
         self._decoding = asyncio.Semaphore(1)
         """Semaphore that lets only one large request be decoded at a time.
 
@@ -292,7 +294,9 @@ class RpcServer:
         # Only our agents call bulk methods, whose requests are too long to be decoded at once.
         if not method.bulk and consul_forms.may_be_unsupported(body, reads_peers=method in PEER_READS):
             async with self._decoding:
-                await asyncio.to_thread(lambda: consul_forms.refuse_unsupported(go_msgpack.unpack(body), method.request_type))
+                await self._decoding_thread.run(
+                    lambda: consul_forms.refuse_unsupported(go_msgpack.unpack(body), method.request_type)
+                )
         return request
 
     def _describe_unknown(self, name: str) -> str:

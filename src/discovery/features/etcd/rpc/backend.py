@@ -34,7 +34,7 @@ from discovery.model.server_members import PLACEHOLDER_PREFIX, is_placeholder
 from discovery.server.context import ServerContext
 from discovery.server.replication.condition import Condition
 from discovery.storage.files import atomic_write, read_surviving_text
-from discovery.tasks import BackgroundTasks, keep_running, runtime
+from discovery.tasks import RAFT_THREADS, BackgroundTasks, keep_running, runtime
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .compaction import Compactor
@@ -60,13 +60,16 @@ class StoredId:
     def __init__(self, directory: Path, default: int) -> None:
         self._file = directory / "etcd-member-id"
         self.value = default
+
+    def load(self) -> None:
+        """Read the file. Blocks."""
         with suppress(OSError, ValueError):
             self.value = int(read_surviving_text(self._file), 16)
 
     async def save(self, member_id: int) -> None:
         """Write the id if it has changed. Raises `OSError`."""
         if member_id != self.value:
-            await asyncio.to_thread(atomic_write, self._file, f"{member_id:x}\n".encode())
+            await RAFT_THREADS.run(atomic_write, self._file, f"{member_id:x}\n".encode())
             self.value = member_id
 
 
@@ -91,6 +94,9 @@ class ServerBackend:
         self._roster_sources: tuple[object, object] = (None, None)
         self._roster = Roster((), ())
         self._stored_id = StoredId(server.options.directory, derive_id(server.options.node_id))
+        # Without the API, no client asks for the id, and the feature may be installed after startup, when it must not block.
+        if self._etcd_options.enabled:
+            self._stored_id.load()
         self.member_id = self._stored_id.value
         self.awaits_promotion = False
         self._has_passed_barrier = False

@@ -19,7 +19,7 @@ from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import Observation
 from discovery.server.replication.address_proofs import sign
-from discovery.tasks import runtime
+from discovery.tasks import DATA_THREADS, runtime
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -273,7 +273,7 @@ class Membership:
             elif member.server.id != own_id:
                 await self._write(o.RemoveMember(member.id, derive_id(member.server.id), member.server.address))
                 await self._replica.remove_server(member.server.id)
-        await asyncio.to_thread(self._forced.finish)
+        await DATA_THREADS.run(self._forced.finish)
         self.dropped = None
 
     async def _dismiss(self, server_id: ServerId, address: Address) -> None:

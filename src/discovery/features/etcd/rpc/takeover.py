@@ -16,6 +16,7 @@ from discovery.features.etcd.state.revisions import choose_revision
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.server_members import ALIVE, RESTORED_FOLDER_TAG, ServerMember, find_servers
 from discovery.server.context import ServerContext
+from discovery.tasks import DATA_THREADS
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -76,13 +77,16 @@ class Takeover:
 
     async def _restore(self) -> None:
         server = self._server
-        with await asyncio.to_thread(self._folder.database.open, "rb") as file:
-            conversion = await asyncio.to_thread(Conversion, file)
+        file = await DATA_THREADS.run(lambda: self._folder.database.open("rb"))
+        try:
+            conversion = await DATA_THREADS.run(Conversion, file)
             # Another leader may have finished the takeover meanwhile.
             await server.replica.read_barrier()
             if not self._is_store_in_use():
                 await server.replace_state(conversion.encode(), [ETCD.name])
                 server.log.info("took over etcd's database", extra=fields(file=file.name, revision=conversion.store.revision))
+        finally:
+            await DATA_THREADS.run(file.close)
 
     def _is_store_in_use(self) -> bool:
         """Return whether the store has data, or whether a server has offered it to clients. This never becomes false again."""

@@ -9,7 +9,6 @@ import asyncio
 import ssl
 import warnings
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -25,7 +24,7 @@ from discovery.features.mesh.ca.settings import AuthoritySettings, Mount, VaultR
 from discovery.features.mesh.schema import CaRoot, IssuedCertificate
 from discovery.model.errors import RequestFailed
 from discovery.model.redaction import Redactor
-from discovery.tasks import runtime
+from discovery.tasks import ThreadPool, runtime
 
 T = TypeVar("T")
 
@@ -42,8 +41,7 @@ _KEY_SECONDS: Final = 60.0
 _MAX_RENEWAL_SECONDS: Final = 3600.0
 _THREADS: Final = 8
 _UNAVAILABLE: Final = (412, 429, 501, 502, 503, 504)
-_executor: Final = ThreadPoolExecutor(_THREADS, "vault")
-"""Threads for requests to Vault. If they used the event loop's threads, a Vault that does not respond would occupy them all."""
+_POOL: Final = ThreadPool("vault", _THREADS)
 
 
 class _TlsAdapter(HTTPAdapter):
@@ -93,7 +91,7 @@ class Vault:
         """Call `method` in a thread. Raises `VaultUnavailable` after `seconds`."""
         try:
             async with asyncio.timeout(seconds):
-                return await asyncio.get_running_loop().run_in_executor(_executor, method, *args)
+                return await _POOL.run(method, *args)
         except TimeoutError:
             raise VaultUnavailable(self._vault.address, f"no response within {seconds:.0f} s") from None
 

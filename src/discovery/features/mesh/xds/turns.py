@@ -7,15 +7,14 @@ step, and all of them share one account there.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeVar, TypeVarTuple
 
-from discovery.tasks import charge, get_scheduler, runtime
+from discovery.tasks import ThreadPool, charge, get_scheduler, runtime
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
-_THREAD: Final = ThreadPoolExecutor(1, "xds")
+_THREAD: Final = ThreadPool("xds", 1)
 _thread_lock: Final = runtime.PerRuntime(asyncio.Lock)
 
 
@@ -35,4 +34,4 @@ async def build_in_thread(build: Callable[[*Arguments], T], *arguments: *Argumen
     global lock before each network event, so a long queue in the thread would stretch one iteration to seconds.
     """
     async with _thread_lock.get():
-        return await asyncio.get_running_loop().run_in_executor(_THREAD, build, *arguments)
+        return await _THREAD.run(build, *arguments)

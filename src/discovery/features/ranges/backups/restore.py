@@ -27,6 +27,7 @@ from discovery.features.ranges.state import State
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.context import ServerContext
 from discovery.state.snapshot import InvalidSnapshot
+from discovery.tasks import RAFT_THREADS
 from discovery.telemetry import fields
 
 from .archive import ATTEMPT, read_commands, read_contents
@@ -77,7 +78,7 @@ class Restorer:
 
     async def _stage(self, snapshots: Iterator[Iterator[bytes]]) -> None:
         schema = self._server.store.schema
-        contents = await asyncio.to_thread(lambda: read_contents(schema, next(snapshots)))
+        contents = await RAFT_THREADS.run(lambda: read_contents(schema, next(snapshots)))
         if contents.is_difference and self._table.prefixes:
             raise InvalidRequest('cannot migrate from Consul into a cluster with ranges: remove them with "range delete"')
         if contents.ranges:
@@ -85,16 +86,16 @@ class Restorer:
         await self._controller.change_table(partial(_add_staged, contents.ranges))
         staged = [row for row in self._table.ranges if row.phase == STAGED]
         for row, (_, span) in zip(staged, contents.ranges, strict=True):
-            if (snapshot := await asyncio.to_thread(next, snapshots, None)) is None:
+            if (snapshot := await RAFT_THREADS.run(next, snapshots, None)) is None:
                 raise InvalidSnapshot(f"it lacks the range with the keys {span}")
             # Rows that only the first replica has would not survive the loss of one server.
             await _wait_until(partial(self._is_settled, row))
             commands = read_commands(schema, snapshot, row, span)
-            while command := await asyncio.to_thread(next, commands, None):
+            while command := await RAFT_THREADS.run(next, commands, None):
                 status = await self._propose_repeatedly(row, command, WAIT_SECONDS)
                 if isinstance(command, Load) and status.cursor != command.chunk.end:
                     raise RequestFailed(f"range {row.id} has not stored its rows; the state is unchanged, repeat the restore")
-        if await asyncio.to_thread(next, snapshots, None) is not None:
+        if await RAFT_THREADS.run(next, snapshots, None) is not None:
             raise InvalidSnapshot("it has more ranges than its table")
 
     def _is_settled(self, row: Range) -> bool:

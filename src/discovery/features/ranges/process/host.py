@@ -33,7 +33,7 @@ from discovery.server.replication.raft_node import Storage, open_storage
 from discovery.storage.errors import CorruptLog, CorruptSnapshot, StorageError
 from discovery.storage.files import atomic_write
 from discovery.storage.replacement import set_aside
-from discovery.tasks import BackgroundTasks, keep_running, runtime, stop_agent_on_failure
+from discovery.tasks import RAFT_THREADS, BackgroundTasks, keep_running, runtime, stop_agent_on_failure
 from discovery.telemetry import Metrics, fields
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls import InvalidTls, Tls
@@ -206,7 +206,7 @@ class ReplicaHost:
                 except (CorruptLog, CorruptSnapshot) as error:
                     log.error("replica is damaged and will be replaced", extra=fields(replica=own.id, error=error))
                     self._damaged.add(own.id)
-                    await asyncio.to_thread(self._directories.mark_damaged, range_id, own.id)
+                    await RAFT_THREADS.run(self._directories.mark_damaged, range_id, own.id)
                     await self._wait_until_unassigned(own.id)
                 except (StorageError, OSError) as error:
                     values = fields(replica=own.id, error=error, retry_seconds=_REOPEN_SECONDS)
@@ -226,8 +226,8 @@ class ReplicaHost:
 
         Return True if it has stopped for a recovery or a repair, and must be opened again.
         """
-        directory = await asyncio.to_thread(self._directories.require, row.id, own.id)
-        storage = await asyncio.to_thread(self._open_storage, directory, own, log)
+        directory = await RAFT_THREADS.run(self._directories.require, row.id, own.id)
+        storage = await RAFT_THREADS.run(self._open_storage, directory, own, log)
         is_repaired = False
 
         def on_failure(error: BaseException) -> None:
@@ -256,11 +256,11 @@ class ReplicaHost:
             await running.close()
         log.info("replica stopped", extra=fields(replica=own.id))
         if is_repaired:
-            folder = await asyncio.to_thread(set_aside, directory, raft_id(own.id), "differing")
+            folder = await RAFT_THREADS.run(set_aside, directory, raft_id(own.id), "differing")
             log.warning("log and snapshots set aside, delete them when you no longer need them", extra=fields(folder=folder))
             return True
         if is_due := self._is_recovery_due(running.group):
-            await asyncio.to_thread(write_peers_file, directory, raft_id(own.id), find_raft_address(own, self.servers))
+            await RAFT_THREADS.run(write_peers_file, directory, raft_id(own.id), find_raft_address(own, self.servers))
         return is_due
 
     def _open_storage(self, directory: Path, own: RangeReplica, log: logging.Logger) -> Storage:

@@ -22,7 +22,7 @@ from discovery.model.identifiers import Address, ServerId
 from discovery.raft.options import Options as RaftOptions
 from discovery.server.context import ServerContext
 from discovery.storage.errors import StorageError
-from discovery.tasks import keep_running
+from discovery.tasks import ThreadPool, keep_running
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls import PortableTls, TlsOptions
@@ -55,6 +55,7 @@ class ProcessManager:
         self._server = server
         options = server.options
         self._directories = Directories(locate_root(server.agent_options, options.directory))
+        self._disk_thread = ThreadPool("range-directories", 1)
         self._agent_options = server.agent_options
         self.process_count = server.agent_options.ranges.processes or min(_MAX_PROCESSES, max(1, (os.cpu_count() or 1) - 1))
         self._processes: dict[int, tuple[RangeProcess, asyncio.Task[None]]] = {}
@@ -113,7 +114,7 @@ class ProcessManager:
     async def _reconcile(self, table: RangeTable) -> bool:
         """Follow the table. Return whether this server has replicas, directories or processes."""
         try:
-            found = await asyncio.to_thread(self._directories.scan)
+            found = await self._disk_thread.run(self._directories.scan)
             await self._update_processes(table, found)
             lost = self._find_lost(table, found)
             self._lost &= lost
@@ -166,13 +167,13 @@ class ProcessManager:
     async def _change_directories(self, found: dict[Key, bool]) -> None:
         missing, removed = self._plan_changes(self._get_table(), found)
         for key in missing:
-            await asyncio.to_thread(self._directories.create, *key)
+            await self._disk_thread.run(self._directories.create, *key)
             self._prepared.add(key)
         if removed:
             replies = await asyncio.gather(*(process.collect_reports() for process, _ in self._processes.values()))
             for key in removed:
                 if all(reply is not None and key[1] not in reply.in_use for reply in replies):
-                    await asyncio.to_thread(self._directories.delete, *key)
+                    await self._disk_thread.run(self._directories.delete, *key)
                     _log.info("directory of a removed replica deleted", extra=fields(range=key[0], replica=key[1]))
 
     # --- Processes ---

@@ -1,11 +1,9 @@
 """Password hashes. bcrypt runs in threads of its own, so that a flood of logins delays neither the event loop nor disk writes."""
 
-import asyncio
 import base64
 import os
 import re
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -13,6 +11,7 @@ import bcrypt
 
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.errors import EtcdError
+from discovery.tasks import ThreadPool
 from discovery.wire.grpc import GrpcError, Status
 
 T = TypeVar("T")
@@ -29,9 +28,7 @@ class Passwords:
     def __init__(self, cost: int) -> None:
         self._cost = cost
         threads = min(_MAX_THREADS, max(1, (os.cpu_count() or 1) // 2))
-        self._executor = ThreadPoolExecutor(threads, "bcrypt")
-        self._free_threads = asyncio.Semaphore(threads)
-        """Calls wait here, because cancelled ones would stay in the queue of the executor."""
+        self._threads = ThreadPool("bcrypt", threads)
         self._pending = 0
 
     async def hash(self, password: str) -> bytes:
@@ -51,8 +48,7 @@ class Passwords:
             raise EtcdError(errors.TOO_MANY_REQUESTS)
         self._pending += 1
         try:
-            async with self._free_threads:
-                return await asyncio.get_running_loop().run_in_executor(self._executor, function, password, salt)
+            return await self._threads.run(function, password, salt)
         finally:
             self._pending -= 1
 
