@@ -8,7 +8,7 @@ import signal
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 import uvloop
 
@@ -24,7 +24,7 @@ from discovery.model.redaction import Redactor
 from discovery.model.release import COMPATIBLE_VERSION
 from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
-from discovery.tasks import BackgroundTasks, load_module, stop_agent_on_failure
+from discovery.tasks import CONFIG_THREADS, BackgroundTasks, load_module, stop_agent_on_failure
 from discovery.telemetry import Logs, fields
 from discovery.telemetry.logs import JsonLines
 from discovery.telemetry.process_memory import configure_heap
@@ -41,6 +41,8 @@ _log = logging.getLogger(__name__)
 
 _START_AFTER_SIGNAL_SECONDS: Final = 10.0
 """Maximum time for which a start may continue after SIGINT or SIGTERM, so that the agent can then stop in the usual way."""
+_STOP_SECONDS: Final = 15.0
+"""Maximum time for stopping the agent's parts, which may wait for a hung disk. It begins after a graceful leave."""
 _REPEATED_SIGNAL_SECONDS: Final = 1.0
 """Time after the first stop signal in which a SIGINT counts as its copy, which a wrapper script has forwarded."""
 
@@ -67,22 +69,13 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
     if loaded.options.server and not loaded.options.dev_mode:
         configure_heap()
     try:
-        return uvloop.run(_run_process(_Process(schema, sources, loaded, logs), logs, is_standby=is_standby))
+        return uvloop.run(_Process(schema, sources, loaded, logs).run(is_standby=is_standby))
     except Exception:
         # The traceback of the interpreter could contain secrets. The log hides them.
         _log.critical("agent stopped by an unexpected error", exc_info=True)
         return 1
     finally:
         logs.close()
-
-
-async def _run_process(process: "_Process", logs: Logs, *, is_standby: bool) -> int:
-    status = await process.run(is_standby=is_standby)
-    if process.has_abandoned_start:
-        # A normal exit would wait for the thread in which the start hangs. For the files, this is the same as a crash.
-        logs.close()
-        os._exit(status)
-    return status
 
 
 class _Process:
@@ -98,7 +91,6 @@ class _Process:
         self._tasks = BackgroundTasks()
         self._start_timeout: asyncio.Timeout | None = None
         """Timeout of the start that is in progress. It has no deadline until a stop signal arrives."""
-        self.has_abandoned_start = False
 
     async def run(self, *, is_standby: bool) -> int:
         open_files.raise_limit()
@@ -119,9 +111,6 @@ class _Process:
         except (StartFailed, IdentityError, KeyringError, ConfigError, StorageError, ValueError) as error:
             print(f"==> Error starting agent: {self._logs.redact(str(error))}", file=sys.stderr, flush=True)
             return 1
-        if self.has_abandoned_start:
-            _log.warning("exiting before the start has finished, without leaving the cluster; if the start hangs, check the disk")
-            return self._get_signal_status()
         try:
             pid_file = _write_pid_file(options.pid_file)
         except OSError as error:
@@ -144,12 +133,12 @@ class _Process:
                 self._started.clear()
             else:
                 _log.info("Exit code", extra=fields(code=status))
+                self._limit_stop(status)
             return status
         finally:
             await agent.stop()
-            if pid_file is not None and pid_file.is_file():
-                with suppress(OSError):
-                    pid_file.unlink()
+            if pid_file is not None:
+                await CONFIG_THREADS.run(_remove_pid_file, pid_file)
 
     async def _start_agent(self) -> None:
         timeout = self._start_timeout = asyncio.timeout(None)
@@ -159,9 +148,24 @@ class _Process:
         except TimeoutError:
             if not timeout.expired():
                 raise
-            self.has_abandoned_start = True
+            _log.warning("exiting before the start has finished, without leaving the cluster; if the start hangs, check the disk")
+            self._exit_now(self._get_signal_status())
         finally:
             self._start_timeout = None
+
+    def _limit_stop(self, status: int) -> None:
+        """Exit with `status` if the event loop is still running after `_STOP_SECONDS`."""
+
+        def give_up() -> None:
+            _log.error("exiting before the shutdown has finished; check the disk", extra=fields(waited=f"{_STOP_SECONDS:g}s"))
+            self._exit_now(status)
+
+        asyncio.get_running_loop().call_later(_STOP_SECONDS, give_up)
+
+    def _exit_now(self, status: int) -> NoReturn:
+        """Exit without waiting for tasks or threads. For the data directory, this is the same as a crash."""
+        self._logs.close()
+        os._exit(status)
 
     # --- Signals -----------------------------------------------------------------------------------------------------
 
@@ -187,6 +191,8 @@ class _Process:
         self._signalled_at = now
         if self._start_timeout is not None:
             self._start_timeout.reschedule(now + _START_AFTER_SIGNAL_SECONDS)
+        if self._agent.wants_restart:
+            self._limit_stop(self._get_signal_status())
         if graceful or (name == "terminated" and self._agent.is_leaving):
             _log.info("Gracefully shutting down agent...")
             self._tasks.spawn(stop_agent_on_failure(self._leave))
@@ -275,3 +281,9 @@ def _write_pid_file(path: str) -> Path | None:
     else:
         atomic_write(file, data, 0o666)
     return file
+
+
+def _remove_pid_file(file: Path) -> None:
+    with suppress(OSError):
+        if file.is_file():
+            file.unlink()
