@@ -26,7 +26,7 @@ PACKAGES: dict[str, set[str]] = {
     "acl": {"model"},
     "state": {"acl", "model"},
     "config": {"model"},
-    "storage": {"model", "raft"},
+    "storage": {"model", "raft", "tasks", "telemetry"},
     "membership": {"gossip", "model", "storage", "tasks", "telemetry"},
     "transport": {"model", "tasks", "telemetry", "wire"},
     "server": {"acl", "config", "model", "raft", "state", "storage", "tasks", "telemetry", "transport", "wire"},

@@ -6,7 +6,9 @@ with run_applications(victim, witness) as applications:
     applications.verify_recovery()
 """
 
+import base64
 import itertools
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -133,3 +135,7 @@ def run_applications(agent: Agent, witness: Agent) -> Iterator[Applications]:
                 yield applications
         finally:
             endpoint.shutdown()
+
+
+def create_gossip_key() -> str:
+    return base64.b64encode(os.urandom(32)).decode()

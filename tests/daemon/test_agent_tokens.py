@@ -12,19 +12,21 @@ from discovery.model.errors import NotFound
 from tests.http.identities import FakeIdentities
 
 
-def test_stored_tokens_override_configuration_after_restart(tmp_path: Path) -> None:
+async def test_stored_tokens_override_configuration_after_restart(tmp_path: Path) -> None:
     tokens = AgentTokens(TokenSlots(default="configured"), tmp_path)
     tokens.set("acl_token", "new")
     tokens.set("agent_recovery", "r")
+    await tokens.wait_until_stored()
     file = tmp_path / FILE_NAME
     assert (file.read_text(), file.stat().st_mode & 0o777) == ('{"default":"new","agent_master":"r"}', 0o600)
     restarted = AgentTokens(TokenSlots(default="configured", agent="a"), tmp_path)
     assert restarted.slots == TokenSlots(default="new", agent="a", agent_recovery="r")
 
 
-def test_cleared_token_is_that_of_the_configuration_after_restart(tmp_path: Path) -> None:
+async def test_cleared_token_is_that_of_the_configuration_after_restart(tmp_path: Path) -> None:
     tokens = AgentTokens(TokenSlots(default="configured"), tmp_path)
     tokens.set("default", "")
+    await tokens.wait_until_stored()
     assert tokens.slots.default == ""
     assert AgentTokens(TokenSlots(default="configured"), tmp_path).slots.default == "configured"
 

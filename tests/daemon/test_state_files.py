@@ -14,12 +14,13 @@ from discovery.acl.settings import TokenSlots
 from discovery.daemon import keyring
 from discovery.daemon.agent_tokens import FILE_NAME, AgentTokens
 from discovery.daemon.identity import DataDirectory, IdentityError
-from discovery.local.persist import Folder, file_name
+from discovery.local.persist import file_name
 from discovery.membership.snapshot_file import SnapshotFile
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.identifiers import ServerId
+from discovery.storage.disk import Disk
 from discovery.storage.files import LOG_FILE, atomic_write
 from discovery.storage.log import LogStore
 from tests.local.helpers import simulate
@@ -143,21 +144,24 @@ def test_missing_keyring_of_one_pool_does_not_turn_its_encryption_off(tmp_path: 
         keyring.load(tmp_path / "local.keyring", "")
 
 
-def test_damaged_tokens_are_reported_with_advice(tmp_path: Path, damage: Damage) -> None:
-    AgentTokens(TokenSlots(), tmp_path).set("agent", "secret")
+async def test_damaged_tokens_are_reported_with_advice(tmp_path: Path, damage: Damage) -> None:
+    tokens = AgentTokens(TokenSlots(), tmp_path)
+    tokens.set("agent", "secret")
+    await tokens.wait_until_stored()
     damage(tmp_path / FILE_NAME)
     with pytest.raises(ValueError, match="Delete it, start the agent, and set its tokens again"):
         AgentTokens(TokenSlots(), tmp_path)
 
 
 @pytest.mark.parametrize("end", ["alive: b 10.0.0.2:83", "\0" * 50])
-def test_gossip_snapshot_continues_after_its_last_whole_line(tmp_path: Path, end: str) -> None:
+async def test_gossip_snapshot_continues_after_its_last_whole_line(tmp_path: Path, end: str) -> None:
     (file := tmp_path / "local.snapshot").write_text(f"alive: a 10.0.0.1:8301\n{end}")
     for clock in (0, 7):
-        with closing(SnapshotFile(file, keep_on_leave=False)) as snapshot:
-            snapshot.open()
-            assert (snapshot.content.nodes, snapshot.content.clocks["clock"]) == ({"a": ("10.0.0.1", 8301)}, clock)
-            snapshot.flush((7, 0, 0))
+        snapshot = SnapshotFile(file, keep_on_leave=False)
+        snapshot.open()
+        assert (snapshot.content.nodes, snapshot.content.clocks["clock"]) == ({"a": ("10.0.0.1", 8301)}, clock)
+        snapshot.flush((7, 0, 0))
+        await snapshot.close()
 
 
 @pytest.mark.parametrize(
@@ -191,16 +195,19 @@ def test_lost_check_is_critical_until_it_is_registered_again(tmp_path: Path, dam
     simulate(scenario())
 
 
-def test_service_whose_check_cannot_be_stored_is_not_registered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    save = Folder.save
-    monkeypatch.setattr(Folder, "save", lambda self, key, *rest: (fill_disk if key == "own" else save)(self, key, *rest))
+def test_service_whose_check_cannot_be_stored_never_exists_without_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Disk, "admit_write", lambda self, path, size: path.name == file_name("own") and fill_disk())
 
     async def scenario() -> None:
         local = start_local_state(tmp_path)
-        with pytest.raises(RequestFailed, match="No space left"):
-            local.add_service(ServiceSpec(name="web", check=CheckSpec(check_id="own", ttl=TTL)))
-        assert not local.services()
+        local.add_service(ServiceSpec(name="web", check=CheckSpec(check_id="own", ttl=TTL)))
+        with pytest.raises(RequestFailed, match=r"outcome unknown.*No space"):
+            await local.wait_until_stored(service_id="web")
+        assert list(local.checks()) == ["own"]
         await local.close()
+        restarted = start_local_state(tmp_path)
+        assert not restarted.services()
+        await restarted.close()
 
     simulate(scenario())
     assert not (tmp_path / "services" / file_name("web")).exists()

@@ -153,8 +153,12 @@ class FakeServices:
     def remove_check(self, check_id: str) -> None:
         self._record_call("remove_check", check_id)
 
-    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: object = None) -> None:
+    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: object = None) -> bool:
         self._record_call("update_ttl", check_id, status, output)
+        return True
+
+    async def wait_for_results(self) -> None:
+        pass
 
     def set_service_maintenance(self, service_id: str, enable: bool, reason: str, switched_by: str = "") -> None:
         if service_id not in self.by_id:
@@ -232,7 +236,7 @@ class FakeAgent:
     async def force_leave(self, node: str, *, prune: bool, wan: bool, token: str) -> None:
         self.calls.append(("force_leave", node, prune, wan))
 
-    def set_token(self, slot: str, secret: str) -> None:
+    async def set_token(self, slot: str, secret: str) -> None:
         self.calls.append(("set_token", slot, secret))
 
     async def wait_for_sync(self) -> None:

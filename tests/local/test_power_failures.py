@@ -18,12 +18,13 @@ from unittest import mock
 
 import pytest
 
-from discovery.local.pending_files import RETRY_SECONDS
 from discovery.local.persist import file_name
 from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.errors import RequestFailed
 from discovery.model.records import NODE_MAINTENANCE
+from discovery.storage.pending_files import RETRY_SECONDS
+from discovery.tasks import DATA_THREADS
 from tests.cluster.synced_files import follow_syncs, read_renamed, read_synced
 from tests.local.helpers import simulate
 from tests.local.test_persist import TTL, read_files, start_local_state
@@ -82,7 +83,7 @@ async def record_moments(data_dir: Path, rng: random.Random) -> set[Moment]:
             record()
 
     local = start_local_state(data_dir)
-    with mock.patch.object(os, "fsync", record_and_sync), mock.patch.object(asyncio, "to_thread", work_slowly):
+    with mock.patch.object(os, "fsync", record_and_sync), mock.patch.object(DATA_THREADS, "run", work_slowly):
         await asyncio.gather(*map(change, NAMES))
     await local.close()
     return moments
@@ -167,7 +168,7 @@ def test_failed_deregistration_is_stored_without_another_request(tmp_path: Path)
 def test_shutdown_names_a_hanging_disk_and_continues(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         local = start_local_state(tmp_path)
-        with mock.patch.object(asyncio, "to_thread", mock.Mock(return_value=asyncio.Future())):
+        with mock.patch.object(DATA_THREADS, "run", mock.Mock(return_value=asyncio.Future())):
             register(local, "web", 80)
             await local.close()
 

@@ -75,6 +75,8 @@ async def test_check_results_survive_killed_agent(tmp_path: Path, listener: sock
     killed = start_local_state(tmp_path, wall_clock)
     killed.add_check(spec)
     await wait_until_passing(killed, "c")
+    await killed._store.unsynced.flush()
+    await killed.wait_until_stored()
     wall_clock.now += 20
     restarted = start_local_state(tmp_path, wall_clock)
     assert restarted.checks()["c"].status == "passing"
@@ -86,6 +88,7 @@ def test_agent_stores_heartbeats(tmp_path: Path) -> None:
     async def scenario() -> None:
         wall_clock = WallClock()
         local = start_local_state(tmp_path, wall_clock)
+        await local.wait_for_results()
         heartbeat_file = next((tmp_path / "checks" / "alive").iterdir())
         first = heartbeat_file.read_bytes()
         wall_clock.now += 10

@@ -44,7 +44,16 @@ from discovery.server.replication.raft_node import Storage, open_storage
 from discovery.storage.errors import DataDirectoryOwnerMismatch, StorageError
 from discovery.storage.force_configuration import can_vote
 from discovery.storage.replacement import set_aside
-from discovery.tasks import BackgroundTasks, get_scheduler, keep_running, runtime, stop_agent_on_failure, supervise
+from discovery.tasks import (
+    CONFIG_THREADS,
+    DATA_THREADS,
+    BackgroundTasks,
+    get_scheduler,
+    keep_running,
+    runtime,
+    stop_agent_on_failure,
+    supervise,
+)
 from discovery.tasks.response_memory import get_response_memory
 from discovery.telemetry import Logs, Metrics, fields
 from discovery.telemetry.statsd import export_metrics
@@ -150,7 +159,7 @@ async def reload_on_changes(sources: Sources, current: Callable[[], LoadedConfig
     previous = current().file_versions
     refused: FileVersions | None = None
     while current().options.auto_reload_config:
-        found = await asyncio.to_thread(read_config_versions, sources.paths, sources.format)
+        found = await CONFIG_THREADS.run(read_config_versions, sources.paths, sources.format)
         # Files may be written in several steps, so wait until no file changes any more.
         if found == previous and found not in (current().file_versions, refused):
             _log.info("configuration files changed, reloading")
@@ -245,6 +254,7 @@ class Agent:
         data_dir = self._open_data_dir()
         token_dir = data_dir if options.acl.enable_token_persistence else None
         self._tokens = self._inherited_tokens or AgentTokens(settings.token_slots(options), token_dir)
+        self._cleanup.push_async_callback(self._tokens.close)
         self.tokens = self._tokens.slots
         self._hide_tokens()
         self.access = settings.access_options(options, self.tokens)
@@ -316,7 +326,7 @@ class Agent:
         check_data_dir(self._schema.features, self._loaded)
         directory = DataDirectory(Path(options.data_dir))
         directory.acquire()
-        self._cleanup.callback(directory.release)
+        self._cleanup.push_async_callback(DATA_THREADS.run, directory.release)
         self.node_id = directory.load_node_id(
             options.node_id, derive_from_host=not options.disable_host_node_id, is_server=options.server
         )
@@ -364,7 +374,7 @@ class Agent:
             else:
                 directory = data_dir / "raft"
             try:
-                storage = await asyncio.to_thread(self._open_storage, directory, is_temporary=data_dir is None)
+                storage = await DATA_THREADS.run(self._open_storage, directory, is_temporary=data_dir is None)
             except DataDirectoryOwnerMismatch as error:
                 raise StartFailed(explain_other_owner(directory.parent, self.node_id, error.owner)) from None
             return ServerMode(
@@ -586,7 +596,7 @@ class Agent:
 
     async def _schedule_restart(self, seconds: float) -> None:
         try:
-            await asyncio.to_thread(check_configuration, self._schema.features, self._loaded)
+            await CONFIG_THREADS.run(check_configuration, self._schema.features, self._loaded)
         except ConfigError as error:
             reason = self.logs.redact(str(error))
             raise RequestFailed(f"the server is not repaired, because its agent could not start again: {reason}") from None
@@ -607,7 +617,7 @@ class Agent:
         if not self.wants_restart:
             return
         try:
-            folder = await asyncio.to_thread(set_aside, directory, ServerId(self.node_id), "differing")
+            folder = await DATA_THREADS.run(set_aside, directory, ServerId(self.node_id), "differing")
             _log.warning("log and snapshots set aside, delete them when you no longer need them", extra=fields(folder=folder))
         except (OSError, StorageError) as error:
             _log.error("failed to set the log aside, check the disk and repeat the repair", extra=fields(error=error))
@@ -623,17 +633,18 @@ class Agent:
         _log.critical("server failed, stopping the agent", extra=fields(error=error))
         self.finish(1)
 
-    def set_token(self, slot: str, secret: str) -> None:
+    async def set_token(self, slot: str, secret: str) -> None:
         """Replace one of this agent's own tokens. Then sync with the catalog, in case the old token lacked a permission."""
         self._tokens.set(slot, secret)
         self._hide_tokens()
         self.dns.reconfigure(settings.dns_options(self.options, self.tokens))
         self.syncer.request_full_sync(stagger=False)
+        await self._tokens.wait_until_stored()
 
     def describe_loaded_config(self) -> dict[str, object]:
         changed = find_keys_requiring_restart(self._options_at_start, self._loaded.options)
         # A restart applies neither of these. The keyring and the cluster have their own values.
-        has_keyring = self.gossip.uses_keyring_files()
+        has_keyring = self.gossip.keyrings.overrides_encrypt
         waiting = [key for key in changed if not (key.startswith("autopilot.") or (key == "encrypt" and has_keyring))]
         return {"Checksums": dict(self._loaded.checksums), "NeedsRestart": waiting}
 
@@ -662,10 +673,10 @@ class Agent:
 
     async def _reload(self, *, is_automatic: bool) -> None:
         try:
-            loaded = await asyncio.to_thread(load, self._schema.features, self._sources)
+            loaded = await CONFIG_THREADS.run(load, self._schema.features, self._sources)
             if is_automatic:
                 require_same_verification(self.options, loaded.options)
-            contexts = await asyncio.to_thread(check_configuration, self._schema.features, loaded)
+            contexts = await CONFIG_THREADS.run(check_configuration, self._schema.features, loaded)
             # Later log lines may still contain secrets of the previous configuration.
             self.logs.redact = Redactor(self._loaded.secrets | loaded.secrets | self._api_tokens)
             self._apply(loaded.options, contexts)
@@ -691,7 +702,7 @@ class Agent:
     async def _reload_certificates(self) -> None:
         """Read all certificate files again, but not the configuration. Raises `ConfigError`, and then changes nothing."""
         async with self._reload_lock:
-            contexts = await asyncio.to_thread(read_certificates, self._loaded)
+            contexts = await CONFIG_THREADS.run(read_certificates, self._loaded)
             self.certificates.replace(contexts)
             self.local.reconfigure(settings.local_settings(self.options, contexts.checks, self.tokens))
 
@@ -701,8 +712,8 @@ class Agent:
         options = replace(options, **{key: getattr(self.options, key) for key in _KEYS_OF_THE_START})
         self._reload_definitions(options, contexts)
         for key in unapplied:
-            if key == "encrypt" and self.gossip.uses_keyring_files():
-                self.gossip.check_configured_key(options.encrypt)
+            if key == "encrypt" and self.gossip.keyrings.overrides_encrypt:
+                self.gossip.keyrings.check_configured_key(options.encrypt)
             elif key.startswith("autopilot."):
                 text = 'option changed, but applies only to a new cluster; run "discovery operator autopilot set-config"'
                 _log.warning(text, extra=fields(option=key))

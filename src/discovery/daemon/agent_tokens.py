@@ -17,8 +17,8 @@ from discovery.acl.identities import agent_recovery_rules
 from discovery.acl.identity import Identity
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
-from discovery.model.errors import NotFound, RequestFailed
-from discovery.storage.files import atomic_write
+from discovery.model.errors import NotFound, NotStored
+from discovery.storage.pending_files import PendingFiles
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
@@ -51,6 +51,7 @@ class AgentTokens:
         self.slots = TokenSlots()
         self._file = None if directory is None else directory / FILE_NAME
         self._set: dict[str, str] = {} if self._file is None else _read(self._file)
+        self._pending = PendingFiles("agent tokens")
         self.configure(configured)
 
     def secrets(self) -> frozenset[str]:
@@ -77,24 +78,25 @@ class AgentTokens:
             setattr(self.slots, name, (stored or secret) if self._file is not None else (secret or stored))
 
     def set(self, slot: str, secret: str) -> None:
-        """Replace the token named `slot`.
-
-        Raises `NotFound` for an unknown name, and `RequestFailed` if the token cannot be stored. In both cases, the old token
-        stays in use.
-        """
+        """Replace the token named `slot`, and start to store it. Raises `NotFound` for an unknown name."""
         name = _SLOTS.get(slot)
         if name is None:
             raise NotFound(f'Token "{slot}" is unknown')
         changed = {key: value for key, value in {**self._set, name: secret}.items() if value}
         if self._file is not None:
-            try:
-                stored = {_STORED_NAMES.get(name, name): secret for name, secret in changed.items()}
-                atomic_write(self._file, msgspec.json.encode(stored))
-            except OSError as error:
-                raise RequestFailed(f"failed to store the token in {self._file}: {error.strerror}") from None
+            stored = {_STORED_NAMES.get(name, name): secret for name, secret in changed.items()}
+            self._pending.write(self._file, msgspec.json.encode(stored))
         self._set = changed
         setattr(self.slots, name, secret)
         _log.info("token of the agent changed", extra=fields(slot=name))
+
+    async def wait_until_stored(self) -> None:
+        """Wait until the current tokens would survive a power failure. Raises `NotStored`."""
+        if error := await self._pending.flush():
+            raise NotStored(error)
+
+    async def close(self) -> None:
+        await self._pending.close()
 
 
 def _read(file: Path) -> dict[str, str]:

@@ -11,7 +11,7 @@ import msgspec
 from discovery.config.read import read_file_versions
 from discovery.config.tree import ConfigError
 from discovery.model.certificate_roles import is_authority
-from discovery.tasks import keep_running, runtime, start_task
+from discovery.tasks import CONFIG_THREADS, keep_running, runtime, start_task
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import Gauge, Metrics, fields
 from discovery.transport.tls import BEGIN_CERTIFICATE
@@ -113,7 +113,7 @@ class CertificateMonitor:
                 await self._report(*current)
                 reported, next_report = current, runtime.monotonic() + _REPORT_SECONDS
             await sleep_until_tick()
-            found = await asyncio.to_thread(read_file_versions, files)
+            found = await CONFIG_THREADS.run(read_file_versions, files)
             # An operator may copy a certificate and its key one after the other, so wait until no file changes any more.
             if found == previous and found not in (self._certificates.files, unusable):
                 unusable = {} if await self._use_changed_files() else found
@@ -134,7 +134,7 @@ class CertificateMonitor:
 
     async def _report(self, files: Iterable[str], issued: str) -> None:
         """Update the metric, and log how long each certificate is valid."""
-        found = await asyncio.to_thread(_read_all, files, issued)
+        found = await CONFIG_THREADS.run(_read_all, files, issued)
         self._days_left.clear()
         self._actions.clear()
         for expiry in found:

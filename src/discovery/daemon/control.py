@@ -79,8 +79,8 @@ class Control:
             sections["acl_tokens"] = dict.fromkeys(slots, "set over the API")
         return sections
 
-    def set_token(self, slot: str, secret: str) -> None:
-        self._agent.set_token(slot, secret)
+    async def set_token(self, slot: str, secret: str) -> None:
+        await self._agent.set_token(slot, secret)
 
     async def wait_for_sync(self) -> None:
         await self._agent.syncer.wait_for_sync()

@@ -92,7 +92,7 @@ class AgentContext(Protocol):
     def on_reload(self, callback: Callable[[], object]) -> None:
         """Call `callback` whenever a reload has replaced `options`."""
 
-    def set_token(self, slot: str, secret: str) -> None:
+    async def set_token(self, slot: str, secret: str) -> None:
         """Replace a token of this agent. Raises `DiscoveryError`."""
 
     def describe_loaded_config(self) -> dict[str, object]:

@@ -127,6 +127,7 @@ class GossipPools:
         self.wan: GossipPool | None = None
         if options.server and options.ports.serf_wan > 0:
             self.wan = create_wan_pool(schema, options, node_id, data_dir, self._on_wan_event, metrics)
+        self.keyrings = keyring.KeyringFiles(self._keyring_files())
 
     # --- Start and stop ----------------------------------------------------------------------------------------------
 
@@ -157,7 +158,7 @@ class GossipPools:
 
     async def _start_pool(self, pool: GossipPool, listener: str) -> None:
         with opening(listener):
-            await pool.start(rejoin=False)
+            await pool.start(rejoin=False, flush_keys=self.keyrings.flush)
         self._started.append(pool)
 
     async def leave(self) -> None:
@@ -174,6 +175,7 @@ class GossipPools:
         # The pools stay in `_started`: a leader that still runs would deregister all nodes if `members` became empty.
         for pool in reversed(self._started):
             await pool.stop()
+        await self.keyrings.close()
 
     # --- Joining -----------------------------------------------------------------------------------------------------
 
@@ -299,7 +301,7 @@ class GossipPools:
                     _limited_log.warning("refuted wrong gossip about this agent, checking that its services are registered")
                 self._on_claim_refuted()
             case KeyringChanged(keys):
-                self._save_keys(keys, wan=False)
+                self._save_keys("LAN", keys)
 
     def _count(self, event: MemberJoined | MemberLeft | MemberFailed | MemberUpdated) -> None:
         metrics = self._metrics
@@ -363,7 +365,7 @@ class GossipPools:
             case NameConflict(member, other_address):
                 _log_name_conflict(member, other_address)
             case KeyringChanged(keys):
-                self._save_keys(keys, wan=True)
+                self._save_keys("WAN", keys)
             case UserEvent() | ClaimRefuted():
                 pass
 
@@ -422,10 +424,6 @@ class GossipPools:
             return [lan]
         return [await keyring.execute_request(self.wan, request, datacenter, wan=True), lan]
 
-    def uses_keyring_files(self) -> bool:
-        """Return whether a pool has a keyring file whose keys will override the option `encrypt` at the next start."""
-        return any(file.exists() and not keyring.is_unconfirmed(file) for file in self._keyring_files().values())
-
     def _confirm_keys(self, member: Member, own_name: str) -> None:
         """Confirm the stored gossip keys if `member` is another agent, because meeting it shows that the keys work.
 
@@ -433,14 +431,7 @@ class GossipPools:
         """
         if not self._has_met_member and member.name != own_name:
             self._has_met_member = True
-            for file in self._keyring_files().values():
-                keyring.confirm(file)
-
-    def check_configured_key(self, encrypt: str) -> None:
-        """Warn if the pools do not use the key of the option `encrypt`."""
-        for pool, file in self._keyring_files().items():
-            if file.exists():
-                keyring.check_configured_key(file, keyring.read(file), encrypt, pool=pool)
+            self.keyrings.confirm()
 
     def _keyring_files(self) -> dict[str, Path]:
         """Return the keyring files by the name of their pool."""
@@ -449,12 +440,10 @@ class GossipPools:
             files["WAN"] = keyring_file(self._options, self._data_dir, wan=True)
         return {pool: file for pool, file in files.items() if file is not None}
 
-    def _save_keys(self, keys: Sequence[bytes], *, wan: bool) -> None:
+    def _save_keys(self, pool: str, keys: Sequence[bytes]) -> None:
         # Any member can cause this, without a token. The line shows when an unexpected change happened.
-        _limited_log.log(logging.INFO, "gossip keys were changed", pool="WAN" if wan else "LAN", keys=len(keys))
-        file = keyring_file(self._options, self._data_dir, wan=wan)
-        if file is not None:
-            keyring.save(file, keys)
+        _limited_log.log(logging.INFO, "gossip keys were changed", pool=pool, keys=len(keys))
+        self.keyrings.save(pool, keys)
 
 
 def _log_member_event(event: MemberJoined | MemberLeft | MemberFailed | MemberUpdated, member: Member, pool: str) -> None:

@@ -14,18 +14,22 @@ import hashlib
 import json
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from discovery.membership.pool import GossipPool, KeyRefused, KeyResult
 from discovery.model import base64_text
+from discovery.model.errors import NotStored
 from discovery.model.requests import KeyringRequest, KeyringResponse
 from discovery.storage.files import atomic_write, make_directory, read_surviving_text
+from discovery.storage.pending_files import PendingFiles
 from discovery.telemetry import fields
 
 _log = logging.getLogger(__name__)
 
 _WHOLE_KEY = re.compile(r'"([A-Za-z0-9+/]{22}==|[A-Za-z0-9+/]{32}|[A-Za-z0-9+/]{43}=)"')
+_STORE_SECONDS = 2.0
+"""Maximum wait for the disk. The response to a key change must arrive before the query ends, after about 3 s in a small pool."""
 _ADVICE = "copy it from another agent, or set encrypt to the key of the cluster and then delete the file"
 
 
@@ -63,6 +67,44 @@ async def _execute(pool: GossipPool, operation: str, key: bytes, relay_factor: i
 
 class KeyringError(Exception):
     """Invalid keyring file. The text names the file and the problem."""
+
+
+class KeyringFiles:
+    """Keyring files of a running agent, by pool ("LAN" or "WAN"). Only the constructor blocks; call it after `load`."""
+
+    def __init__(self, files: Mapping[str, Path]) -> None:
+        self._files = files
+        self._keys: dict[str, Sequence[bytes]] = {pool: read(file) for pool, file in files.items() if file.exists()}
+        self.overrides_encrypt = any(not is_unconfirmed(files[pool]) for pool in self._keys)
+        """Whether stored keys will override the option `encrypt` at the next start."""
+        self._pending = PendingFiles("gossip keys")
+        self._pending.add_existing(mark for mark in map(_get_mark, files.values()) if mark.exists())
+
+    def confirm(self) -> None:
+        """Record that the stored keys belong to a cluster, so that they override `encrypt`."""
+        for pool in self._keys:
+            self.overrides_encrypt = True
+            self._pending.remove(_get_mark(self._files[pool]))
+
+    def save(self, pool: str, keys: Sequence[bytes]) -> None:
+        """Store the keys in the background, if the pool has a keyring file."""
+        if pool in self._files:
+            self.overrides_encrypt = True
+            self._keys[pool] = keys
+            self._pending.write(self._files[pool], _encode(keys))
+
+    async def flush(self) -> str:
+        """Wait until the keys are on disk. Return an error message if they are not, and otherwise an empty string."""
+        error = await self._pending.flush(seconds=_STORE_SECONDS)
+        return str(NotStored(error)) if error else ""
+
+    def check_configured_key(self, encrypt: str) -> None:
+        """Warn if the pools do not use the key of the option `encrypt`."""
+        for pool, keys in self._keys.items():
+            check_configured_key(self._files[pool], keys, encrypt, pool=pool)
+
+    async def close(self) -> None:
+        await self._pending.close()
 
 
 def load(file: Path | None, encrypt: str, *, pool: str = "LAN") -> list[bytes] | None:
@@ -107,14 +149,6 @@ def is_unconfirmed(file: Path) -> bool:
     return _get_mark(file).exists() and _get_mark(file).read_bytes() == _hash_file(file)
 
 
-def confirm(file: Path) -> None:
-    """Record that the keys in `file` belong to a cluster, so that they override `encrypt`."""
-    try:
-        _get_mark(file).unlink(missing_ok=True)
-    except OSError as error:
-        _log.warning("cannot delete the file, so a changed encrypt would replace the gossip key", extra=fields(error=error))
-
-
 def _get_mark(file: Path) -> Path:
     return file.with_suffix(".unconfirmed")
 
@@ -148,7 +182,11 @@ def check_configured_key(file: Path, keys: Sequence[bytes], encrypt: str, *, poo
 def save(file: Path, keys: Sequence[bytes]) -> None:
     """Replace the file atomically, and wait until it is on disk. Raises `OSError`."""
     make_directory(file.parent)
-    atomic_write(file, json.dumps([base64.b64encode(key).decode() for key in keys]).encode())
+    atomic_write(file, _encode(keys))
+
+
+def _encode(keys: Sequence[bytes]) -> bytes:
+    return json.dumps([base64.b64encode(key).decode() for key in keys]).encode()
 
 
 def _repair(file: Path, encrypt: str) -> None:

@@ -4,7 +4,8 @@ A query carries the operation. Each member changes its own keyring and responds 
 """
 
 import base64
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeAlias
 
 from .codec import MalformedMessage, unpack
 from .security import KeyRefused, Protection
@@ -15,6 +16,9 @@ USE: Final = "_serf_use-key"
 REMOVE: Final = "_serf_remove-key"
 LIST: Final = "_serf_list-keys"
 OPERATIONS: Final = (INSTALL, USE, REMOVE, LIST)
+
+AfterStored: TypeAlias = Callable[[Callable[[str], None]], object]
+"""Function that calls its argument once the keyring is on disk: with an empty string, or with an error message if it is not."""
 
 _NOT_ENCRYPTED: Final = {
     INSTALL: "No keyring to modify (encryption not enabled)",

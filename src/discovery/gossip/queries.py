@@ -22,6 +22,7 @@ from .security import Protection, check_key
 from .serf_messages import (
     ConflictResponse,
     KeyRequest,
+    KeyResponse,
     Query,
     QueryResponse,
     RelayAddress,
@@ -43,6 +44,8 @@ _MAX_EXPRESSION_LENGTH: Final = 256
 
 class QueryContext(Protocol):
     """Interface to the Serf layer, as needed by queries."""
+
+    after_keys_stored: keys.AfterStored
 
     def local_member(self) -> Member: ...
     def member(self, name: str) -> Member | None: ...
@@ -131,7 +134,7 @@ class Queries:
         if query.flags & FLAG_ACK:
             self._respond(query, None, FLAG_ACK)
         if query.name in keys.OPERATIONS:
-            self._respond(query, self._apply_key_operation(query), 0)
+            self._apply_key_operation(query)
         elif query.name == "_serf_conflict":
             self._respond_to_conflict_query(query)
 
@@ -149,12 +152,24 @@ class Queries:
             return _matches_expression(tag_filter.expr, local_member.tags.get(tag_filter.tag, ""))
         raise MalformedMessage(f"unknown query filter type {query_filter[:1]!r}")
 
-    def _apply_key_operation(self, query: Query) -> bytes:
+    def _apply_key_operation(self, query: Query) -> None:
+        # Reject an invalid address now, because the response may be sent later.
+        format_ip(query.addr)
         before = self._installed_keys()
         response = keys.apply_operation(query.name, query.payload or b"", self._protection)
         if self._installed_keys() != before:
             self._context.on_keyring_changed()
-        return keys.encode_truncated(response, _SIZE_LIMIT_BYTES - len(encode(self._create_response(query, b"", 0))) - 3)
+
+        def respond(error: str) -> None:
+            outcome = KeyResponse(result=False, message=error) if error else response
+            limit = _SIZE_LIMIT_BYTES - len(encode(self._create_response(query, b"", 0))) - 3
+            self._respond(query, keys.encode_truncated(outcome, limit), 0)
+
+        if response.result and query.name != keys.LIST:
+            # If a rotation went ahead while this node's disk has only the old key, the node could not rejoin after a restart.
+            self._context.after_keys_stored(respond)
+        else:
+            respond("")
 
     def _installed_keys(self) -> list[bytes]:
         return self._protection.keyring.keys if self._protection.keyring is not None else []

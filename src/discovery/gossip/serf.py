@@ -56,7 +56,7 @@ from .events import (
     NameConflict,
     UserEvent,
 )
-from .keys import KeyResult
+from .keys import AfterStored, KeyResult
 from .lamport import RING_SIZE, LamportClock, LamportRing, find_max_time
 from .members import VSN_SIZE, Address, Node, format_ip, is_valid_name
 from .messages import NodeRecord, NodeState
@@ -252,6 +252,8 @@ class Serf:
         """Names of the members that were leaving at the last call of `_check_leaving_members`."""
         self._events: list[Event] = []
         self._protection = protection
+        self.after_keys_stored: AfterStored = lambda respond: respond("")
+        """Hook with which a caller that stores the keyring delays the responses to key changes."""
         self._queries = Queries(self, protection, self._timers, rng, options.timing.gossip_interval)
         self.swim = Swim(
             options.name,

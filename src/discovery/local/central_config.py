@@ -7,7 +7,6 @@ import asyncio
 import logging
 from collections.abc import Callable, Set
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -22,7 +21,7 @@ from discovery.tasks import BackgroundTasks, Pacing, Pauses, cancel_task, follow
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .entries import FILE, ServiceEntry
-from .persist import Folder, SavedDefaults
+from .persist import Folder, SavedDefaults, file_name
 from .settings import Settings
 
 _log = RateLimitedLog(logging.getLogger(__name__))
@@ -61,14 +60,16 @@ class CentralConfig:
         self,
         settings: Settings,
         delegate: Delegate,
-        data_dir: Path | None,
+        folder: Folder[SavedDefaults],
+        saved: dict[str, SavedDefaults],
         tasks: BackgroundTasks,
         on_change: Callable[[str], None],
     ) -> None:
-        """Create the folder in the data directory. Raises `OSError`."""
+        """Start with the entries in `saved`, which is the result of `folder.load_by_name`."""
         self._settings = settings
         self._delegate = delegate
-        self._folder: Folder[SavedDefaults] = Folder(data_dir and data_dir / "services" / "defaults", SavedDefaults)
+        self._folder = folder
+        self._saved = saved
         self._tasks = tasks
         self._on_change = on_change
         self._watches: dict[_Key, _Watch] = {}
@@ -85,7 +86,7 @@ class CentralConfig:
         self._keys[service.id] = keys
         for key in keys:
             if key not in self._watches:
-                saved = self._folder.load(key.storage_key) or SavedDefaults()
+                saved = self._saved.pop(file_name(key.storage_key), SavedDefaults())
                 self._watches[key] = _Watch(saved.entry, self._tasks.spawn(keep_running(self._watch, key)), set())
             self._watches[key].service_ids.add(service.id)
         proxy = merge_defaults(service, {key.name: self._watches[key].entry for key in keys})
@@ -126,10 +127,7 @@ class CentralConfig:
         if entry == watch.entry:
             return
         watch.entry = entry
-        try:
-            self._folder.save(key.storage_key, SavedDefaults(entry=entry))
-        except OSError as error:
-            _log.warning("central configuration not stored in the data directory", error=error)
+        self._folder.save(key.storage_key, SavedDefaults(entry=entry))
         pauses = Pauses()
         for service_id in sorted(watch.service_ids):
             if service_id in watch.service_ids:

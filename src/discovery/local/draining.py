@@ -30,7 +30,7 @@ class DrainTimers:
         self._timers: FoldedDict[asyncio.TimerHandle] = FoldedDict()
 
     def start(self, service_id: str, wait: float) -> None:
-        """Remove the service in `wait` seconds. This replaces an earlier timer. Raises `OSError`."""
+        """Remove the service in `wait` seconds. This replaces an earlier timer."""
         service_id = self._timers.spelling(service_id)
         self._folder.save(service_id, SavedDrain(service_id=service_id, until=self._wall() + wait))
         self._schedule(service_id, wait)

@@ -195,10 +195,7 @@ class ExposedChecks:
         }
         if port := next((each for each in ports if each not in used), 0):
             self._ports[check_id] = port
-            try:
-                self._folder.save(check_id, SavedPort(check_id=check_id, port=port))
-            except OSError as error:
-                _log.warning("port of an exposed check not stored, so it may change at a restart", check=check_id, error=error)
+            self._folder.save(check_id, SavedPort(check_id=check_id, port=port))
         return port
 
     def _release(self, check_ids: Iterable[str]) -> None:

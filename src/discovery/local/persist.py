@@ -6,18 +6,20 @@ The layout and the field names are Consul's, so that both can use the same data 
 Consul since 1.9.11 names the files after the SHA-256 of the ID. They are renamed at the start, so that each record has one file.
 Those releases of Consul rename them back.
 
-Registrations and their removals reach the disk in the background, in a way that survives a power failure (`pending_files.py`).
+Registrations and their removals reach the disk in the background, in a way that survives a power failure (`write_order.py`).
 If such a file is damaged anyway, the agent renames it and logs it. A critical check takes the place of a lost one.
 
 Results of checks change too often for an fsync. A damaged result is only deleted, because the check reports again.
+
+The files are read only while the agent starts.
 """
 
+import asyncio
 import hashlib
 import logging
-import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
@@ -30,10 +32,11 @@ from discovery.model.identifiers import fold
 from discovery.model.naming import always, new_dict, null
 from discovery.model.records import HealthCheck, NodeService, Record
 from discovery.storage.files import TEMPORARY_FILES, atomic_write, make_directory
+from discovery.storage.pending_files import Owner, PendingFiles, write_each
 from discovery.telemetry import fields
 
-from .pending_files import Owner, PendingFiles
 from .sidecar import sidecar_id
+from .write_order import write_in_order
 
 _log = logging.getLogger(__name__)
 
@@ -130,18 +133,26 @@ class RegistrationStore:
     def __init__(self, data_dir: Path | None) -> None:
         """Create the folders. Raises `OSError`."""
         services, checks = data_dir and data_dir / "services", data_dir and data_dir / "checks"
-        self.pending = PendingFiles(services)
+        self.pending = PendingFiles("registrations", partial(write_in_order, services))
+        self.unsynced = PendingFiles("check results", partial(write_each, is_durable=False))
+        """Queue for the files that need no fsync, because the agent can replace them by itself."""
         self.services: Folder[SavedService] = Folder(services, SavedService, self.pending)
         self.checks: Folder[SavedCheck] = Folder(checks, SavedCheck, self.pending)
-        self.states: Folder[SavedState] = Folder(checks and checks / "state", SavedState)
-        self.heartbeats: Folder[SavedHeartbeat] = Folder(checks and checks / "alive", SavedHeartbeat)
+        self.states: Folder[SavedState] = Folder(checks and checks / "state", SavedState, self.unsynced)
+        self.heartbeats: Folder[SavedHeartbeat] = Folder(checks and checks / "alive", SavedHeartbeat, self.unsynced)
         self.ports: Folder[SavedPort] = Folder(checks and checks / "ports", SavedPort, self.pending)
         self.drains: Folder[SavedDrain] = Folder(services and services / "draining", SavedDrain, self.pending)
         self.tags: Folder[SavedTags] = Folder(services and services / "tags", SavedTags, self.pending)
-        self._consul_defaults = services and services / "configs"
+        self.defaults: Folder[SavedDefaults] = Folder(services and services / "defaults", SavedDefaults, self.unsynced)
+        self._consul_defaults = {path.name: path for path in services.glob("configs/*")} if services else {}
+        self.unsynced.add_existing(self._consul_defaults.values())
         self.services.rename_foreign_files(attrgetter("service.id"))
         self.checks.rename_foreign_files(attrgetter("check.check_id"))
         self.states.rename_foreign_files(attrgetter("check_id"))
+
+    async def close(self) -> None:
+        """Wait a limited time for the pending changes."""
+        await asyncio.gather(self.pending.close(), self.unsynced.close())
 
     def is_from_newer_consul(self, service_id: str) -> bool:
         """Return whether Consul 1.13 or later has written the file of a service. Raises `OSError`."""
@@ -150,20 +161,18 @@ class RegistrationStore:
     def remove_service(self, service_id: str) -> None:
         """Remove the file of a service, and Consul's copy of its central configuration."""
         self.services.remove(service_id)
-        if self._consul_defaults is not None:
-            for name in list_file_names(service_id):
-                _remove_file(self._consul_defaults, name)
+        for name in list_file_names(service_id):
+            if path := self._consul_defaults.pop(name, None):
+                self.unsynced.remove(path)
 
 
 class Folder(Generic[T]):
     """Records of one type, each in its own file.
 
-    With `pending`, changes are made a little later and survive a power failure. `load` and `has_file` see them only then.
-    Without `pending`, changes are made at once and never synced. That suits records that the agent replaces without an operator,
-    such as the result of a check.
+    `save` and `remove` queue their change in `pending`. All other methods block, so use them only while the agent starts.
     """
 
-    def __init__(self, path: Path | None, record_type: type[T], pending: PendingFiles | None = None) -> None:
+    def __init__(self, path: Path | None, record_type: type[T], pending: PendingFiles) -> None:
         self._path = path
         self._pending = pending
         self._encoder = msgspec.json.Encoder(enc_hook=_encode_duration)
@@ -173,6 +182,7 @@ class Folder(Generic[T]):
             make_directory(path)
             for temporary in path.glob(TEMPORARY_FILES):
                 temporary.unlink()
+            pending.add_existing(self._list_files())
 
     def rename_foreign_files(self, key_of: Callable[[T], str]) -> None:
         """Rename files with Consul's newer names (SHA-256) to our names (MD5 of the record's key). Raise `OSError`.
@@ -191,37 +201,28 @@ class Folder(Generic[T]):
                 path.unlink()
             else:
                 path.replace(target)
+                self._pending.add_existing([target])
 
-    def save(self, key: str, record: T, *owners: Owner) -> None:
-        """Write `record`, replacing an earlier one with the same key. Raises `OSError`.
+    def save(self, key: str, record: T, *owners: Owner, is_lazy: bool = False) -> None:
+        """Write `record`, replacing an earlier one with the same key.
 
-        `owners` are those of the change besides the service or check that `key` names (`pending_files.py`).
+        `owners` are those of the change besides the service or check that `key` names (`write_order.py`).
         """
-        if self._path is None:
-            return
-        path, data = self._path / file_name(key), self._encoder.encode(record)
-        if self._pending is None:
-            atomic_write(path, data, is_durable=False)
-        else:
-            self._pending.write(path, data, {self._to_owner(key), *owners})
+        if self._path is not None:
+            data = self._encoder.encode(record)
+            self._pending.write(self._path / file_name(key), data, {self._to_owner(key), *owners}, is_lazy=is_lazy)
 
     def remove(self, key: str, *owners: Owner) -> None:
-        if self._path is None:
-            return
-        if self._pending is None:
-            _remove_file(self._path, file_name(key))
-        else:
+        if self._path is not None:
             self._pending.remove(self._path / file_name(key), {self._to_owner(key), *owners})
 
     def has_file(self, key: str) -> bool:
         """Return whether a file exists for `key`, even if it is damaged."""
         return self._path is not None and (self._path / file_name(key)).exists()
 
-    def load(self, key: str) -> T | None:
-        if self._path is None:
-            return None
-        path = self._path / file_name(key)
-        return self._read(path) if path.exists() else None
+    def load_by_name(self) -> dict[str, T]:
+        """Return all readable records by the `file_name` of their keys. Raises `OSError`."""
+        return {path.name: record for path in self._list_files() if (record := self._read(path)) is not None}
 
     def load_fields(self, key: str) -> dict[str, Any]:
         """Return the raw JSON fields of the file for `key`, including those that the record type lacks. Raise `OSError`.
@@ -237,7 +238,7 @@ class Folder(Generic[T]):
         `substitute` gets the name of a damaged file, and returns the key and the record that take its place.
         """
         for path in self._list_files():
-            if self._pending is not None and not self._pending.will_exist(path):
+            if self._pending.is_being_removed(path):
                 continue
             if (record := self._read(path, substitute)) is not None:
                 yield record
@@ -264,9 +265,9 @@ class Folder(Generic[T]):
         try:
             return self._decode(path.read_bytes())
         except (OSError, msgspec.DecodeError, ValueError) as error:
-            if self._pending is None:
+            if self._record_type in (SavedState, SavedHeartbeat, SavedDefaults):
                 _log.info("damaged file was deleted; the agent replaces it by itself", extra=fields(file=path, error=error))
-                _remove_file(path.parent, path.name)
+                self._pending.remove(path)
                 return None
             _log.error(
                 "damaged file was renamed to .corrupt; if it contained a service or check, register that again",
@@ -280,6 +281,7 @@ class Folder(Generic[T]):
             atomic_write(path.with_suffix(_DAMAGED_SUFFIX), path.read_bytes())
         key, record = substitute(path.name)
         atomic_write(path.with_name(file_name(key)), self._encoder.encode(record))
+        self._pending.add_existing([path.with_name(file_name(key))])
         if file_name(key) != path.name:
             path.unlink()
         return record
@@ -307,16 +309,6 @@ def file_name(key: str) -> str:
 def list_file_names(key: str) -> tuple[str, str]:
     """Return the names that any release of Consul gives to the file for this key."""
     return file_name(key), hashlib.sha256(key.encode()).hexdigest()
-
-
-def _remove_file(folder: Path, name: str) -> None:
-    # To build a `Path` takes longer than the system call.
-    try:
-        with suppress(FileNotFoundError):
-            os.unlink(f"{folder}/{name}")
-    except OSError as error:
-        # The caller must finish its work. A check that is only half removed would keep its status forever.
-        _log.warning("outdated file cannot be deleted; delete it by hand", extra=fields(file=folder / name, error=error))
 
 
 def _encode_duration(value: Any) -> int:

@@ -23,7 +23,7 @@ from discovery.model.check_fields import find_check_warnings, find_service_check
 from discovery.model.definitions import MIN_DEREGISTER_SECONDS, CheckSpec, ServiceSpec, get_check_type
 from discovery.model.delegate import Delegate
 from discovery.model.dns_name import find_service_dns_warnings
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
+from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, NotStored, RequestFailed
 from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.problems import refuse_added
 from discovery.model.records import (
@@ -85,6 +85,7 @@ _limited_log = RateLimitedLog(_log, burst=10)
 REAP_INTERVAL_SECONDS: Final = 5.0
 """Seconds between two searches for services to deregister because one of their checks has been critical for too long."""
 _NO_REASON: Final = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
+_RESULT_SECONDS: Final = 0.5
 _MAX_LOGGED_OUTPUT: Final = 256
 _ZERO_DURATION: Final = "0s"
 """Text that Consul shows for a standalone check's missing interval or timeout.
@@ -134,7 +135,7 @@ class LocalState:
         self._remote_aliases = RemoteAliases(
             settings.datacenter, lambda: self._settings.tokens.default, delegate, self._tasks.spawn
         )
-        self._data_dir = data_dir
+        self._saved_defaults = self._store.defaults.load_by_name()
         self.has_central_config = settings.enable_central_service_config
         self._central_config: CentralConfig | None = None
 
@@ -168,20 +169,26 @@ class LocalState:
             _stop_runner(entry.runner)
         await self._tasks.cancel_all()
         self._states.save_heartbeat()
-        await self._store.pending.close()
+        await self._store.close()
 
     async def wait_until_stored(self, *, service_id: str = "", check_id: str = "") -> None:
-        """Wait until the earlier changes of a service or check would survive a power failure. Raises `RequestFailed`.
+        """Wait until the earlier changes of a service or check would survive a power failure.
 
-        Without an ID, this applies to all registrations.
+        Without an ID, this applies to all registrations. Raises `NotStored` if the disk fails or hangs.
         """
         entry = self._registry.checks.get(check_id)
         owners = list_owners(entry.check.service_id if entry else service_id) + ([to_check_owner(check_id)] if check_id else [])
         if error := await self._store.pending.flush(owners):
-            raise RequestFailed(
-                f"the change is in effect, but a restart would undo it, because the data directory failed: {error.strerror}."
-                " The agent keeps trying to store it, and its log has the details"
-            )
+            raise NotStored(error)
+        # A check that was registered again must not get the result of its predecessor after a crash.
+        await self.wait_for_results()
+
+    async def wait_for_results(self) -> None:
+        """Wait briefly until the latest check results would survive a crash of the agent.
+
+        A disk that fails or hangs is only logged, because an error would make all services with TTL checks critical.
+        """
+        await self._store.unsynced.flush(seconds=_RESULT_SECONDS)
 
     def reconfigure(self, settings: Settings) -> None:
         """Use `settings` for all later registrations and check results."""
@@ -316,10 +323,9 @@ class LocalState:
             self._release_central_config(entry.service.id)
             return entry
         if self._central_config is None:
-            with _refusing_unstorable():
-                self._central_config = CentralConfig(
-                    self._settings, self._delegate, self._data_dir, self._tasks, self._merge_again
-                )
+            self._central_config = CentralConfig(
+                self._settings, self._delegate, self._store.defaults, self._saved_defaults, self._tasks, self._merge_again
+            )
         return self._central_config.merge(entry)
 
     def _merge_again(self, service_id: str) -> None:
@@ -341,8 +347,7 @@ class LocalState:
             check_ids=sorted(self._registry.check_ids_of(entry.service.id)) or None,
             refused=self.is_refused(entry.service.id),
         )
-        with _refusing_unstorable():
-            self._store.services.save(entry.service.id, saved)
+        self._store.services.save(entry.service.id, saved)
 
     def remove_service(self, service_id: str) -> None:
         """Remove a service, its checks and its automatic sidecar.
@@ -390,10 +395,7 @@ class LocalState:
             self._refused[service_id] = None
         else:
             del self._refused[service_id]
-        try:
-            self._save_service(entry.as_registered)
-        except DiscoveryError as error:
-            _log.warning("result of a sync not stored", extra=fields(service=service_id, error=error.text))
+        self._save_service(entry.as_registered)
 
     def adopt_tags(self, service_id: str, tags: list[str]) -> None:
         """Replace a local service's tags with `tags`, which were read from the catalog.
@@ -573,8 +575,7 @@ class LocalState:
                 self._store.checks.remove(entry.check.check_id, *list_owners(entry.check.service_id))
             return
         saved = SavedCheck(check=entry.check, chk_type=entry.spec, token=entry.token, source=entry.source)
-        with _refusing_unstorable():
-            self._store.checks.save(entry.check.check_id, saved, *list_owners(entry.check.service_id))
+        self._store.checks.save(entry.check.check_id, saved, *list_owners(entry.check.service_id))
 
     def _publish(self, check_id: str, status: str, output: str) -> None:
         """Store a new result of a check."""
@@ -617,11 +618,13 @@ class LocalState:
 
     def update_ttl(
         self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool] = lambda check: True
-    ) -> None:
+    ) -> bool:
         """Store the result that a service reports for its TTL check. Raises `NotFound` or `InvalidRequest` if there is none.
 
         Some programs give the checks of all their instances one ID. So the result also applies to the checks that were renamed
         from this ID, even if no check has the ID anymore. `may_write` selects the checks that the caller may change.
+
+        Return whether the status is new, in which case the caller should `wait_for_results`.
         """
         checks = self._registry.checks
         # A check that was renamed from exactly this spelling comes before a check with another spelling.
@@ -638,10 +641,10 @@ class LocalState:
             raise InvalidRequest(f'CheckID "{check_id}" does not have associated TTL')
         if status not in STATUSES:
             raise InvalidRequest(f"Invalid check status: '{status}'")
-        # All checks get the result even if the disk fails.
-        outputs = [runner.update(status, output) for _, runner in targets]
-        for (check, runner), stored_output in zip(targets, outputs, strict=True):
-            self._states.save_ttl(check, status, stored_output, runner.ttl)
+        is_new = False
+        for check, runner in targets:
+            is_new |= self._states.save_ttl(check, status, runner.update(status, output), runner.ttl)
+        return is_new
 
     async def run_check(self, check_id: str) -> CheckRun:
         """Run a check now, in addition to its schedule. Raises `NotFound`, or `RequestFailed` if the check has no interval."""

@@ -4,8 +4,6 @@ The result of a TTL check is valid until the TTL expires, as in Consul. The resu
 restart: the agent was stopped for at most `MAX_DOWNTIME_SECONDS`. No result is valid after a reboot of the machine.
 """
 
-import errno
-import logging
 import zlib
 from collections.abc import Callable, Container
 from pathlib import Path
@@ -15,11 +13,8 @@ from discovery.model.definitions import CheckSpec
 from discovery.model.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck
 from discovery.tasks.ticks import sleep_until_tick
-from discovery.telemetry import fields
 
-from .persist import RegistrationStore, SavedHeartbeat, SavedState
-
-_log = logging.getLogger(__name__)
+from .persist import RegistrationStore, SavedHeartbeat, SavedState, file_name
 
 HEARTBEAT_SECONDS: Final = 10.0
 """Interval at which the agent records on disk that it is alive."""
@@ -36,10 +31,13 @@ class CheckStates:
         self._results = store.states
         self._heartbeats = store.heartbeats
         self._wall = wall_clock
-        self._saved_statuses: dict[str, str] = {}
+        self._saved_statuses: dict[str, tuple[str, bool]] = {}
+        """Status of each check's last stored result, and whether that result has a TTL."""
+        self._restored = {result.check_id: result for result in self._results.load_all()}
+        """Results from before the start that have not been replaced or removed since."""
         self._boot_id = _read_boot_id()
         has_run_before = self._heartbeats.has_file(_HEARTBEAT_KEY)
-        heartbeat = self._heartbeats.load(_HEARTBEAT_KEY)
+        heartbeat = self._heartbeats.load_by_name().get(file_name(_HEARTBEAT_KEY))
         self._is_short_restart = heartbeat is not None and 0 <= self._wall() - heartbeat.at <= MAX_DOWNTIME_SECONDS
         # A damaged heartbeat is the sign of a power failure, and so of a reboot.
         if has_run_before and (heartbeat is None or heartbeat.boot != self._boot_id):
@@ -47,7 +45,7 @@ class CheckStates:
 
     def load_valid(self, spec: CheckSpec) -> tuple[str, str] | None:
         """Return the status and output from before the start, or None if they are no longer valid."""
-        result = self._results.load(spec.check_id)
+        result = self._restored.get(spec.check_id)
         # A file may have given the ID to a check of another service.
         if result is None or (result.service_id is not None and fold(result.service_id) != fold(spec.service_id)):
             return None
@@ -56,56 +54,43 @@ class CheckStates:
         is_valid = result.expires > self._wall() if spec.ttl > 0 else self._is_short_restart
         return (result.status, result.output) if is_valid else None
 
-    def save_ttl(self, check: HealthCheck, status: str, output: str, ttl: float) -> None:
-        """Store the result of a TTL check. Raises `OSError`, so that the reporting service learns that the write has failed.
+    def save_ttl(self, check: HealthCheck, status: str, output: str, ttl: float) -> bool:
+        """Store the result of a TTL check in the background, and return whether it is the first one or has a new status.
 
-        A full disk is only logged, because an error would make all services with TTL checks critical.
+        Other results are frequent and only extend the expiry, so they are written in batches.
         """
-        check_id = check.check_id
-        self._saved_statuses.pop(check_id, None)
-        expires = int(self._wall() + ttl)
-        try:
-            self._store(check, status, output, expires)
-        except OSError as error:
-            if error.errno != errno.ENOSPC:
-                raise
-            _log.error("check result not stored, free disk space", extra=fields(check=check_id, error=error))
+        is_new = check.status != status or self._saved_statuses.get(check.check_id) != (status, True)
+        self._store(check, status, output, int(self._wall() + ttl), is_lazy=not is_new)
+        return is_new
 
     def save(self, check: HealthCheck, status: str, output: str, spec: CheckSpec | None = None) -> None:
-        """Store the result of a check without TTL if it is the first one or has a new status. Log a failure."""
-        check_id = check.check_id
-        if self._saved_statuses.get(check_id) == status:
-            return
-        self._saved_statuses[check_id] = status
-        try:
+        """Store the result of a check without TTL in the background, if it is the first one or has a new status."""
+        if self._saved_statuses.get(check.check_id) != (status, False):
             self._store(check, status, output, 0, hash_target(spec) if spec else None)
-        except OSError as error:
-            _log.error(
-                "check result not stored, check that the data directory is writable", extra=fields(check=check_id, error=error)
-            )
 
-    def _store(self, check: HealthCheck, status: str, output: str, expires: int, target: int | None = None) -> None:
+    def _store(
+        self, check: HealthCheck, status: str, output: str, expires: int, target: int | None = None, *, is_lazy: bool = False
+    ) -> None:
+        self._restored.pop(check.check_id, None)
+        self._saved_statuses[check.check_id] = (status, expires > 0)
         state = SavedState(
             check_id=check.check_id, output=output, status=status, expires=expires, service_id=check.service_id, target=target
         )
-        self._results.save(check.check_id, state)
+        self._results.save(check.check_id, state, is_lazy=is_lazy)
 
     def remove(self, check_id: str) -> None:
+        self._restored.pop(check_id, None)
         self._saved_statuses.pop(check_id, None)
         self._results.remove(check_id)
 
     def remove_except(self, check_ids: Container[str]) -> None:
-        """Remove the results of all checks that are not in `check_ids`."""
-        for result in self._results.load_all():
-            if result.check_id not in check_ids:
-                self._results.remove(result.check_id)
+        """Remove the results from before the start, except for those of `check_ids`."""
+        for check_id in [key for key in self._restored if key not in check_ids]:
+            self.remove(check_id)
 
     def save_heartbeat(self) -> None:
         """Store the current time as the last one at which the agent was alive."""
-        try:
-            self._heartbeats.save(_HEARTBEAT_KEY, SavedHeartbeat(at=int(self._wall()), boot=self._boot_id))
-        except OSError as error:
-            _log.error("agent heartbeat not stored, check that the data directory is writable", extra=fields(error=error))
+        self._heartbeats.save(_HEARTBEAT_KEY, SavedHeartbeat(at=int(self._wall()), boot=self._boot_id))
 
     async def save_heartbeats_forever(self) -> None:
         while True:

@@ -7,18 +7,14 @@ tags win, even if the owner registers the same definition again. The owner's las
 file may change while the agent is stopped.
 """
 
-import logging
 from collections.abc import Container
 
 from msgspec.structs import replace
 
 from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.records import NodeService
-from discovery.telemetry import fields
 
 from .persist import Folder, SavedTags
-
-_log = logging.getLogger(__name__)
 
 
 class TagOverrides:
@@ -101,10 +97,4 @@ class TagOverrides:
         if self._records.get(saved.service_id) == saved:
             return
         self._records[saved.service_id] = saved
-        try:
-            self._folder.save(fold(saved.service_id), saved)
-        except OSError as error:
-            _log.warning(
-                "origin of tags not stored, a restart may revert them; check the data directory",
-                extra=fields(service=saved.service_id, error=error),
-            )
+        self._folder.save(fold(saved.service_id), saved)

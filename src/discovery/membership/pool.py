@@ -10,7 +10,7 @@ import logging
 import random
 import socket
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -234,10 +234,12 @@ class GossipPool:
 
     # --- Start and stop ---
 
-    async def start(self, *, rejoin: bool = True) -> None:
+    async def start(self, *, rejoin: bool = True, flush_keys: Callable[[], Awaitable[str]] | None = None) -> None:
         """Bind the sockets.
 
         With `rejoin`, also begin to contact the members of an earlier run. Raises `OSError`, `TagsTooLarge` and `KeyRefused`.
+
+        The response to a key change waits for `flush_keys`, which returns an error message if the keys are not on disk.
         """
         options = self._options
         udp, tcp = bind_sockets(options.bind_address, options.port)
@@ -252,6 +254,8 @@ class GossipPool:
             udp.close()
             tcp.close()
             raise
+        if flush_keys is not None:
+            core.after_keys_stored = lambda respond: self._tasks.spawn(self._respond_when_stored(flush_keys, respond))
         loop.add_reader(udp.fileno(), self._on_readable)
         core.start(runtime.monotonic())
         self._update_metrics(loop, PoolMetrics(core, self._metrics))
@@ -314,10 +318,11 @@ class GossipPool:
             self._server.close()
         for connection in list(self._connections):
             connection.abort()
-        if self._snapshot is not None and self._core is not None:
-            self._snapshot.flush(self._core.clocks())
-            self._snapshot.close()
+        snapshot = self._snapshot
         self._udp_socket = self._server = self._snapshot = None
+        if snapshot is not None and self._core is not None:
+            snapshot.flush(self._core.clocks())
+            await snapshot.close()
 
     async def leave(self) -> None:
         """Leave the pool gracefully, and wait until the other members had time to learn of it. Call `stop` afterwards."""
@@ -552,6 +557,10 @@ class GossipPool:
         self._require_core().run_key_operation(operation, key, on_finished, runtime.monotonic(), relay_factor=relay_factor)
         self._process_output()
         return await response
+
+    async def _respond_when_stored(self, flush_keys: Callable[[], Awaitable[str]], respond: Callable[[str], None]) -> None:
+        respond(await flush_keys())
+        self._process_output()
 
     # --- Event loop ---
 

@@ -138,8 +138,14 @@ class LocalServices(Protocol):
         """Register a check, after `permit` has allowed it. Return warnings about its definition."""
 
     def remove_check(self, check_id: str) -> None: ...
-    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool] = ...) -> None:
-        """Report a result for the TTL checks that were registered with this ID, as far as `may_write` allows it."""
+    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool] = ...) -> bool:
+        """Report a result for the TTL checks that were registered with this ID, as far as `may_write` allows it.
+
+        Return whether the status is new, in which case the caller should `wait_for_results`.
+        """
+
+    async def wait_for_results(self) -> None:
+        """Wait briefly until the latest check results would survive a crash of the agent."""
 
     def set_service_maintenance(self, service_id: str, enable: bool, reason: str, switched_by: str = "") -> None: ...
     def set_node_maintenance(self, enable: bool, reason: str, switched_by: str = "") -> None: ...
@@ -187,7 +193,7 @@ class AgentControl(Protocol):
         """Leave the cluster gracefully. The process exits soon after this returns."""
 
     async def force_leave(self, node: str, *, prune: bool, wan: bool, token: str) -> None: ...
-    def set_token(self, slot: str, secret: str) -> None:
+    async def set_token(self, slot: str, secret: str) -> None:
         """Replace one of this agent's own tokens. `slot` says which, such as `default`. Raises `NotFound` for an unknown slot."""
 
     async def wait_for_sync(self) -> None:

@@ -148,6 +148,16 @@ class OutcomeUnknown(DiscoveryError):
         super().__init__(text)
 
 
+class NotStored(RequestFailed):
+    """Change of an agent's own state that is in effect, but is not on its disk because of `error`."""
+
+    def __init__(self, error: OSError) -> None:
+        super().__init__(
+            "outcome unknown: the change is in effect, but a restart would undo it, because it cannot be stored in the data"
+            f" directory: {error.strerror}. The agent keeps trying; check its disk, and repeat the request to confirm the change"
+        )
+
+
 class CertificateRateExceeded(DiscoveryError):
     """Request for a certificate over the limit of the certificate authority (`CSRMaxPerSecond`)."""
 

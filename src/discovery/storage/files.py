@@ -192,7 +192,7 @@ def write_temporary_file(
 
     The new name matches `TEMPORARY_FILES`. The arguments are those of `atomic_write`.
     """
-    # Each update of a TTL check gets here, so this avoids the cost of `Path` objects and of a buffered file.
+    # Each registration gets here, so this avoids the cost of `Path` objects and of a buffered file.
     folder, slash, name = str(path).rpartition("/")
     temporary = f"{folder}{slash}.{name:.50}.{os.urandom(4).hex()}.tmp"
     try:

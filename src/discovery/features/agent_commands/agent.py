@@ -105,8 +105,6 @@ class CommandReceiver:
             await self._services.wait_until_stored(service_id=service_id, check_id=check_id)
         except DiscoveryError as error:
             result = a.CommandResult(error=error.text, status=error.status)
-        except OSError as error:
-            result = a.CommandResult(error=f"The agent cannot store the change: {error}", status=500)
         report = a.ReportRequest(node=self._node, token=self._agent.tokens.node_token, id=stored.id, result=result)
         try:
             await self._call(AGENT_COMMAND_REPORT, report)

@@ -458,8 +458,12 @@ async def update_check(context: RequestContext) -> Reply:
 
 
 async def _update_ttl_check(context: RequestContext, status: str, output: str) -> Reply:
-    context.api.services.update_ttl(context.subpath, status, output, may_write=await create_check_test(context, Access.WRITE))
-    return await _reply_when_synced(context)
+    services = context.api.services
+    is_new = services.update_ttl(context.subpath, status, output, may_write=await create_check_test(context, Access.WRITE))
+    reply = await _reply_when_synced(context)
+    if is_new:
+        await services.wait_for_results()
+    return reply
 
 
 class AgentToken(Record, frozen=True, kw_only=True):
@@ -476,7 +480,7 @@ async def set_token(context: RequestContext) -> Reply:
     if not context.api.identities.enabled:
         raise DiscoveryError("ACL support disabled", status=401)
     body = await context.decode_body(_token_body)
-    context.api.agent.set_token(context.subpath, body.token)
+    await context.api.agent.set_token(context.subpath, body.token)
     return DONE
 
 

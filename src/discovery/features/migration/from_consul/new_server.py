@@ -1,11 +1,12 @@
 """The new server that replaces one of Consul, with the files of that agent."""
 
+import asyncio
 import os
 import shutil
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from discovery.config.load import INHERITED_DEFAULTS
 from discovery.config.warnings import LAN_KEYRING
@@ -87,13 +88,19 @@ class ConsulReplacement(NewServer):
         Checks without a stored result start as critical, which would end the sessions that depend on them.
         """
         self._copy_agent_files()
-        states = CheckStates(RegistrationStore(self._data_dir), time.time)
-        for check in self.client.get(f"/v1/health/node/{self._plan.options.node_name}", {"stale": True}).json():
+        checks = self.client.get(f"/v1/health/node/{self._plan.options.node_name}", {"stale": True}).json()
+        asyncio.run(self._store_results(checks))
+
+    async def _store_results(self, checks: list[dict[str, Any]]) -> None:
+        store = RegistrationStore(self._data_dir)
+        states = CheckStates(store, time.time)
+        for check in checks:
             if check["Type"] not in ("", "ttl"):
                 states.save(
                     HealthCheck(check_id=check["CheckID"], service_id=check["ServiceID"]), check["Status"], check["Output"]
                 )
         states.save_heartbeat()
+        await store.close()
 
     def move_to_configured_ports(self) -> None:
         """Restart the server on the ports that Consul has released. The servers learn their new addresses by gossip."""
