@@ -159,7 +159,9 @@ class PendingFiles:
         changes = list(self._running.values())
         warning = asyncio.get_running_loop().call_later(FLUSH_SECONDS, self._report_hang)
         try:
-            await DATA_THREADS.run(self._write_batch, changes)
+            # An empty batch must not take time, because `flush` does not count it.
+            if changes:
+                await DATA_THREADS.run(self._write_batch, changes)
         except RuntimeError as error:
             # The process is at its thread limit.
             for change in changes:
