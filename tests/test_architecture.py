@@ -27,6 +27,7 @@ PACKAGES: dict[str, set[str]] = {
     "state": {"acl", "model"},
     "config": {"model"},
     "storage": {"model", "raft", "tasks"},
+    "storage": {"model", "raft", "tasks", "telemetry"},
     "membership": {"gossip", "model", "storage", "tasks", "telemetry"},
     "transport": {"model", "tasks", "telemetry", "wire"},
     "server": {"acl", "config", "model", "raft", "state", "storage", "tasks", "telemetry", "transport", "wire"},
