@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.gossip.streams import StreamParser
-from discovery.tasks import BackgroundTasks, runtime
+from discovery.tasks import BackgroundTasks, ThreadPool, runtime
 
 _MAX_WAITING: Final = 16
 _MAX_STEP_SECONDS: Final = 0.002
@@ -24,6 +24,8 @@ class StreamWorker:
     def __init__(self) -> None:
         self._tasks = BackgroundTasks()
         self._lock = asyncio.Lock()
+        # In the default pool, gossip would wait behind the computations for large HTTP requests.
+        self._thread = ThreadPool("gossip-streams", 1)
         self._hosts: set[str] = set()
 
     def submit(self, parser: StreamParser, host: str, done: Callable[[], None]) -> bool:
@@ -43,7 +45,7 @@ class StreamWorker:
     async def _run(self, parser: StreamParser, host: str, done: Callable[[], None]) -> None:
         try:
             async with self._lock:
-                await asyncio.to_thread(_work, parser)
+                await self._thread.run(_work, parser)
         finally:
             self._hosts.discard(host)
         done()
