@@ -134,11 +134,11 @@ class Snapshots:
         checked_at = runtime.monotonic()
         while True:
             await asyncio.sleep(min(self.policy.interval, _CHECK_INTERVAL))
+            if self._interrupted is not None and self._interrupted.meta.index <= self._replica.applied_index:
+                await self._discard_interrupted()
             now, snapshot = runtime.monotonic(), self._replica.snapshot
             if checks_threshold := now - checked_at >= self.policy.interval:
                 checked_at = now
-            if self._interrupted is not None and self._interrupted.meta.index <= self._replica.applied_index:
-                await self._discard_interrupted()
             if self._is_outdated():
                 continue
             decision = decide_snapshot(self._describe_situation(now, checks_threshold=checks_threshold))
