@@ -26,7 +26,6 @@ PACKAGES: dict[str, set[str]] = {
     "acl": {"model"},
     "state": {"acl", "model"},
     "config": {"model"},
-    "storage": {"model", "raft", "tasks"},
     "storage": {"model", "raft", "tasks", "telemetry"},
     "membership": {"gossip", "model", "storage", "tasks", "telemetry"},
     "transport": {"model", "tasks", "telemetry", "wire"},

@@ -8,14 +8,16 @@ import re
 import signal
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 import discovery
 from discovery.local.persist import file_name
+from tests.features.ranges.cluster import RangeCluster, list_range_processes
 from tests.storage.rig import needs_strace
 from tests.transport.certificates import Authority
 
@@ -52,11 +54,11 @@ runpy.run_module("discovery", run_name="__main__")
 
 
 @contextmanager
-def trace_blocking_calls(agent: Agent) -> Iterator[list[str]]:
-    """Yield a list that has the agent's first forbidden system call for each path after the context ends."""
+def trace_blocking_calls(agent: Agent, child_pid: int = 0) -> Iterator[list[str]]:
+    """Yield a list that has the first forbidden system call of the agent or its child for each path after the context ends."""
     assert agent.process is not None
-    pid = agent.process.pid
-    output = agent.log_file.with_suffix(".trace")
+    pid = child_pid or agent.process.pid
+    output = agent.log_file.with_suffix(f".{pid}.trace")
     output.unlink(missing_ok=True)
     options = ["--follow-forks", "--decode-fds=path", "--string-limit=0", "--trace=%file,%desc", "--quiet=all"]
     calls: list[str] = []
@@ -180,3 +182,64 @@ def test_trace_finds_planted_blocking_calls(cluster: Cluster) -> None:
         until(lambda: "planted" in client.log(), "the planted calls")
     assert any("/etc/hosts" in call for call in calls)
     assert any("/planted" in call for call in calls)
+
+
+def use_server_features(server: Agent) -> None:
+    for number in range(4):
+        assert server.put(f"large/{number}", bytes(400_000))
+    for path in ("/ui/", "/v1/history/catalog", "/v1/callers?unused"):
+        server.exchange("GET", path)
+    assert server.status_of("PUT", "/v1/acl/bootstrap")[0] == 403
+    urllib.request.urlopen(f"http://{server.address}:2379/v3/kv/put", b'{"key": "YQ=="}', timeout=30).close()
+
+
+def test_snapshots_and_server_features_make_no_blocking_call(tmp_path: Path) -> None:
+    (tmp_path / "index.html").touch()
+    settings = f"""-hcl=
+        raft_snapshot_threshold = 1
+        raft_snapshot_interval = "5s"
+        raft_trailing_logs = 1
+        acl {{ enabled = true }}
+        ui_config {{ dir = "{tmp_path}" }}
+        backup {{ directory = "{tmp_path}/backups" interval = "5s" retain = 1 }}
+        history {{ retention = "1h" }}
+        callers {{ enabled = true }}
+    """
+    cluster = Cluster(tmp_path, 1, flags=[settings])
+    [server] = cluster.servers
+    server.flags += (f'-hcl=etcd {{ enabled = true listen_client_urls = ["http://{server.address}:2379"] }}',)
+    newcomer = Agent(tmp_path, "newcomer", "-server")
+    server.program = newcomer.program = [sys.executable, "-P", "-c", _PROGRAM]
+    with running(cluster), ExitStack() as stack:
+        stack.callback(newcomer.start().kill)
+        until(lambda: newcomer.leader() == "", "the second server to start")
+        traces = [stack.enter_context(trace_blocking_calls(agent)) for agent in (server, newcomer)]
+        token = server.http("PUT", "/v1/acl/bootstrap")["SecretID"]
+        use_server_features(server)
+        archive = server.exchange("GET", f"/v1/snapshot?token={token}")[2]
+        server.exchange("PUT", f"/v1/snapshot?token={token}", archive, timeout=90)
+        offset = len(server.log())
+        assert server.put("key", b"")
+        until(
+            lambda: all(text in server.log()[offset:] for text in ("snapshot taken", "backup saved")), "a snapshot and a backup"
+        )
+        newcomer.http("PUT", f"/v1/agent/join/{server.address}")
+        until(lambda: "snapshot installed" in newcomer.log(), "the transfer of the snapshot")
+    assert not any(traces), "\n".join(call for calls in traces for call in calls[:40])
+
+
+@pytest.mark.long
+def test_ranges_make_no_blocking_call(tmp_path: Path) -> None:
+    cluster = RangeCluster(tmp_path)
+    for server in cluster.servers:
+        server.program = [sys.executable, "-P", "-c", _PROGRAM]
+    with running(cluster):
+        cluster.create("first/")
+        leader = cluster.leader()
+        [child] = list_range_processes(leader)
+        with trace_blocking_calls(leader) as server_calls, trace_blocking_calls(leader, child.pid) as child_calls:
+            cluster.create("second/")
+            assert leader.put("second/key", bytes(400_000))
+            leader.exchange("PUT", "/v1/snapshot", leader.exchange("GET", "/v1/snapshot")[2], timeout=90)
+            cluster.delete("second/")
+    assert not server_calls + child_calls, "\n".join(["server:", *server_calls[:40], "child:", *child_calls[:40]])

@@ -24,11 +24,11 @@ def test_each_request_counts_as_use() -> None:
         assert rig.resolver.uses.report().last_uses == {token.accessor: rig.now}
 
 
-def test_record_survives_a_restart(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_record_survives_a_restart(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "uses.json"
     first = TokenUseLog(10.0, file)
     first.last_uses["a"] = 11.0
-    first.save()
+    await first.save()
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert TokenUseLog(20.0, file).report() == first.report()
     file.write_text("{")
