@@ -87,6 +87,8 @@ SYSTEM_USES = {
     "features.mesh.leader.vault": {_POOL},
     "features.mesh.xds.turns": {_POOL},
     "tasks.threads": {"threading.Thread"},
+    # A simulation disables these threads with `Runtime.has_log_threads`.
+    "telemetry.log_writer": {"threading.Thread"},
     # The same, and a thread that reads ahead. Its caller waits for each chunk.
     "tasks.imports": {_POOL},
     "tasks.steps": {_POOL},

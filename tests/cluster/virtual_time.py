@@ -159,6 +159,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             rng=self.rng,
             secret_rng=self.rng,
             start_worker=self._start_worker,
+            has_log_threads=False,
         )
         self.disk = VirtualDisk()
         """Disk of the code on this loop. Loops of one machine share it."""

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from discovery.__main__ import load_schema
 from discovery.config.audit import AuditSink
-from discovery.daemon.audit import open_audit_files
+from discovery.daemon.audit import AuditFiles
+from discovery.http.audit import WriteRecord
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
 from discovery.model import sections
@@ -49,7 +50,7 @@ class Side:
 
     def __init__(self, node: Node, options: HttpOptions, *, is_fast: bool, is_audited: bool) -> None:
         self.lines: list[str] = []
-        self.write: Callable[[str], None] = self.lines.append
+        self.write: WriteRecord = self.lines.append
         self.exceeded = Counter()
         self.keys = mock.Mock(wraps=node.server.direct_keys, key_router=None)
         self.identities = FakeIdentities(one=WRITE, two=WRITE)
@@ -221,14 +222,15 @@ async def test_client_rate_counts_each_request_once_and_its_refusal_is_recorded(
 async def test_full_disk_loses_events_but_no_responses(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     paths, log = await start(HttpOptions()), mock.Mock(RateLimitedLog)
     open_full_disk = Path("/dev/full").open
-    monkeypatch.setattr("discovery.telemetry.logs._open_log", lambda *_: open_full_disk("w"))
-    monkeypatch.setattr("discovery.daemon.audit._log", log)
-    write, close = open_audit_files([AuditSink(path=str(tmp_path / "audit.json"))])
-    paths.fast.write = paths.normal.write = write
+    monkeypatch.setattr("discovery.telemetry.log_outputs._open_log", lambda *_: open_full_disk("w"))
+    monkeypatch.setattr("discovery.daemon.audit._limited_log", log)
+    files = AuditFiles()
+    await files.open([AuditSink(path=str(tmp_path / "audit.json"))])
+    paths.fast.write = paths.normal.write = files.write
     for method, key in (("PUT", "a"), ("GET", "open"), *[("GET", "long")] * 3):
         assert (await paths.compare(method, f"/v1/kv/{key}", X_Consul_Token="one")).status == 200
-    close()
-    assert log.error.call_count == 2 * paths.count
+    await files.close()
+    assert log.error.call_count == files.count_lost_records() == 2 * paths.count
 
 
 @pytest.mark.processes("real clock")

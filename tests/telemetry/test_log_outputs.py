@@ -30,7 +30,7 @@ def write_lines(options: LogOptions, count: int = 3) -> str:
 @pytest.fixture
 def syslog(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     with tempfile.TemporaryDirectory() as folder:
-        monkeypatch.setattr("discovery.telemetry.logs._SYSLOG_ADDRESS", f"{folder}/log")
+        monkeypatch.setattr("discovery.telemetry.log_outputs._SYSLOG_ADDRESS", f"{folder}/log")
         yield f"{folder}/log"
 
 
@@ -73,10 +73,11 @@ def test_only_older_files_of_the_same_log_are_deleted(tmp_path: Path) -> None:
 def test_log_file_continues_while_it_cannot_be_rotated(tmp_path: Path) -> None:
     folder, moved, stream = tmp_path / "logs", tmp_path / "moved", io.StringIO()
     folder.mkdir()
-    with closing(Logs(LogOptions(file=f"{folder}/a.log", rotate_bytes=1), stream)):
+    with closing(Logs(LogOptions(file=f"{folder}/a.log", rotate_bytes=1), stream)) as logs:
         folder.rename(moved)
         for _ in range(3):
             log.info("before")
+        logs.flush()
         folder.mkdir()
         log.info("after")
     assert stream.getvalue().count("[WARN]") == 1
@@ -87,7 +88,7 @@ def test_log_file_continues_while_it_cannot_be_rotated(tmp_path: Path) -> None:
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device without space")
 def test_full_disk_gives_one_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     full = io.TextIOWrapper(io.BufferedWriter(io.FileIO("/dev/full", "w")))
-    monkeypatch.setattr("discovery.telemetry.logs._open_log", lambda *_: full)
+    monkeypatch.setattr("discovery.telemetry.log_outputs._open_log", lambda *_: full)
     output = write_lines(LogOptions(file=f"{tmp_path}/a.log"))
     assert (output.count("[INFO]"), output.count("No space left")) == (3, 1)
 
@@ -99,23 +100,24 @@ def test_closed_standard_output_gives_one_warning(tmp_path: Path) -> None:
         log.info("first")
         log.info("second")
     output = next(tmp_path.iterdir()).read_text()
-    assert (output.count("[INFO]"), output.count('output="standard output"')) == (2, 1)
+    assert (output.count("[INFO]"), output.count('trying: output="standard output"')) == (2, 1)
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
 def test_missing_syslog_gives_one_warning_and_is_used_once_it_exists(
     syslog: str, kind: socket.SocketKind, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with closing(Logs(LogOptions(syslog_facility="LOCAL0"))), socket.socket(socket.AF_UNIX, kind) as daemon:
+    with closing(Logs(LogOptions(syslog_facility="LOCAL0"))) as logs, socket.socket(socket.AF_UNIX, kind) as daemon:
         log.info("first")
         log.info("second")
+        logs.flush()
         daemon.bind(syslog)
         if kind == socket.SOCK_STREAM:
             daemon.listen()
         log.error("third")
         with daemon.accept()[0] if kind == socket.SOCK_STREAM else daemon as connection:
-            message = connection.recv(1000)
-    assert (message[:5], message[-6:]) == (b"<131>", b"third\0")
+            message, end, _ = connection.recv(1000).partition(b"\0")
+    assert (message[:5], message[-5:], end) == (b"<131>", b"third", b"\0")
     captured = capsys.readouterr()
     assert (captured.out.count("[WARN]"), captured.err) == (1, "")
 
@@ -124,7 +126,7 @@ def test_stuck_syslog_does_not_block_the_agent(syslog: str) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
         daemon.bind(syslog)
         output = write_lines(LogOptions(syslog_facility="LOCAL0"), 2000)
-    assert (output.count("[INFO]"), output.count("[WARN]")) == (2000, 1)
+    assert (output.count("[INFO]"), output.count("log lines were dropped")) == (2000, 1)
 
 
 def test_unknown_syslog_facility_is_refused() -> None:

@@ -42,6 +42,8 @@ CONSUL_NAMES = {
     "consul_kvs_apply": "summary",
     "consul_acl_blocked_service_registration": "counter",
     "consul_runtime_alloc_bytes": "gauge",
+    "consul_audit_lost_records": "counter",
+    "consul_log_dropped_lines": "counter",
     "consul_runtime_task_failures": "counter",
     "consul_client_api_success_catalog_register": "counter",
     "process_resident_memory_bytes": "gauge",
@@ -266,6 +268,7 @@ def without_time(text: str) -> list[str]:
 def test_subsystem_leaves_out_folders(logs: Logs, stream: io.StringIO, module: str, subsystem: str) -> None:
     logs.set_sublevels({f"discovery.{subsystem}": "debug"})
     logging.getLogger(f"discovery.{module}").debug("line")
+    logs.flush()
     assert f" agent.{subsystem}: line" in stream.getvalue()
 
 
@@ -274,6 +277,7 @@ def test_most_specific_sublevel_applies(logs: Logs, stream: io.StringIO) -> None
     for name in ("a", "a.b.c", "a.bc", "other"):
         logging.getLogger(name).debug("detail")
         logging.getLogger(name).info("event")
+    logs.flush()
     assert without_time(stream.getvalue()) == ["[DEBUG] a.b.c: detail", "[INFO]  a.b.c: event", "[INFO]  other: event"]
     logs.set_sublevels({})
     assert not logging.getLogger("a.b").isEnabledFor(logging.DEBUG)
@@ -286,6 +290,7 @@ def test_log_lines_have_consuls_format(logs: Logs, stream: io.StringIO) -> None:
     logging.getLogger("discovery.local.sync").error("failed", extra=fields(error='say "no"', empty=""))
     logging.getLogger("agent").log(TRACE, "tiny")
     logging.getLogger("agent").debug("small")
+    logs.flush()
     assert re.match(rf"{STAMP} \[INFO\]  agent", stream.getvalue())
     assert without_time(stream.getvalue()) == [
         '[INFO]  agent.server.raft: election won: tally=2 term="a b"',
@@ -305,6 +310,7 @@ def test_text_from_other_hosts_cannot_forge_log_lines(logs: Logs, stream: io.Str
         raise ValueError(forged)
     except ValueError:
         log.exception("failed")
+    logs.flush()
     text = stream.getvalue()
     assert sum(bool(re.match(STAMP, line)) for line in text.splitlines()) == 3
     assert text.replace("\n", "").isprintable()
@@ -345,6 +351,7 @@ def test_log_level_can_be_changed(logs: Logs, stream: io.StringIO) -> None:
     log.debug("yes")
     logs.set_level("err")
     log.warning("no")
+    logs.flush()
     assert without_time(stream.getvalue()) == ["[DEBUG] agent.x: yes"]
 
 

@@ -80,7 +80,7 @@ def run_program(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
             stream.reconfigure(encoding="utf-8", errors="surrogateescape")
     try:
         with ExitStack() as stack:
-            # The log of an agent has its own escapes. With `log_json`, it replaces both streams until the process ends.
+            # The log of an agent has its own escapes. It replaces both streams until the process ends.
             if not is_agent:
                 stack.enter_context(redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))))
                 stack.enter_context(redirect_stderr(cast(TextIO, EscapingStream(sys.stderr))))

@@ -26,6 +26,7 @@ from discovery.config.statsd import COLLECTOR_KEYS, read_collector
 from discovery.config.tree import ConfigError
 from discovery.dns.server import DnsServer
 from discovery.dns.sockets import bind_all
+from discovery.http.audit import WriteRecord
 from discovery.http.server import HttpServer
 from discovery.local.services import LocalState
 from discovery.local.sync import Syncer
@@ -54,7 +55,7 @@ from discovery.transport.listeners.options import Listener
 
 from . import open_files, settings
 from .agent_tokens import AgentIdentities, AgentTokens
-from .audit import open_audit_files
+from .audit import AuditFiles
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
 from .control import Control
@@ -287,7 +288,7 @@ class Agent:
             access=self.access,
             direct_keys=self.mode.direct_keys,
             request_limit=self.mode.request_limit,
-            write_audit_event=self._open_audit_log(),
+            write_audit_event=await self._open_audit_log(),
             report_slow=self._slow_requests.report,
         )
         self.dns = DnsServer(
@@ -322,15 +323,17 @@ class Agent:
         )
         return directory.path
 
-    def _open_audit_log(self) -> Callable[[str], None] | None:
+    async def _open_audit_log(self) -> WriteRecord | None:
         """Return the function that writes a line to the audit log, or None if it is disabled."""
         sinks = read_audit_sinks(self.options)
         if not sinks:
             return None
+        files = AuditFiles()
+        self._cleanup.push_async_callback(files.close)
         with opening("the audit log"):
-            write, close = open_audit_files(sinks)
-        self._cleanup.callback(close)
-        return write
+            await files.open(sinks)
+        self.metrics.count_lost_audit_records = files.count_lost_records
+        return files.write
 
     def _start_metrics(self) -> Metrics:
         telemetry = self.options.telemetry
@@ -345,6 +348,7 @@ class Agent:
         metrics.set_filter(telemetry.prefix_filter, default=telemetry.filter_default)
         loop = asyncio.get_running_loop()
         supervise(metrics.task_failures.inc, lambda: self.finish(1))
+        metrics.count_dropped_log_lines = self.logs.count_dropped_lines
         metrics.usage = get_scheduler().usage
         metrics.start(loop)
         self._cleanup.callback(metrics.stop)

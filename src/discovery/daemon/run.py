@@ -26,7 +26,7 @@ from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
 from discovery.tasks import BackgroundTasks, load_module, stop_agent_on_failure
 from discovery.telemetry import Logs, fields
-from discovery.telemetry.logs import JsonLines
+from discovery.telemetry.logs import JsonFormatter
 from discovery.telemetry.process_memory import configure_heap
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
 
@@ -50,16 +50,15 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
 
     `is_standby` means that a Consul agent still owns the node during a migration.
     """
-    output, redact = sys.stdout, Redactor(loaded.secrets)
-    if loaded.options.log_json:
-        # Libraries and the interpreter write to these streams too, even after the log is closed.
-        sys.stdout, sys.stderr = JsonLines(output, logging.INFO, redact), JsonLines(sys.stderr, logging.ERROR, redact)
-    print("==> Starting discovery agent...", flush=True)
+    redact = Redactor(loaded.secrets)
     try:
-        logs = Logs(settings.log_options(loaded.options), output, redact)
+        logs = Logs(settings.log_options(loaded.options), redact=redact)
     except (ValueError, OSError) as error:
-        print(f"==> {error}", file=sys.stderr)
+        line = JsonFormatter(redact).format_message(str(error), logging.ERROR) if loaded.options.log_json else f"==> {error}"
+        print(line, file=sys.stderr)
         return 1
+    logs.capture_standard_streams()
+    print("==> Starting discovery agent...")
     # The user of a container may have no home directory, and kubernetes-asyncio cannot be imported without one.
     if os.path.expanduser("~") == "~":
         os.environ["HOME"] = "/"

@@ -1,10 +1,11 @@
 """Audit events: who sent which request, with which token, and with which result. The format is that of Consul Enterprise."""
 
+import asyncio
 import re
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
@@ -27,6 +28,11 @@ _is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*(\?(?!.*(?i:token|code=))[\
 """Function that matches a request target (path and query string) that has no secret, and can be logged without escaping."""
 _NOT_CHECKED: Final = {"accessor_id": "", "description": "token was not checked"}
 
+PendingRecord: TypeAlias = asyncio.Future[None] | None
+"""Future that a response must wait for, or None if it need not wait. The future never fails, and is done within a second."""
+WriteRecord: TypeAlias = Callable[[str], PendingRecord]
+"""Function that writes one line of JSON to the audit log."""
+
 
 class AuditEvent:
     """Request in progress. `auth` describes its token without the secret, and is None while the token is not known."""
@@ -39,9 +45,9 @@ class AuditEvent:
 
 
 class AuditLog:
-    """Audit log with one event per request, written before the response is sent. `write` is called with each line of JSON."""
+    """Audit log with one event per request, written before the response is sent."""
 
-    def __init__(self, api: ApiServices, write: Callable[[str], None]) -> None:
+    def __init__(self, api: ApiServices, write: WriteRecord) -> None:
         self._api = api
         self._write = write
         self._rng = runtime.current().rng
@@ -82,10 +88,10 @@ class AuditLog:
                     return secret
         return request.head.token or self._api.access.tokens.default
 
-    def finish(self, event: AuditEvent, status: int) -> None:
+    def finish(self, event: AuditEvent, status: int) -> PendingRecord:
         """Write `event` with the response's `status`, unless it was written before. `status` is 0 if no response was sent."""
         if event not in self._unfinished:
-            return
+            return None
         del self._unfinished[event]
         request, now = event.request, runtime.now()
         payload: dict[str, Any] = {
@@ -104,7 +110,7 @@ class AuditLog:
             "response": {"status": str(status)},
             "stage": "OperationComplete",
         }
-        self._write(msgspec.json.encode({"created_at": now, "event_type": "audit", "payload": payload}).decode())
+        return self._write(msgspec.json.encode({"created_at": now, "event_type": "audit", "payload": payload}).decode())
 
     def finish_all(self) -> None:
         """Write the events of all unfinished requests, when the server stops."""

@@ -45,7 +45,7 @@ from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestK
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener
 
-from .audit import AuditLog
+from .audit import AuditLog, WriteRecord
 from .browser_requests import BrowserRequests
 from .fastpath.key_requests import KeyRequests
 from .guard import SAFE_METHODS, RequestGuard
@@ -91,7 +91,7 @@ class HttpServer:
         access: AccessOptions | None = None,
         direct_keys: DirectKeys | None = None,
         request_limit: RequestLimit | None = None,
-        write_audit_event: Callable[[str], None] | None = None,
+        write_audit_event: WriteRecord | None = None,
         report_slow: ReportSlowRequest | None = None,
     ) -> None:
         """Create the server, with the routes of the features of `schema`. `request_limit` is the limit of `delegate`."""

@@ -102,7 +102,8 @@ class Runtime:
     """Sources of everything that differs between two runs, such as time and randomness. The defaults are the real ones.
 
     `rng` is for jitter and random choices. `secret_rng` is for values that must not be guessable: tokens, keys, IDs and nonces.
-    `start_worker` is called with the name of the thread to start.
+    `start_worker` is called with the name of the thread to start. Without `has_log_threads`, the code that logs a line also
+    writes it, so that the line is in its output at a predictable time.
     """
 
     def __init__(
@@ -113,12 +114,14 @@ class Runtime:
         rng: random.Random | None = None,
         secret_rng: random.Random | None = None,
         start_worker: Callable[[str], Worker] = _ThreadWorker,
+        has_log_threads: bool = True,
     ) -> None:
         self.clock: Final = clock
         self.start_child: Final = start_child
         self.rng: Final = rng or random.Random()
         self.secret_rng: Final = secret_rng or random.SystemRandom()
         self.start_worker: Final = start_worker
+        self.has_log_threads: Final = has_log_threads
         self.values: Final[WeakKeyDictionary[PerRuntime[Any], Any]] = WeakKeyDictionary()
 
 

@@ -1,33 +1,33 @@
 """Logging in Consul's format: `2026-11-23T14:27:43.513Z [INFO]  agent.server.raft: election won: tally=2`.
 
 Pass values as fields: `log.info("election won", extra=fields(tally=2))`. JSON logs contain them as separate keys. Any number
-of subscribers (`agent/monitor`) can read the log, each at its own level and with a bounded queue.
+of subscribers (`agent/monitor`) can read the log, each at its own level and with a bounded queue. Logging never waits
+for an output, see `log_writer.py`.
 
 Source: Consul documentation (logging options, `agent/monitor`).
 """
 
 import asyncio
-import errno
 import io
 import json
 import logging
 import math
 import os
 import re
-import socket
 import sys
 import time
 import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import suppress
-from functools import lru_cache
-from pathlib import Path
+from functools import lru_cache, partial
 from typing import Final, TextIO
 
 import msgspec
 
 from discovery.tasks import runtime
+
+from .log_outputs import LogFile, LogStream, Syslog
+from .log_writer import LogOutput, LogWriter
 
 TRACE: Final = 5
 _LEVELS: Final = {
@@ -39,8 +39,6 @@ _LEVELS: Final = {
     "ERR": logging.ERROR,
     "ERROR": logging.ERROR,
 }
-_DEFAULT_PERMISSIONS: Final = 0o640
-"""Permissions of new log files, which the umask reduces."""
 _MONITOR_QUEUE: Final = 512
 """Maximum number of lines that are buffered for a slow reader of the log. Beyond it, the oldest lines are dropped."""
 _BARE: Final = re.compile(r"[^\s\"=]*\Z")
@@ -49,11 +47,6 @@ _FOLDER: Final = re.compile(r"^discovery\.(?:features\.|transport\.(?=(?:grpc|li
 _AGENT_PACKAGES: Final = frozenset({"local", "daemon", "telemetry"})
 _WARNING_PAUSE_SECONDS: Final = 3600.0
 """Time between two warnings about an output that fails."""
-_SYSLOG_ADDRESS: Final = "/var/run/syslog" if sys.platform == "darwin" else "/dev/log"
-_SYSLOG_SEVERITIES: Final = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 5, logging.DEBUG: 6}
-"""Severities as Consul sends them: `notice` for INFO, `info` for DEBUG, and `debug` (7) for TRACE."""
-_SYSLOG_TIMEOUT_SECONDS: Final = 0.05
-"""Maximum time for which a line waits for a busy syslog daemon. If the previous line has failed, the next does not wait."""
 
 _SILENT_ERRORS: Final = ((TimeoutError, "timeout"), (ConnectionError, "connection closed"), (EOFError, "connection closed"))
 _REASON_FIELDS: Final = ("error", "reason")
@@ -132,6 +125,10 @@ class JsonFormatter(logging.Formatter):
             line["stacktrace"] = self._redact(self.formatException(record.exc_info))
         return json.dumps(line, default=str)
 
+    def format_message(self, message: str, level: int) -> str:
+        """Return the line for a text that does not come from a logger."""
+        return self.format(logging.LogRecord(__name__, level, "", 0, message, None, None))
+
     def _convert_field(self, key: str, value: object) -> object:
         # The name of a field can show that its value is a secret.
         text = f"{key}={json.dumps(value, default=str) if isinstance(value, list | tuple | dict) else value}"
@@ -152,163 +149,22 @@ class _RedactingFormatter(TextFormatter):
         return self._redact(super().format(record))
 
 
-class JsonLines(io.TextIOBase):
-    """Replacement for standard output or standard error, which writes each line of text to `stream` as a JSON log line."""
+class _LineStream(io.TextIOBase):
+    """Replacement for the standard output or standard error `stream`, which passes each complete line to `write_line`."""
 
-    def __init__(self, stream: TextIO, level: int, redact: Callable[[str], str]) -> None:
+    def __init__(self, stream: TextIO, write_line: Callable[[str], None]) -> None:
         self._stream = stream
-        self._level = level
-        self._formatter = JsonFormatter(redact)
+        self._write_line = write_line
         self._incomplete_line = ""
 
     def write(self, text: str) -> int:
         *lines, self._incomplete_line = (self._incomplete_line + text).split("\n")
         for line in lines:
-            if message := line.removeprefix("==>").strip():
-                record = logging.LogRecord(__name__, self._level, "", 0, message, None, None)
-                self._stream.write(self._formatter.format(record) + "\n")
-                self._stream.flush()
+            self._write_line(line)
         return len(text)
 
     def fileno(self) -> int:
         return self._stream.fileno()
-
-
-class LogFile(logging.Handler):
-    """Handler that writes log files, and rotates them by size and age.
-
-    The newest lines are in `path`, such as `logs/agent.log`. A rotation renames that file to `logs/agent-<time>.log`, with the
-    Unix time in nanoseconds, as Consul does since 1.16.2. With `always_dated`, each file has such a name from its creation.
-
-    The default name is `consul.log`, for a path that ends in `/`. At most `max_files` older files are kept (0: all, -1: none).
-    The folder must exist.
-    """
-
-    def __init__(
-        self,
-        path: str,
-        *,
-        max_bytes: int,
-        max_age: float,
-        max_files: int,
-        permissions: int = _DEFAULT_PERMISSIONS,
-        always_dated: bool = False,
-    ) -> None:
-        super().__init__()
-        self._permissions, self._always_dated = permissions, always_dated
-        self._path = Path(f"{path}consul.log" if path.endswith("/") else path)
-        stem, dot, extension = self._path.name.rpartition(".")
-        self._stem, self._suffix = (f"{stem}-", f".{extension}") if dot else (f"{extension}-", ".log")
-        if self._path.is_dir():
-            # Release 0.4.0 took such a path as the prefix of files beside the folder, so it must not stop the start.
-            self._path = Path(f"{self._path}.log")
-        self._max_bytes, self._max_age, self._max_files = max_bytes, max_age, max_files
-        if not always_dated and (self._path.parent == Path("/dev") or (self._path.exists() and not self._path.is_file())):
-            # A rotation must not rename a device or a pipe.
-            self._max_bytes, self._max_age = 0, 0
-        self._last_time_ns = 0
-        self._open_next()
-
-    def _create_dated_path(self) -> Path:
-        self._last_time_ns = max(runtime.time_ns(), self._last_time_ns + 1)
-        return self._path.parent / f"{self._stem}{self._last_time_ns}{self._suffix}"
-
-    def _open_next(self) -> None:
-        path = self._create_dated_path() if self._always_dated else self._path
-        self._file = _open_log(path, self._permissions)
-        self._opened_at = runtime.time()
-        self._written = os.fstat(self._file.fileno()).st_size
-        self._prune(path)
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self.write_line(self.format(record), runtime.time())
-
-    def write_line(self, text: str, now: float) -> None:
-        """Write a line at the Unix time `now`.
-
-        Raises `OSError`. If rotation cannot create a new file, keep using the current one.
-        """
-        line = text + "\n"
-        try:
-            if 0 < self._max_bytes <= self._written or now - self._opened_at >= self._max_age > 0:
-                previous = self._file
-                if not self._always_dated:
-                    # A program such as logrotate may have moved the file.
-                    with suppress(FileNotFoundError):
-                        self._path.rename(self._create_dated_path())
-                self._open_next()
-                previous.close()
-        finally:
-            self._file.write(line)
-            self._file.flush()
-            self._written += len(line.encode())
-
-    def _prune(self, current: Path) -> None:
-        """Delete the oldest files of this log. Other files may have similar names, and the clock may have been set back."""
-        if self._max_files == 0:
-            return
-        own_name = re.compile(rf"{re.escape(self._stem)}[0-9]{{19}}{re.escape(self._suffix)}")
-        older = sorted(path for path in self._path.parent.glob("*") if own_name.fullmatch(path.name) and path != current)
-        for path in older[: max(0, len(older) - max(0, self._max_files))]:
-            # The file may belong to another user. That must not stop the log.
-            with suppress(OSError):
-                path.unlink()
-
-    def close(self) -> None:
-        # Closing repeats a failed write.
-        with suppress(OSError):
-            self._file.close()
-        super().close()
-
-
-class _Stream(logging.Handler):
-    """Output to a stream. Unlike `logging.StreamHandler`, it raises its errors."""
-
-    def __init__(self, stream: TextIO) -> None:
-        super().__init__()
-        self._stream = stream
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self._stream.write(self.format(record) + "\n")
-        self._stream.flush()
-
-
-class _Syslog(logging.Handler):
-    """Output to the local syslog daemon. Unlike `SysLogHandler`, it raises its errors and does not wait for a stuck daemon."""
-
-    def __init__(self, facility: str) -> None:
-        from logging.handlers import SysLogHandler
-
-        super().__init__()
-        if facility.lower() not in SysLogHandler.facility_names:
-            raise ValueError(f"invalid syslog_facility {facility}, expected a name such as LOCAL0 or DAEMON")
-        self._facility = SysLogHandler.facility_names[facility.lower()]
-        self._timeout = _SYSLOG_TIMEOUT_SECONDS
-
-    def emit(self, record: logging.LogRecord) -> None:
-        priority = self._facility * 8 + _SYSLOG_SEVERITIES.get(record.levelno, 7)
-        # The rules of syslog daemons select the lines by Consul's tag.
-        message = f"<{priority}>consul[{os.getpid()}]: {self.format(record)}\0".encode()
-        timeout, self._timeout = self._timeout, 0.0
-        try:
-            _send_to_syslog(socket.SOCK_DGRAM, message, timeout)
-        except OSError as error:
-            if error.errno != errno.EPROTOTYPE:
-                raise
-            _send_to_syslog(socket.SOCK_STREAM, message, timeout)
-        self._timeout = _SYSLOG_TIMEOUT_SECONDS
-
-
-def _send_to_syslog(kind: socket.SocketKind, message: bytes, timeout: float) -> None:
-    """Send one message to syslog. Each message uses a new socket, so that it also reaches a daemon that has restarted."""
-    with socket.socket(socket.AF_UNIX, kind) as connection:
-        connection.settimeout(timeout)
-        connection.connect(_SYSLOG_ADDRESS)
-        connection.sendall(message)
-
-
-def _open_log(path: Path, permissions: int) -> TextIO:
-    return open(path, "a", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, permissions))
 
 
 class _Subscriber:
@@ -344,7 +200,6 @@ class Logs(logging.Handler):
 
     def __init__(self, options: LogOptions, stream: TextIO | None = None, redact: Callable[[str], str] = str) -> None:
         """Raise `ValueError` for an unknown level, and `OSError` if the log file cannot be opened."""
-        super().__init__(0)
         self.redact = redact
         self._own_level = parse_level(options.level)
         self._sublevels = _parse_sublevels(options.sublevels)
@@ -352,12 +207,42 @@ class Logs(logging.Handler):
         self._warned_at: dict[str, float] = {}
         self._root = logging.getLogger()
         self._previous_level = self._root.level
-        formatter = self._create_formatter(as_json=options.json)
-        self._outputs = _outputs(options, stream or sys.stdout)
-        for output in self._outputs.values():
-            output.setFormatter(formatter)
+        syslog = Syslog(options.syslog_facility) if options.syslog_facility else None
+        file = _open_file(options) if options.file else None
+        # This registers the handler to be flushed at exit, so it follows everything that can fail.
+        super().__init__(0)
+        self.setFormatter(self._create_formatter(as_json=options.json))
+        self._writers: list[LogWriter] = []
+        self._stream_writers: list[LogWriter] = []
+        """Writers behind `sys.stdout` and `sys.stderr`. They stay open, because the interpreter prints until it exits."""
+        self._stdout = self._start_writer("standard output", LogStream(stream or sys.stdout))
+        self._file = self._start_writer(f"log_file {options.file}", file) if file else None
+        self._syslog = (syslog, self._start_writer(syslog.name, syslog)) if syslog else None
         self._root.addHandler(self)
         self._apply_levels()
+
+    def _start_writer(self, name: str, output: LogOutput) -> LogWriter:
+        self._writers.append(LogWriter(name, output, self._warn_of_failure, _report_loss))
+        return self._writers[-1]
+
+    def capture_standard_streams(self) -> None:
+        """Replace `sys.stdout` and `sys.stderr` until the process exits, so that prints, warnings and tracebacks never block."""
+        # Two threads that write to the same pipe would mix their lines.
+        is_shared = _is_same_file(sys.stdout, sys.stderr)
+        stderr = self._stdout if is_shared else self._start_writer("standard error", LogStream(sys.stderr))
+        self._stream_writers = [self._stdout, stderr]
+        sys.stdout = _LineStream(sys.stdout, partial(self._print, self._stdout, logging.INFO))
+        sys.stderr = _LineStream(sys.stderr, partial(self._print, stderr, logging.ERROR))
+
+    def _print(self, writer: LogWriter, level: int, line: str) -> None:
+        if not isinstance(self.formatter, JsonFormatter):
+            writer.write(_encode(line))
+        elif message := line.removeprefix("==>").strip():
+            writer.write(_encode(self.formatter.format_message(message, level)))
+
+    def count_dropped_lines(self) -> int:
+        """Return the number of lines that were dropped or could not be written, summed over all outputs."""
+        return sum(writer.dropped_lines for writer in self._writers)
 
     def _create_formatter(self, *, as_json: bool) -> logging.Formatter:
         def redact(text: str) -> str:
@@ -379,15 +264,29 @@ class Logs(logging.Handler):
         name = f"{_shorten(logger)}."
         return next((level for prefix, level in self._sublevels.items() if name.startswith(prefix)), self._own_level)
 
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Emit a record without the handler's lock, which could deadlock with a finalizer that logs in a writer's thread."""
+        is_accepted = bool(self.filter(record))
+        if is_accepted:
+            self.emit(record)
+        return is_accepted
+
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= self._find_level(record.name):
-            for name, output in self._outputs.items():
-                try:
-                    output.handle(record)
-                except Exception as error:
-                    self._warn_of_failure(name, error)
+            try:
+                self._write(_encode(self.format(record)), record.levelno)
+            except Exception as error:
+                self._warn_of_failure("all", error)
         for subscriber in list(self._subscribers):
             subscriber.offer(record)
+
+    def _write(self, line: bytes, level: int) -> None:
+        self._stdout.write(line)
+        if self._file is not None:
+            self._file.write(line)
+        if self._syslog is not None:
+            syslog, writer = self._syslog
+            writer.write(syslog.encode(line, level))
 
     def _warn_of_failure(self, output: str, error: Exception) -> None:
         """Log a warning about a failed output to the other outputs. The code that wrote the line must never see the failure."""
@@ -413,11 +312,25 @@ class Logs(logging.Handler):
             min([self._own_level, *self._sublevels.values(), *(subscriber.level for subscriber in self._subscribers)])
         )
 
+    def flush(self) -> None:
+        """Block until the queued lines are written, with the time limits of `LogWriter.flush`."""
+        started_at = runtime.monotonic()
+        for writer in self._writers:
+            writer.flush(started_at)
+
     def close(self) -> None:
+        """Write the queued lines, report the dropped ones, and remove the handler. A stalled output delays this by 2 s."""
+        if self not in self._root.handlers:
+            return
+        self.flush()
+        for writer in self._writers:
+            writer.report_dropped_lines()
+        self.flush()
         self._root.removeHandler(self)
         self._root.setLevel(self._previous_level)
-        for output in self._outputs.values():
-            output.close()
+        for writer in self._writers:
+            if writer not in self._stream_writers:
+                writer.close()
         super().close()
 
 
@@ -426,16 +339,26 @@ def _parse_sublevels(sublevels: Mapping[str, str]) -> dict[str, int]:
     return {f"{name}.": parse_level(sublevels[name]) for name in sorted(sublevels, key=len, reverse=True)}
 
 
-def _outputs(options: LogOptions, stream: TextIO) -> dict[str, logging.Handler]:
-    """Create the outputs of the log, and return them by the names that warnings use for them."""
-    outputs: dict[str, logging.Handler] = {"standard output": _Stream(stream)}
-    if options.syslog_facility:
-        outputs[f"syslog at {_SYSLOG_ADDRESS}"] = _Syslog(options.syslog_facility)
-    if options.file:
-        outputs[f"log_file {options.file}"] = LogFile(
-            options.file, max_bytes=options.rotate_bytes, max_age=options.rotate_seconds, max_files=options.rotate_max_files
-        )
-    return outputs
+def _open_file(options: LogOptions) -> LogFile:
+    return LogFile(
+        options.file, max_bytes=options.rotate_bytes, max_age=options.rotate_seconds, max_files=options.rotate_max_files
+    )
+
+
+def _is_same_file(first: TextIO | None, second: TextIO | None) -> bool:
+    """Return whether two standard streams have the same destination. A stream is None if the process started without it."""
+    try:
+        return first is not None and second is not None and os.path.sameopenfile(first.fileno(), second.fileno())
+    except OSError:
+        return False
+
+
+def _encode(line: str) -> bytes:
+    return f"{line}\n".encode(errors="backslashreplace")
+
+
+def _report_loss(output: str, count: int) -> None:
+    _log.error("log lines were dropped", extra=fields(output=output, lines=count))
 
 
 def _fields_of(record: logging.LogRecord) -> Mapping[str, object]:

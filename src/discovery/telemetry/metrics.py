@@ -420,6 +420,10 @@ class Metrics:
         """
         text, labels = "Days until a certificate expires", ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
+        self.count_dropped_log_lines: Callable[[], int] = lambda: 0
+        self.count_lost_audit_records: Callable[[], int] = lambda: 0
+        self._poll_counter("log.dropped_lines", "Log lines that an output did not get", lambda: self.count_dropped_log_lines())
+        self._poll_counter("audit.lost_records", "Audit records that a sink did not get", lambda: self.count_lost_audit_records())
         self.task_failures = self._counter("runtime.task_failures", "Unexpected exceptions in tasks, threads and callbacks")
         self.loop_lag = self._sample("runtime.loop_lag", "Delay of the event loop")
         self.loop_delays = Delays()
@@ -476,6 +480,17 @@ class Metrics:
             _Series(name, "gauge", text, (), lambda: [((), gauge)] if self.is_leader() and gauge.has_value else [])
         )
         return gauge
+
+    def _poll_counter(self, name: str, text: str, read_total: Callable[[], int]) -> None:
+        """Declare a counter for events in other threads, which must not use the instruments."""
+        counter = Counter()
+
+        def read() -> list[tuple[tuple[str, ...], Instrument]]:
+            if increase := read_total() - counter.total:
+                counter.inc(increase)
+            return [((), counter)]
+
+        self._series.append(_Series(name, "counter", text, (), read))
 
     def _counter_family(self, name: str, text: str, *labels: str) -> Family[Counter]:
         family = Family(Counter, labels)

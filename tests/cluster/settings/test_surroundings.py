@@ -18,12 +18,14 @@ LOCAL3_NOTICE = 19 * 8 + 5
 @pytest.mark.effect_of("enable_syslog", "syslog_facility")
 def test_syslog_receives_the_log_with_its_facility(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # The path of a socket must be short.
-    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as daemon:
-        monkeypatch.setattr("discovery.telemetry.logs._SYSLOG_ADDRESS", f"{folder}/log")
+    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as daemon:
+        monkeypatch.setattr("discovery.telemetry.log_outputs._SYSLOG_ADDRESS", f"{folder}/log")
         daemon.bind(f"{folder}/log")
+        daemon.listen()
+        daemon.setblocking(False)
         flags = ("-dev", "-log-level=info", "-syslog", '-hcl=syslog_facility = "LOCAL3"')
-        with run_virtual_agents(0), run_agent(tmp_path, "n1", *flags):
-            assert daemon.recv(4096, socket.MSG_DONTWAIT).startswith(b"<%d>consul[" % LOCAL3_NOTICE)
+        with run_virtual_agents(0), run_agent(tmp_path, "n1", *flags), daemon.accept()[0] as connection:
+            assert connection.recv(4096, socket.MSG_DONTWAIT).startswith(b"<%d>consul[" % LOCAL3_NOTICE)
 
 
 @pytest.mark.effect_of("dns_config.udp_size_limit")

@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
-from discovery.http.audit import AuditEvent, AuditLog
+from discovery.http.audit import AuditEvent, AuditLog, PendingRecord
 from discovery.http.fastpath.cached_queries import BlockingQuery, FastPath, parse_query
 from discovery.http.fastpath.key_requests import KeyRequests
 from discovery.http.fastpath.response_cache import CachedResponse, Subscribers
@@ -173,8 +173,8 @@ class Connection(BaseConnection):
 
     __slots__ = (
         "_aiohttp", "_aiohttp_busy", "_blocking_query", "_body", "_body_bytes", "_body_paused", "_event", "_fast_path", "_guard",
-        "_holds", "_is_admitted", "_is_answered", "_is_counted", "_is_deferred", "_quota", "_refreshing_for", "_request",
-        "_response_started", "_shared", "_task",
+        "_holds", "_is_admitted", "_is_answered", "_is_counted", "_is_deferred", "_quota", "_record", "_refreshing_for",
+        "_request", "_response_started", "_shared", "_task",
     )  # fmt: skip
 
     def __init__(self, shared: ConnectionFactory) -> None:
@@ -198,6 +198,8 @@ class Connection(BaseConnection):
         """Request in progress."""
         self._event: AuditEvent | None = None
         """Audit event of the current request. None once the event is written, or the handler's task has taken it over."""
+        self._record: PendingRecord = None
+        """Audit record that the response waits for."""
         self._is_counted = False
         """Whether the current request has already been counted against the request rate limits."""
         self._is_deferred = False
@@ -294,7 +296,7 @@ class Connection(BaseConnection):
 
     def _refuse(self, status: int, text: str) -> None:
         """Send an error response and end the connection."""
-        self._finish_event(status)
+        record = self._finish_event(status)
         self._accepts_requests = False
         self._request = None
         self._unread = b""
@@ -302,7 +304,13 @@ class Connection(BaseConnection):
         self._release_aiohttp()
         if self._response_started:
             self.close()
-            return
+        elif record is None:
+            self._send_refusal(status, text)
+        else:
+            self._await_disconnection()
+            self._send_after(record, partial(self._send_refusal, status, text))
+
+    def _send_refusal(self, status: int, text: str) -> None:
         status_line, rest = encode_response(text_reply(status, text), b"", b"Connection: close\r\n", compress=False)
         self.write(status_line + date_header() + rest)
         self._close_after_request()
@@ -351,10 +359,23 @@ class Connection(BaseConnection):
                 return False
         return self._event is not None and self._event.auth is not None
 
-    def _finish_event(self, status: int) -> None:
+    def _finish_event(self, status: int) -> PendingRecord:
         event, self._event = self._event, None
-        if event is not None and self._guard.audit is not None:
-            self._guard.audit.finish(event, status)
+        return None if event is None or self._guard.audit is None else self._guard.audit.finish(event, status)
+
+    def _send_after(self, record: asyncio.Future[None], send: Callable[[], None]) -> None:
+        """Call `send` once the wait for the audit record is over."""
+
+        def resume(_: object) -> None:
+            self._set_record(None)
+            send()
+
+        self._set_record(record)
+        record.add_done_callback(resume)
+
+    def _set_record(self, record: PendingRecord) -> None:
+        self._record = record
+        self._control_reading()
 
     async def _audit(self, audit: AuditLog, request: HttpRequest, pending: Awaitable[Response]) -> Response:
         """Await the handler's response (`pending`), write the request's audit event, and then return the response."""
@@ -367,10 +388,19 @@ class Connection(BaseConnection):
                 # The leader may have accepted a new token that this agent did not know yet.
                 await audit.identify(event)
         finally:
-            audit.finish(event, status)
+            record = audit.finish(event, status)
             if isinstance(pending, Coroutine):
                 # It has not started if the client has left while its token was looked up.
                 pending.close()
+        if record is not None:
+            if isinstance(response, EncodedResponse):
+                # After the wait, the response could be too old for the cache.
+                self._share_response(request, response)
+            self._set_record(record)
+            try:
+                await record
+            finally:
+                self._set_record(None)
         return response
 
     # --- Receiving ---------------------------------------------------------------------------------------------------
@@ -456,7 +486,8 @@ class Connection(BaseConnection):
         """Pause reading while aiohttp cannot take more of the body, or too much data waits for the end of a request."""
         is_busy = self._request is not None or not self.is_writable
         # If the client has ended its side, reading that would close the connection before the deferred requests are answered.
-        self._pause_reading(self._body_paused or self._is_deferred or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES))
+        is_deferred = self._is_deferred or self._record is not None
+        self._pause_reading(self._body_paused or is_deferred or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES))
 
     def _receive_request(self, data: bytes, position: int) -> int:
         """Parse and start the request at `position` in `data`.
@@ -535,14 +566,13 @@ class Connection(BaseConnection):
         else:
             self._task = start_task(charge(self.remote, request.endpoint, self._respond(request, response)))
 
-    def _send(self, request: HttpRequest, response: EncodedResponse) -> None:
-        """Cache the response if possible, and send it. A long body (`response.parts`) is left for the caller to send."""
+    def _share_response(self, request: HttpRequest, response: EncodedResponse) -> None:
+        """Cache the response if possible, and notify the blocking queries that wait for it. A second call has no effect."""
         if response.cached is not None and request.cache_key is not None and self._fast_path.is_current(request):
             self._cache(request.cache_key, response.cached)
         # It has its own copy of the body, which must not wait for a slow client.
         response.cached = None
         self._release_subscribers()
-        self.write(response.data)
 
     async def _respond(self, request: HttpRequest, pending: Awaitable[Response] | None) -> bool:
         """Wait for the response to `request`, and send it. Return whether the connection remains open."""
@@ -558,7 +588,8 @@ class Connection(BaseConnection):
             if not isinstance(response, EncodedResponse):
                 await response.write_eof()
             else:
-                self._send(request, response)
+                self._share_response(request, response)
+                self.write(response.data)
                 if response.parts:
                     await self._write_body(share, response.parts)
         except BaseException as error:
@@ -618,8 +649,11 @@ class Connection(BaseConnection):
         `shared_end` may be the last part of `response`, as a bytes object that other connections use too. A large response is
         sent from that object, so that each connection does not hold its own copy.
         """
-        if self._event is not None:
-            self._finish_event(read_status(response))
+        if (event := self._event) is not None and (record := self._finish_event(read_status(response))) is not None:
+            # A cache hit has no request in progress yet, and the next request must not overtake it.
+            self._request = self._request or event.request
+            self._send_after(record, partial(self.send_response, response, shared_end))
+            return
         if not self._transport.is_closing():
             if len(response) > LARGE_BYTES and self._request is not None:
                 body = shared_end or response
