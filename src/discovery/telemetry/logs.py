@@ -212,6 +212,7 @@ class Logs(logging.Handler):
         # This registers the handler to be flushed at exit, so it follows everything that can fail.
         super().__init__(0)
         self.setFormatter(self._create_formatter(as_json=options.json))
+        self._is_closed = False
         self._writers: list[LogWriter] = []
         self._stream_writers: list[LogWriter] = []
         """Writers behind `sys.stdout` and `sys.stderr`. They stay open, because the interpreter prints until it exits."""
@@ -235,10 +236,16 @@ class Logs(logging.Handler):
         sys.stderr = _LineStream(sys.stderr, partial(self._print, stderr, logging.ERROR))
 
     def _print(self, writer: LogWriter, level: int, line: str) -> None:
+        if sys.is_finalizing():
+            # The interpreter has stopped the writer's thread, which may hold its lock.
+            return
         if not isinstance(self.formatter, JsonFormatter):
             writer.write(_encode(line))
         elif message := line.removeprefix("==>").strip():
             writer.write(_encode(self.formatter.format_message(message, level)))
+        if self._is_closed:
+            # The process is exiting, and no later flush may follow.
+            writer.flush(runtime.monotonic())
 
     def count_dropped_lines(self) -> int:
         """Return the number of lines that were dropped or could not be written, summed over all outputs."""
@@ -320,12 +327,13 @@ class Logs(logging.Handler):
 
     def close(self) -> None:
         """Write the queued lines, report the dropped ones, and remove the handler. A stalled output delays this by 2 s."""
-        if self not in self._root.handlers:
+        if self._is_closed:
             return
         self.flush()
         for writer in self._writers:
             writer.report_dropped_lines()
         self.flush()
+        self._is_closed = True
         self._root.removeHandler(self)
         self._root.setLevel(self._previous_level)
         for writer in self._writers:
