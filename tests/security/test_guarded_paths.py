@@ -4,7 +4,8 @@ import asyncio
 import itertools
 import json
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -21,12 +22,13 @@ from discovery.http.server import HttpServer
 from discovery.model import sections
 from discovery.model.rate_limit import ClientRateLimit
 from discovery.server.request_limits import LimitedDelegate, RequestLimits
+from discovery.tasks import runtime
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.listeners.options import Listener
 from tests.cluster.agents import HTTP_PORT, run_agent
-from tests.cluster.virtual_time import ManualClock
+from tests.cluster.virtual_time import ManualClock, in_virtual_time
 from tests.http.conftest import Client, Response, encode_request
 from tests.http.fakes import FakeAgent, FakeMetrics, FakeServices
 from tests.http.identities import FakeIdentities
@@ -231,6 +233,88 @@ async def test_full_disk_loses_events_but_no_responses(start: Start, tmp_path: P
         assert (await paths.compare(method, f"/v1/kv/{key}", X_Consul_Token="one")).status == 200
     await files.close()
     assert log.error.call_count == files.count_lost_records() == 2 * paths.count
+
+
+def hold_records(side: Side) -> asyncio.Queue[asyncio.Future[None]]:
+    """Return a queue with a future for each further audit record, which the test must complete."""
+    records: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
+
+    def write(_line: str) -> asyncio.Future[None]:
+        records.put_nowait(record := asyncio.get_running_loop().create_future())
+        return record
+
+    side.write = write
+    return records
+
+
+async def receive_after_record(client: Client, records: asyncio.Queue[asyncio.Future[None]]) -> Response:
+    response = asyncio.ensure_future(client.receive())
+    record = await records.get()
+    for _ in range(20):
+        await asyncio.sleep(0)
+    assert not response.done()
+    assert records.empty()
+    record.set_result(None)
+    return await response
+
+
+@pytest.mark.parametrize("is_pipelined", [False, True])
+async def test_every_path_responds_only_after_its_record(start: Start, is_pipelined: bool) -> None:
+    cases = [*[("GET", "long", 0, 200), ("GET", "missing", 0, 404)] * 4, ("PUT", "a", 1, 200), ("PUT", "a", 100_000, 200)]
+    requests = [encode_request(method, f"/v1/kv/{key}", bytes(size), {"X-Consul-Token": "one"}) for method, key, size, _ in cases]
+    requests.append(b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\ninvalid\r\n")
+    for side in (await start(HttpOptions())).sides:
+        records = hold_records(side)
+        client = await side.send(b"".join(requests) if is_pipelined else b"")
+        for request, status in zip(requests, [*(case[-1] for case in cases), 400], strict=True):
+            if not is_pipelined:
+                client.send(request)
+            assert (await receive_after_record(client, records)).status == status
+
+
+async def test_half_closed_client_gets_the_response_after_its_record(start: Start) -> None:
+    for side in (await start(HttpOptions())).sides:
+        records = hold_records(side)
+        for _ in range(4):
+            client = await side.send(encode_request("GET", "/v1/kv/long", b"", {"X-Consul-Token": "one"}))
+            records.put_nowait(await records.get())
+            client.writer.write_eof()
+            assert (await receive_after_record(client, records)).status == 200
+
+
+async def test_write_during_the_wait_for_a_record_is_not_hidden_by_the_cache(start: Start) -> None:
+    paths = await start(HttpOptions())
+    records = hold_records(paths.fast)
+    for value in range(1, 6):
+        client = await paths.fast.send(encode_request("GET", "/v1/kv/open?raw&flags", b"", {"X-Consul-Token": "one"}))
+        record = await records.get()
+        await paths.node.put("open", b"%d" % (value + 1))
+        record.set_result(None)
+        assert (await client.receive()).body == b"%d" % value
+
+
+@in_virtual_time
+async def test_only_the_first_response_waits_for_a_stalled_sink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    resumed = threading.Event()
+
+    def hang(*_: object) -> Iterator[object]:
+        resumed.wait()
+        return iter(())
+
+    monkeypatch.setattr("discovery.telemetry.log_outputs.LogFile.write", hang)
+    monkeypatch.setattr(runtime.current(), "has_log_threads", True)
+    files = AuditFiles()
+    await files.open([AuditSink(path=str(tmp_path / "audit.json"))])
+    try:
+        started = runtime.monotonic()
+        record = files.write("first")
+        assert record is not None
+        await record
+        assert 0.9 < runtime.monotonic() - started <= 1
+        assert files.write("second") is None
+    finally:
+        resumed.set()
+        await files.close()
 
 
 @pytest.mark.processes("real clock")
