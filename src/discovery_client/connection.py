@@ -146,7 +146,6 @@ class Connection:
                 query = [(name, value) for name, value in query if name not in ("index", "wait")]
         content, fields = response.content, {name.decode().lower(): value.decode("latin-1") for name, value in response.headers}
         if (method, response.status) == ("GET", 301) and (cleaned := clean_path(path)) != path:
-            # Nothing exists under the literal name, such as the key `a//b`.
             return await self.request(method, cleaned, params=query, timeout=timeout)
         if response.status >= 300 and (method, response.status) != ("GET", 404):
             raise self._create_error(response.status, content.decode(errors="replace").strip(), token)

@@ -198,8 +198,7 @@ def _to_folder(prefix: str) -> str:
 
 def _parse_settings(prefix: str, items: Sequence[Any]) -> dict[str, str]:
     entries = _parse_entries(items)
-    if not all(key.startswith(prefix) for key in entries):
-        prefix = clean_path(prefix)
+    prefix = clean_path(f"/{prefix}").lstrip("/")
     return {key.removeprefix(prefix): entry.text for key, entry in entries.items() if not key.endswith("/")}
 
 

@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanage
 from functools import partial
 from typing import Any, Final
 
-from .connection import Connection, Response, log
+from .connection import Connection, Response, clean_path, log
 from .errors import AgentError, ApiError, PermissionDenied, is_temporary
 from .exits import call_at_exit, cancel_at_exit
 from .keys import AsyncKeys, Entry, parse_entry, to_path
@@ -124,6 +124,8 @@ class Contender:
         self._runtime = connection.runtime
         self._key = key
         self._path = to_path(key)
+        if clean_path(self._path) != self._path:
+            raise ValueError(f"invalid key {key!r}: expected a name without doubled slashes, and without . or .. between slashes")
         self._value = value
         self._ttl = ttl
         self._session = ""

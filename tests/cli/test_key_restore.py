@@ -32,6 +32,17 @@ def test_partial_restore_changes_only_the_prefix(tmp_path: Path, kind: type[Agen
         assert (run("kv", "export", "app/"), agent.get("apple")) == (saved, b"new")
 
 
+@pytest.mark.parametrize("selection", ["-only=kv/odd//a", "-key=odd//a"])
+def test_partial_restore_takes_doubled_slashes_literally(agent: Agent, address: str, tmp_path: Path, selection: str) -> None:
+    run = partial(run_in_process, address=address, variables={}, folder=tmp_path)
+    agent.put("odd/a", b"clean")
+    assert run("kv", "import", '[{"key": "odd//a", "value": "b2xk"}]').code == 0
+    assert run("snapshot", "save", "file").code == 0
+    assert run("kv", "import", '[{"key": "odd//a", "value": "bmV3"}]').code == 0
+    assert run("snapshot", "restore", selection, "file").code == 0
+    assert run("kv", "get", "-recurse", "odd/").out == "odd//a:old\nodd/a:clean\n"
+
+
 def test_partial_restore_leaves_locked_keys_alone(agent: Agent, address: str, tmp_path: Path) -> None:
     run = partial(run_in_process, address=address, variables={}, folder=tmp_path)
     for key in ("jobs/leader", "jobs/plain"):

@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.cli.programs import run_in_process
+from tests.cli.programs import Result, run_in_process
 
 from .agents import HTTP_PORT, Agent, Cluster, running
 
@@ -77,7 +77,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         "catalog/service|web?cached",
         "session/node|n",
         "query|wanted/execute",
-        "agent/service|own",
+        "query/wanted|execute",
         "agent/health/service/name|own",
         "agent/connect/ca/leaf|own",
         "acl/token|self",
@@ -87,20 +87,49 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         "discovery-chain|web",
     ],
 )
-def test_read_of_a_missing_unclean_name_is_redirected(agent: Agent, target: str) -> None:
+def test_read_of_an_unclean_path_is_redirected(agent: Agent, target: str) -> None:
     for slash in ("//", "/./", "/x/../", "/%2F"):
         response = send(agent, "GET " + target.replace("|", slash))
         assert (response.status, response.headers.get("Location")) == (301, "/v1/" + target.replace("|", "/")), slash
 
 
-def test_unclean_key_that_exists_is_taken_literally(agent: Agent) -> None:
-    assert "taken literally" in send(agent, "PUT kv/both//a", []).warning
-    assert send(agent, "PUT kv/both/a", 2).status == send(agent, "PUT kv/both//a", []).status == 200
-    assert send(agent, "GET kv/both//a?raw").body == b"[]"
-    assert send(agent, "GET kv/both//?keys").json() == ["both//a"]
-    assert send(agent, "DELETE kv/both//?recurse").json() is True
-    assert send(agent, "GET kv/both//a?raw").status == 301
-    assert send(agent, "GET kv/both/a?raw").body == b"2"
+def run(agent: Agent, *arguments: str) -> Result:
+    return run_in_process(*arguments, address=f"{agent.address}:{HTTP_PORT}")
+
+
+def test_stored_name_does_not_capture_a_redirected_read(agent: Agent) -> None:
+    for line, body, target in [
+        ("PUT txn", [{"KV": {"Verb": "set", "Key": "both//a"}}], "kv/both//a"),
+        ("PUT txn", [{"KV": {"Verb": "set", "Key": "both//b/c"}}], "kv/both//b/?recurse"),
+        ("PUT catalog/register", {"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "/db"}}, "health/service//db"),
+        ("PUT config", {"Kind": "service-defaults", "Name": "/db"}, "config/service-defaults//db"),
+    ]:
+        assert send(agent, line, body).status == 200
+        assert send(agent, f"GET {target}").headers.get("Location") == "/v1/" + target.replace("//", "/")
+    assert send(agent, "DELETE config/service-defaults/%2Fdb").status == 200
+    assert b"/db" not in send(agent, "GET config/service-defaults").body
+
+
+@pytest.mark.parametrize("name", ["https://a.test/", "//a", "a//"])
+def test_service_and_check_ids_are_taken_literally(agent: Agent, name: str) -> None:
+    service = {"Name": "probe", "ID": name, "Check": {"CheckID": name, "TTL": "1h"}}
+    assert send(agent, "PUT agent/service/register", service).status == 200
+    for line in ("PUT check/pass", "GET service", "GET health/service/id", "PUT check/deregister", "PUT service/deregister"):
+        method, route = line.split()
+        assert send(agent, f"{method} agent/{route}/{name}").status == 200, line
+    assert send(agent, f"GET agent/service/{name}").status == 404
+
+
+def test_commands_export_and_delete_keys_with_doubled_slashes(agent: Agent) -> None:
+    entries = [{"key": key, "flags": 0, "value": "MQ=="} for key in ("old//a", "old//b/c", "old/a", "old/b/c")]
+    assert run(agent, "kv", "import", json.dumps(entries)).code == 0
+    assert json.loads(run(agent, "kv", "export", "old/").out) == entries
+    assert 'export "old/"' in run(agent, "kv", "export", "old//b/").err
+    assert "CAS failed" in run(agent, "kv", "delete", "-cas", "-modify-index=1", "old//a").err
+    for arguments in (["old//a"], ["-recurse", "old//"]):
+        assert run(agent, "kv", "delete", *arguments).code == 0
+        assert "Nothing was deleted" in run(agent, "kv", "delete", *arguments).err
+    assert json.loads(run(agent, "kv", "export", "old/").out) == entries[2:]
 
 
 @pytest.mark.parametrize(
@@ -115,7 +144,7 @@ def test_unclean_key_that_exists_is_taken_literally(agent: Agent) -> None:
         "DELETE config/service-defaults//web",
     ],
 )
-def test_write_that_misses_the_object_at_the_clean_path_is_refused(agent: Agent, line: str) -> None:
+def test_write_to_an_unclean_path_is_rejected(agent: Agent, line: str) -> None:
     response = send(agent, line)
     assert (response.status, b"If you mean /v1/" in response.body) == (400, True)
     assert send(agent, "GET kv/app/db/host?raw").body == b"1"
@@ -131,7 +160,7 @@ def test_web_pages_accept_any_parameters(agent: Agent) -> None:
 
 
 def test_command_follows_the_redirect(agent: Agent) -> None:
-    assert run_in_process("kv", "get", "app//db/host", address=f"{agent.address}:{HTTP_PORT}") == (0, "1\n", "")
+    assert run(agent, "kv", "get", "app//db/host") == (0, "1\n", "")
 
 
 @pytest.mark.parametrize("value", ["false", "0", "None"])

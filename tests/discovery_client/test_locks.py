@@ -126,6 +126,8 @@ async def test_lock_refuses_what_cannot_succeed(server: Server, name: str) -> No
             await agent.lock(name).__aenter__()
         with pytest.raises(PermissionDenied):
             await anonymous.lock(f"{name}/free").__aenter__()
+        with pytest.raises(ValueError, match="doubled slashes"):
+            await agent.lock(f"{name}//free").__aenter__()
         for ttl in (0, 0.5, 61):
             with pytest.raises(ValueError, match="ttl"):
                 await agent.lock(f"{name}/free", ttl=ttl).__aenter__()

@@ -1,11 +1,13 @@
 """Routing: the handler of each path and method, redirects, and replies for paths without a route."""
 
+import itertools
+
 import pytest
 
 from discovery.http.options import HttpOptions
 from discovery.http.router import Router
-from discovery.http.routes import clean_path
 from discovery.model.agent import AgentService
+from discovery.model.url_paths import clean_path
 from tests.http.conftest import ROUTES, ApiHarness
 
 
@@ -56,6 +58,9 @@ async def test_unknown_path_returns_404(api: ApiHarness, target: str) -> None:
         ("//v1/status/leader", "/v1/status/leader"),
         ("/v1/status/../status/leader", "/v1/status/leader"),
         ("/v1//kv//a", "/v1/kv/a"),
+        ("/v1/kv/a%2F..%2Fb", "/v1/kv/b"),
+        ("/v1/kv/a/..", "/v1/kv/"),
+        ("/v1/kv//a//b%20c", "/v1/kv/a/b%20c"),
     ],
 )
 async def test_unclean_path_is_redirected(api: ApiHarness, target: str, location: str) -> None:
@@ -72,9 +77,6 @@ async def test_unclean_path_is_redirected(api: ApiHarness, target: str, location
         ("/v1/kv/a%2Fb", "a/b"),
         ("/v1/kv/%C3%A9%20x", "é x"),
         ("/v1/kv/a+b", "a+b"),
-        ("/v1/kv/a%2F..%2Fb", "a/../b"),
-        ("/v1/kv/a/..", "a/.."),
-        ("/v1/kv//a//b%20c", "/a//b c"),
         ("/v1/kv/a%00%0A%C2%A0", "a\0\n\xa0"),
         ("/v1/kv/100%25", "100%"),
         ("/v1/kv/.hidden", ".hidden"),
@@ -84,6 +86,13 @@ async def test_unclean_path_is_redirected(api: ApiHarness, target: str, location
 async def test_key_is_decoded_from_path(api: ApiHarness, target: str, key: str) -> None:
     await api.get(target)
     assert api.delegate.last_request.key == key
+
+
+@pytest.mark.parametrize(("method", "status"), [("GET", 301), ("PUT", 400), ("DELETE", 400)])
+async def test_unclean_key_path_never_reaches_the_store(api: ApiHarness, method: str, status: int) -> None:
+    parts = (("", "a/", "a%2F"), ("", ".", "..", "%2e", ".%2E"), ("/", "%2f"), ("", "b"))
+    for key in map("".join, itertools.product(*parts)):
+        assert ((await api.request(method, f"/v1/kv/{key}")).status, api.delegate.calls) == (status, []), key
 
 
 async def test_service_id_may_contain_encoded_slash(api: ApiHarness) -> None:

@@ -7,8 +7,11 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from discovery.model.url_paths import is_clean
+
 from .client import Client, RequestError, Response, StatusError, error_context
 
+_STATUS_CONFLICT: Final = 409
 _STATUS_TOO_LARGE: Final = 413
 _MAX_OPERATIONS: Final = 64
 """Maximum number of operations in one transaction in Consul 1.8. Later releases allow more."""
@@ -31,6 +34,31 @@ class KeyChange(NamedTuple):
 
 def key_path(key: str) -> str:
     return f"/v1/kv/{key}"
+
+
+def fits_in_path(key: str) -> bool:
+    """Return whether a URL path can name this key or prefix. Only transactions and lists reach other keys, such as `a//b`."""
+    return is_clean(key_path(key))
+
+
+def widen_prefix(prefix: str) -> str:
+    """Return the longest start of `prefix` that fits in a path. Its list includes all keys that begin with `prefix`."""
+    while not fits_in_path(prefix):
+        prefix = prefix[:-1]
+    return prefix
+
+
+def read_exact_key(client: Client, key: str) -> tuple[dict[str, Any] | None, int]:
+    """Return the entry with exactly this name or None, and an index that covers its last change. Raises `RequestError`."""
+    response = client.get(key_path(widen_prefix(key)), {"recurse": not fits_in_path(key)}, accept=(200, 404))
+    pair = next((pair for pair in decode_pairs(response) if pair["Key"] == key), None)
+    return pair, pair["ModifyIndex"] if pair else response.index
+
+
+def list_exact_prefix(client: Client, prefix: str) -> list[str]:
+    """Return the names of the keys that begin with exactly this prefix. Raises `RequestError`."""
+    response = client.get(key_path(widen_prefix(prefix)), {"keys": True}, accept=(200, 404))
+    return [key for key in response.json() if key.startswith(prefix)] if response.status == 200 else []
 
 
 def decode_value(pair: dict[str, Any]) -> bytes:
@@ -117,10 +145,24 @@ def _write_separately(client: Client, batch: Sequence[KeyChange]) -> Iterator[Se
     """
     for change in batch:
         with error_context(f"Error! Failed writing data for key {change.key}"):
-            if change.value is None:
-                response = client.delete(key_path(change.key), params={"cas": change.if_index})
-            else:
-                response = client.put(key_path(change.key), change.value, {"flags": change.flags or None, "cas": change.if_index})
-            is_stored = change.if_index is None or response.json()
+            is_stored = write_change(client, change)
         if is_stored:
             yield [change]
+
+
+def write_change(client: Client, change: KeyChange) -> bool:
+    """Write or delete the key with exactly this name. Return False if `if_index` does not match. Raises `RequestError`."""
+    if not fits_in_path(change.key):
+        try:
+            client.put("/v1/txn", _encode_transaction([change]))
+        except StatusError as error:
+            # A missing permission has the same status.
+            if error.status == _STATUS_CONFLICT and json.loads(error.text)["Errors"][0]["What"].endswith("index is stale"):
+                return False
+            raise
+        return True
+    if change.value is None:
+        response = client.delete(key_path(change.key), params={"cas": change.if_index})
+    else:
+        response = client.put(key_path(change.key), change.value, {"flags": change.flags or None, "cas": change.if_index})
+    return change.if_index is None or bool(response.json())

@@ -224,7 +224,7 @@ class Client(NamedTuple):
     def _send(self, method: str, target: str, body: object) -> Iterator["ResponseReader"]:
         """Send a request, and yield the response. Raise `OSError`.
 
-        A read follows one redirect within the API. So for a missing key `a//b`, the response may have the key `a/b`.
+        A read follows one redirect within the API. So for the key `a//b`, the response has the key `a/b`.
         """
         with self._send_once(method, target, body) as response:
             location = response.headers.get("location", "")

@@ -1,11 +1,14 @@
 """Route: a path with its handlers and its access rule. Each module with handlers lists its routes in `ROUTES`.
 
 The path of a route that ends in `/` matches all paths below it. Paths are decoded before they are matched, so `kv/a%2Fb` is the
-key `a/b`. What follows the path of the route is a name, and is first taken literally: `kv/a//b` is the key `a//b`. If no object
-has that name, a read is redirected to the clean path, as in Consul. A write is never redirected.
+key `a/b`. What follows the path of the route is a name.
+
+A path with doubled slashes or dot segments is *unclean*. Some names in such a path are taken literally, such as the service ID
+`https://a`. For all others, a read is redirected to the clean path, as in Consul, and a write is rejected. `Route.is_literal`
+decides this from the request alone. Preferring the literal name if it exists would bypass ACLs: a token that is denied
+`app/prod/db` could create `app//prod/db`, and so replace the value for all clients that read it with a doubled slash.
 """
 
-import posixpath
 import re
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
@@ -17,12 +20,17 @@ from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
 from discovery.model.identifiers import fold
 from discovery.model.lookups import Use
+from discovery.model.url_paths import is_clean
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
 
 _SCHEME_AND_HOST: Final = re.compile(r"^[^/?]+://[^/?]*/?")
 """Start of a complete URL, including the first slash of its path. A host also ends at `?` (RFC 3986, section 3.2)."""
+
+ANY_NAME: Final = r".*"
+PLAIN_NAME: Final = r"(?!/|(.*/)?\.\.?(/|\Z)).*"
+"""Pattern for a name without a leading slash or a dot segment. Those usually come from a client that joins the parts of a URL."""
 
 Handler = Callable[[RequestContext], Awaitable["Reply | StreamResponse"]]
 Rule = Callable[[RequestContext], Awaitable[None]]
@@ -55,11 +63,8 @@ class Route(msgspec.Struct, frozen=True):
     """Whether a request that names a namespace fails, as in Consul's open-source edition. Other routes ignore the parameter."""
     streams: bool = False
     """Whether a handler of this route receives the body or sends the response in parts. Routes of features must not set this."""
-    needs_clean_path: bool = False
-    """Whether a name is never taken literally if it has doubled slashes or dot segments.
-
-    Set this if the handlers succeed for any name, so that their replies do not tell whether an object exists.
-    """
+    literal_names: str | None = PLAIN_NAME
+    """Pattern for the names that are taken literally in an unclean path. With None, the route accepts only clean paths."""
     lists: tuple[str, ...] = ()
     """Query parameters that may be repeated with different values at this route, although other routes refuse such a repetition.
     """
@@ -76,6 +81,15 @@ class Route(msgspec.Struct, frozen=True):
         """Value of the `Allow` header."""
         names = [name for name in self.methods if name != "OPTIONS"]
         return ",".join(names if "OPTIONS" in self.methods else ["OPTIONS", *names])
+
+    def is_literal(self, method: str, subpath: str, raw_path: str) -> bool:
+        """Return whether the handler gets the name `subpath` of an unclean path. `raw_path` still has its percent escapes."""
+        if self.literal_names is None:
+            return False
+        # Every object must be removable. Routes that only write report an unknown name, and escaped slashes are no accident.
+        if "GET" not in self.methods or (method == "DELETE" and is_clean(raw_path)):
+            return True
+        return re.fullmatch(self.literal_names, subpath, re.DOTALL) is not None
 
     def is_blocked(self, subpath: str, prefixes: tuple[str, ...]) -> bool:
         """Return whether `prefixes`, the value of `block_endpoints`, blocks the path `subpath` of this route.
@@ -103,12 +117,6 @@ def decode_path(raw_path: str) -> str | None:
         return unquote_to_bytes(raw_path.encode("utf-8", "surrogateescape")).decode()
     except UnicodeDecodeError:
         return None
-
-
-def clean_path(path: str) -> str:
-    """Remove double slashes and dot segments, but not a final slash."""
-    cleaned = posixpath.normpath("/" + path.lstrip("/"))
-    return cleaned + "/" if path.endswith("/") and cleaned != "/" else cleaned
 
 
 def split_target(target: str) -> tuple[str, str]:

@@ -7,10 +7,9 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, suppress
-from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Final
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
 from msgspec.structs import replace
 
@@ -25,7 +24,6 @@ from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import BAD_ESCAPE
 from discovery.http.response.errors import error_reply, internal_error_reply, text_reply
 from discovery.http.response.reply import (
-    JSON,
     Reply,
     compress_in_thread,
     date_header,
@@ -39,6 +37,7 @@ from discovery.model.delegate import Delegate, DirectKeys, RequestLimit
 from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
 from discovery.model.lookups import LookupCounter
+from discovery.model.url_paths import clean_path, is_clean
 from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps
 from discovery.tasks.response_memory import LARGE_BYTES
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind
@@ -58,7 +57,7 @@ from .request_log import FAILURES, RequestLog
 from .request_metrics import Metrics, RequestMetrics
 from .response.reply import warning_headers
 from .router import NotLoaded, Router
-from .routes import Route, clean_path, decode_path, split_target
+from .routes import Route, decode_path, split_target
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse
@@ -68,7 +67,6 @@ _STOP_TIMEOUT_SECONDS: Final = 3.0
 """Time that requests in progress have to finish when the server stops."""
 _INDEX_HEADER: Final = re.compile(rb"X-Consul-Index: (\d+)")
 _AGENT_SERVICE: Final = "/v1/agent/service/"
-_EMPTY_RESULT: Final = re.compile(rb'(\[\]|\{\}|null|\{\s*"Node":\s*null,[^{]*\})\s*')
 _UNQUOTED: Final = "/$&+,:;=@!*'()~"
 
 FoundRoute = tuple[Route, str, str, str]
@@ -229,7 +227,7 @@ class HttpServer:
         body = await asyncio.to_thread(b"".join, reply.parts) if reply.parts else reply.body
         return reply.status, int(index[1]) if index else 0, body
 
-    async def _get(self, path: str, query: str, holds: ExitStack | None = None) -> Reply:
+    async def _get(self, path: str, query: str, holds: ExitStack | None) -> Reply:
         request = create_get_request(f"{quote(path)}?{query}")
         request.holds, request.is_lookup_counted = holds, holds is None
         reply = await self._process(request, None)
@@ -323,10 +321,10 @@ class HttpServer:
                 context.refuse_namespace()
             if query and request.method != "OPTIONS" and route.path != self._home:
                 check_parameters(context, handler)
-            if subpath and _is_unclean(path):
-                reply = await self._call_with_unclean_path(route, handler, context, query)
-            else:
+            if is_clean(path) or route.is_literal(request.method, subpath, split_target(request.target)[0]):
                 reply = await self._call(route, handler, context)
+            else:
+                reply = _redirect(self._clean(path), query, request.method)
             if context.ignored:
                 context.warn(f"The parameter ?{name} has no effect on this request. Remove it." for name in context.ignored)
             if context.warnings and isinstance(reply, Reply):
@@ -368,71 +366,15 @@ class HttpServer:
                 return None
         return text_reply(403, text)
 
-    async def _call(
-        self, route: Route, handler: Handler, context: RequestContext, *, is_probe: bool = False
-    ) -> Reply | StreamResponse:
+    async def _call(self, route: Route, handler: Handler, context: RequestContext) -> Reply | StreamResponse:
         if self.api.identities.enabled:
             await route.rule(context)
         is_blocking = context.params and _is_blocking(route, context)
-        if (
-            (counter := self._fast_path.lookups) is not None
-            and route.uses is not None
-            and context.method == "GET"
-            and not is_probe
-        ):
+        if (counter := self._fast_path.lookups) is not None and route.uses is not None and context.method == "GET":
             run = partial(self._wait, route, handler, context) if is_blocking else partial(handler, context)
             waits = route.streams or bool(context.params.get("index").strip("0") and "index" in find_operation(handler).params)
             return await count_lookup(counter, context, route.uses, run, waits=waits)
         return await (self._wait(route, handler, context) if is_blocking else handler(context))
-
-    async def _call_with_unclean_path(
-        self, route: Route, handler: Handler, context: RequestContext, query: str
-    ) -> Reply | StreamResponse:
-        """Call the handler for a name with doubled slashes or dot segments, unless the client probably means the clean path.
-
-        Consul redirects all such requests. Here, a read is redirected if it finds nothing under the literal name.
-        """
-        redirect = _redirect(self._clean(context.path), query, context.method)
-        if route.needs_clean_path:
-            return redirect
-        if context.method != "GET":
-            is_misdirected = context.method not in SAFE_METHODS and await self._means_clean_path(route, context)
-            return redirect if is_misdirected else await self._call(route, handler, context)
-        # The first call must not wait. It gets its own context, because a handler may change that.
-        probe = RequestContext(self.api, context.request, context.path, context.subpath, query, route.lists)
-        probe.params = copy(context.params)
-        for name in ("index", "hash", "filter"):
-            probe.params.pop(name, None)
-        try:
-            reply = await self._call(route, handler, probe, is_probe=True)
-        except DiscoveryError as error:
-            reply = error_reply(error, with_meta=False)
-        if isinstance(reply, Reply) and not _has_result(reply) and not _is_temporary(reply.status):
-            return redirect
-        reply = await self._call(route, handler, context)
-        # After a deletion, the cache would answer instead of the redirect.
-        return replace(reply, cache_policy=None) if isinstance(reply, Reply) else reply
-
-    async def _means_clean_path(self, route: Route, context: RequestContext) -> bool:
-        """Return whether a write names a missing object, while one exists at the clean path. Raises `DiscoveryError`.
-
-        Routes that cannot be read report an unknown name themselves.
-        """
-        if "GET" not in route.methods:
-            return False
-        cleaned, params = self._clean(context.path), {"dc": context.datacenter, "token": context.token}
-        query = urlencode(params | ({"keys": "", "separator": "/"} if "recurse" in context.params else {}))
-
-        async def exists(path: str) -> bool:
-            reply = await self._get(path, query)
-            if _is_temporary(reply.status):
-                raise DiscoveryError(reply.body.decode(errors="replace"), status=reply.status)
-            return _has_result(reply)
-
-        if await exists(context.path):
-            return False
-        context.warn([f"The name is taken literally, and is not the same as in {cleaned}. If you mean that path, use it."])
-        return not cleaned.startswith(route.path) or await exists(cleaned)
 
     def _clean(self, path: str) -> str:
         """Return the path to which a read of `path` is redirected."""
@@ -511,7 +453,7 @@ class HttpServer:
             path = decoded if decoded.startswith("/") else "/" + decoded
         found = self._find_api_route(path, request.method)
         if found is None:
-            # Names in the API are first taken literally. Other paths are those of files, which must stay in their folder.
+            # API routes have their own rule for unclean paths. Other paths are those of files, which must stay in their folder.
             if "\0" in path:
                 return Reply(400)
             if path.startswith("/") and (cleaned := clean_path(path)) != path:
@@ -561,19 +503,6 @@ def _classify(context: RequestContext) -> RequestKind:
     if context.method not in SAFE_METHODS:
         return "write"
     return "other" if "stale" in context.params else "read"
-
-
-def _is_unclean(path: str) -> bool:
-    return ("//" in path or "/." in path) and clean_path(path) != path
-
-
-def _has_result(reply: Reply) -> bool:
-    """Return whether a read has found something. The value of a key counts even if it looks like an empty result."""
-    return reply.status == 200 and not (reply.content_type == JSON and _EMPTY_RESULT.fullmatch(reply.body))
-
-
-def _is_temporary(status: int) -> bool:
-    return status == 429 or status >= 500
 
 
 def _is_blocking(route: Route, context: RequestContext) -> bool:

@@ -38,17 +38,11 @@ for (const name of KEYS) {
   });
 }
 
-for (const name of ["..", "a/../b", "./c"]) {
+for (const name of ["..", "a/../b", "./c", "double//slash"]) {
   test(`key ${JSON.stringify(name)} is refused`, async () => {
     await assert.rejects(consul.kv.set(`keys/${name}`, "x"), { statusCode: 400 });
   });
 }
-
-test("key with a double slash is stored under its name", async () => {
-  assert.equal(await consul.kv.set("keys/double//slash", "x"), true);
-  assert.equal((await consul.kv.get("keys/double//slash")).Key, "keys/double//slash");
-  assert.equal(await consul.kv.del("keys/double//slash"), true);
-});
 
 test("values are returned unchanged", async () => {
   for (const value of ["", "\u0000\u0001", "zwölf", " padded ", JSON.stringify({ a: [1, null] }), "x".repeat(500000)]) {

@@ -192,6 +192,7 @@ def test_unusual_keys_can_be_written_and_read(session: Session, key: str, name: 
     run(session, "INSERT INTO kv VALUES ($1, 'v')", full)
     for condition in ("key = $1", "starts_with(key, $1)"):
         assert [row[0] for row in run(session, f"SELECT key FROM kv WHERE {condition}", full).rows] == [full]
+        assert run(session, f"SELECT value FROM kv WHERE {condition}", full).rows == [("v",)]
     assert run(session, "DELETE FROM kv WHERE key = $1", full).tag == "DELETE 1"
 
 

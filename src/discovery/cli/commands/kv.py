@@ -9,8 +9,19 @@ from operator import itemgetter
 from typing import Any, Final
 
 from discovery.cli.action import Action, Group
-from discovery.cli.bulk_keys import KeyChange, decode_pairs, decode_value, key_path, read_pairs, write_changes
-from discovery.cli.client import create_client, error_context
+from discovery.cli.bulk_keys import (
+    KeyChange,
+    decode_pairs,
+    decode_value,
+    fits_in_path,
+    key_path,
+    list_exact_prefix,
+    read_pairs,
+    widen_prefix,
+    write_change,
+    write_changes,
+)
+from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.escaping import escape_controls
@@ -20,6 +31,7 @@ from discovery.cli.terminal import Progress
 from discovery.cli.values import parse_json, read_value, require_arguments
 from discovery.model import base64_text
 from discovery.model.go_text import format_fields
+from discovery.model.url_paths import clean_path
 
 _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"
@@ -186,16 +198,32 @@ def _delete(args: Arguments) -> None:
     if args.flag("recurse") and args.flag("cas"):
         raise CommandError("Cannot specify both -cas and -recurse!")
     client = create_client(args)
+    if not fits_in_path(key):
+        _require_exact_name(client, key, is_prefix=args.flag("recurse"))
     if args.flag("recurse"):
         with error_context(f"Error! Did not delete prefix {key}"):
-            client.delete(key_path(key), params={"recurse": True})
+            if fits_in_path(key):
+                client.delete(key_path(key), params={"recurse": True})
+            else:
+                client.put("/v1/txn", [{"KV": {"Verb": "delete-tree", "Key": key}}])
         print_result(args, f"Success! Deleted keys with prefix: {key}", {"Prefix": key})
         return
     with error_context(f"Error deleting key {key}"):
-        done = client.delete(key_path(key), params=params).json()
+        done = write_change(client, KeyChange(key, if_index=int(params["cas"]) if params else None))
     if not done:
         raise CommandError(f"Error! Did not delete key {key}: CAS failed")
     print_result(args, f"Success! Deleted key: {key}", {"Key": key})
+
+
+def _require_exact_name(client: Client, key: str, *, is_prefix: bool) -> None:
+    """Reject the deletion of a missing key such as `a//b`. A reported success would suggest that `a/b` is gone."""
+    with error_context(_QUERY_FAILED):
+        names = list_exact_prefix(client, key)
+    if not (names if is_prefix else key in names):
+        noun = "prefix" if is_prefix else "name"
+        raise CommandError(
+            f'Error! No key has the exact {noun} "{key}". Check it for extra slashes and dots. Nothing was deleted.'
+        )
 
 
 # --- Export and import ----------------------------------------------------------------------------------------------
@@ -205,6 +233,9 @@ def _export(args: Arguments) -> None:
     if len(args.positional) > 1:
         raise CommandError(f"Too many arguments (expected 1, got {len(args.positional)})")
     prefix = args.positional[0].removeprefix("/") if args.positional else ""
+    if not fits_in_path(prefix) and not args.text("snapshot"):
+        advice = f'To include keys that begin with exactly "{prefix}", export "{widen_prefix(prefix)}".'
+        print(f'Warning: the prefix is read as "{clean_path(prefix)[1:]}". {advice}', file=sys.stderr)
     with error_context(_QUERY_FAILED), Progress("Exporting keys", "bytes") as progress:
         pairs = _read_pairs(args, prefix, progress)
         # The last entry is printed later, because it has no comma. A list without its end is invalid, so an error is noticed.

@@ -17,7 +17,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 from discovery.cli.action import Action, Group
-from discovery.cli.bulk_keys import KeyChange, decode_pairs, decode_value, key_path, read_pairs, write_changes
+from discovery.cli.bulk_keys import (
+    KeyChange,
+    decode_value,
+    read_exact_key,
+    read_pairs,
+    widen_prefix,
+    write_changes,
+)
 from discovery.cli.client import Client, create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
@@ -427,13 +434,12 @@ def _read_entries(schema: Schema, file: BinaryIO, conversion: Any) -> Iterator[D
 
 def _read_current_keys(client: Client, keys: set[str], prefixes: tuple[str, ...]) -> dict[str, _StoredKey]:
     pairs = chain(
-        (pair for key in keys for pair in decode_pairs(client.get(key_path(key), accept=(200, 404)))),
-        (pair for prefix in prefixes for pair in read_pairs(client, prefix)),
+        (pair for key in keys if (pair := read_exact_key(client, key)[0])),
+        (pair for prefix in prefixes for pair in read_pairs(client, widen_prefix(prefix))),
     )
     return {
         pair["Key"]: _StoredKey(_digest(pair["Flags"], decode_value(pair)), pair["ModifyIndex"], bool(pair.get("Session")))
         for pair in pairs
-        # A proxy may shorten a path with "//" or "..", so that the response has other keys.
         if pair["Key"] in keys or pair["Key"].startswith(prefixes)
     }
 

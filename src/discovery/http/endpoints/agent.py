@@ -20,7 +20,7 @@ from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import PROXY_RULES, Decoder, FieldRules
 from discovery.http.request.query_string import blocking_options, parse_wait
 from discovery.http.response.reply import Reply, header, to_json
-from discovery.http.routes import Route, without_namespaces
+from discovery.http.routes import ANY_NAME, Route, without_namespaces
 from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds, unknown_id_error
 from discovery.model.authors import WITHOUT_TOKEN
 from discovery.model.definitions import CheckSpec, ServiceSpec
@@ -520,7 +520,7 @@ ROUTES: Final = (
     Route("/v1/agent/token/", {"PUT": set_token}, AGENT_WRITE),
     *without_namespaces(
         Route("/v1/agent/services", {"GET": list_services}, handler_decides, uses=services_in_filter),
-        Route("/v1/agent/service/", {"GET": read_service}, READ_SERVICE),
+        Route("/v1/agent/service/", {"GET": read_service}, READ_SERVICE, literal_names=ANY_NAME),
         Route("/v1/agent/service/register", {"PUT": register_service}, handler_decides),
         Route("/v1/agent/service/deregister/", {"PUT": deregister_service}, on_removed_service),
         Route("/v1/agent/service/maintenance/", {"PUT": set_service_maintenance}, WRITE_SERVICE),

@@ -7,7 +7,7 @@ from discovery.http.lookups import service_in_path
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import JSON, Reply, header, to_json
-from discovery.http.routes import Route
+from discovery.http.routes import ANY_NAME, Route
 from discovery.model.agent import AgentService
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
@@ -174,6 +174,6 @@ def _to_service_health_check(check: HealthCheck) -> ServiceHealthCheck:
 
 
 ROUTES: Final = (
-    Route("/v1/agent/health/service/id/", {"GET": read_by_id}, READ_SERVICE, refuses_namespace=True),
+    Route("/v1/agent/health/service/id/", {"GET": read_by_id}, READ_SERVICE, literal_names=ANY_NAME, refuses_namespace=True),
     Route("/v1/agent/health/service/name/", {"GET": read_by_name}, on_service_name, refuses_namespace=True, uses=service_in_path),
 )

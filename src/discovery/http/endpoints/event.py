@@ -79,6 +79,6 @@ async def _find_events(context: RequestContext) -> tuple[list[UserEvent], int]:
 
 
 ROUTES: Final = (
-    Route("/v1/event/fire/", {"PUT": fire}, server_decides, needs_clean_path=True),
+    Route("/v1/event/fire/", {"PUT": fire}, server_decides, literal_names=None),
     Route("/v1/event/list", {"GET": list_all}, handler_decides),
 )

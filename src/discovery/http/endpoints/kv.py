@@ -106,23 +106,13 @@ def _empty_list_reply(meta: QueryMeta) -> Reply:
 )
 async def write(context: RequestContext) -> Reply:
     key = context.require_subpath(_MISSING_KEY)
-    require_addressable_key(context, key)
+    context.require_addressable(key)
     if context.api.options.filter_unprintable_paths and _CONTROL_CHARACTER.search(key):
         raise InvalidRequest(f"Invalid key {go_quote(key)}: it contains a control character")
     operation, fields = _parse_operation(context) if context.params else ("set", {})
     body = await context.read_body(context.api.options.limits.kv_max_value_size, _TOO_LARGE)
     entry = DirEntry(key=key, value=body or None, **fields)
     return await _apply(context, KVSRequest(datacenter=context.datacenter, token=context.token, op=operation, dir_ent=entry))
-
-
-def require_addressable_key(context: RequestContext, key: str) -> None:
-    """Raise `InvalidRequest` for a key that clients could not name in later requests, such as `/a` or `a/../b`.
-
-    The command line and Consul's Go client remove a leading slash, so they would ask for `a` instead of `/a`.
-    """
-    if key.startswith("/"):
-        raise InvalidRequest(f"Invalid key {go_quote(key)}: it must not begin with a slash")
-    context.require_addressable(key)
 
 
 async def _apply(context: RequestContext, request: KVSRequest) -> Reply:
@@ -172,4 +162,6 @@ async def delete(context: RequestContext) -> Reply:
     return await _apply(context, KVSRequest(op=operation, dir_ent=entry, **context.request_fields()))
 
 
-ROUTES: Final = (Route("/v1/kv/", {"GET": read, "PUT": write, "DELETE": delete}, server_decides, refuses_namespace=True),)
+ROUTES: Final = (
+    Route("/v1/kv/", {"GET": read, "PUT": write, "DELETE": delete}, server_decides, refuses_namespace=True, literal_names=None),
+)

@@ -186,8 +186,16 @@ ROUTES: Final = (
         {"GET": execute, "OPTIONS": list_read_methods},
         server_decides,
         suffix="/execute",
+        literal_names=None,
         meta_on_error=True,
         uses=services_of_query,
     ),
-    Route("/v1/query/", {"GET": explain, "OPTIONS": list_read_methods}, server_decides, suffix="/explain", meta_on_error=True),
+    Route(
+        "/v1/query/",
+        {"GET": explain, "OPTIONS": list_read_methods},
+        server_decides,
+        suffix="/explain",
+        literal_names=None,
+        meta_on_error=True,
+    ),
 )

@@ -151,7 +151,7 @@ async def _query_sessions(context: RequestContext, method: methods.Method[QueryT
 
 ROUTES: Final = without_namespaces(
     Route("/v1/session/create", {"PUT": create}, server_decides),
-    Route("/v1/session/destroy/", {"PUT": delete}, server_decides, needs_clean_path=True),
+    Route("/v1/session/destroy/", {"PUT": delete}, server_decides, literal_names=None),
     Route("/v1/session/renew/", {"PUT": renew}, server_decides),
     Route("/v1/session/info/", {"GET": read}, server_decides, meta_on_error=True),
     Route("/v1/session/node/", {"GET": list_by_node}, server_decides, meta_on_error=True),

@@ -12,6 +12,7 @@ from discovery.model import methods
 from discovery.model.check_fields import find_catalog_check_warnings, find_catalog_service_warnings
 from discovery.model.dns_name import find_address_warnings, find_name_warnings
 from discovery.model.errors import InvalidRequest, TooLarge
+from discovery.model.go_text import go_quote
 from discovery.model.naming import always, null
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
 from discovery.model.requests import (
@@ -33,7 +34,6 @@ from discovery.tasks import find_long_lists, in_batches
 
 from .access import server_decides
 from .catalog import warn_of_owning_agent
-from .kv import require_addressable_key
 from .results import MetaInBody, list_meta_fields, nullify_check_lists, nullify_service_lists
 
 MAX_OPERATIONS: Final = 128
@@ -146,7 +146,11 @@ def _require_addressable(context: RequestContext, operation: TxnOp) -> None:
     Operations that read or delete an existing object with such a name are allowed.
     """
     if operation.kv is not None and operation.kv.verb in (*_CREATING, "lock"):
-        require_addressable_key(context, operation.kv.dir_ent.key)
+        key = operation.kv.dir_ent.key
+        # The CLI and Consul's Go client remove a leading slash, so they would ask for `a` instead of `/a`.
+        if key.startswith("/"):
+            raise InvalidRequest(f"Invalid key {go_quote(key)}: it must not begin with a slash")
+        context.require_addressable(key)
     elif operation.node is not None and operation.node.verb in _CREATING:
         context.require_addressable(operation.node.node.node)
     elif operation.service is not None and operation.service.verb in _CREATING:

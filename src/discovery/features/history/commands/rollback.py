@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from discovery.cli.action import Action
-from discovery.cli.bulk_keys import decode_pairs, key_path
+from discovery.cli.bulk_keys import KeyChange, read_exact_key, write_change
 from discovery.cli.client import Client, error_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
@@ -82,8 +82,7 @@ def _roll_back(args: Arguments) -> None:
 def _read_entry(client: Client, key: str) -> tuple[Row | None, int]:
     """Return the entry, and the index of its last change or of its deletion."""
     with error_context("Error reading the key"):
-        response = client.get(key_path(key), accept=(200, 404))
-        return next((pair for pair in decode_pairs(response) if pair["Key"] == key), None), response.index
+        return read_exact_key(client, key)
 
 
 def _to_target(row: Row) -> Target:
@@ -154,11 +153,7 @@ def _confirm(args: Arguments, entry: Row | None, target: Target) -> None:
 
 def _write(client: Client, key: str, modify_index: int, content: Content) -> None:
     with error_context("Error! Failed writing data"):
-        if content.value is None:
-            response = client.delete(key_path(key), params={"cas": modify_index})
-        else:
-            response = client.put(key_path(key), content.value, {"cas": modify_index, "flags": content.flags})
-        if not response.json():
+        if not write_change(client, KeyChange(key, content.flags, content.value, modify_index)):
             raise CommandError("Error! Another client has changed the key meanwhile. Nothing was changed. Run the command again.")
 
 

@@ -22,7 +22,7 @@ from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import DecodeError
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import ERROR_TEXT, Reply
-from discovery.http.routes import Route
+from discovery.http.routes import PLAIN_NAME, Route
 from discovery.model import methods
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest, NotFound
@@ -160,7 +160,13 @@ async def delete(context: RequestContext) -> Reply:
 
 ROUTES: Final = (
     Route("/v1/config", {"PUT": write}, server_decides, refuses_namespace=True),
-    Route("/v1/config/", {"GET": read, "DELETE": delete}, server_decides, refuses_namespace=True),
+    Route(
+        "/v1/config/",
+        {"GET": read, "DELETE": delete},
+        server_decides,
+        refuses_namespace=True,
+        literal_names=rf"[\w-]+/{PLAIN_NAME}",
+    ),
     Route("/v1/config-entries", {"GET": list_names}, server_decides, originals=("/v1/config/",)),
     Route("/v1/config-entries/validate", {"PUT": validate}, server_decides, originals=("/v1/config",)),
 )

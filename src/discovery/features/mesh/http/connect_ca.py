@@ -127,5 +127,5 @@ ROUTES: Final = (
     Route("/v1/connect/ca/roots", {"GET": list_roots}, server_decides, meta_on_error=True),
     Route("/v1/connect/ca/configuration", {"GET": read_configuration, "PUT": update_configuration}, server_decides),
     Route("/v1/agent/connect/ca/roots", {"GET": list_cached_roots}, anyone),
-    Route("/v1/agent/connect/ca/leaf/", {"GET": read_leaf}, handler_decides, needs_clean_path=True),
+    Route("/v1/agent/connect/ca/leaf/", {"GET": read_leaf}, handler_decides, literal_names=None),
 )

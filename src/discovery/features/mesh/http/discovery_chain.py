@@ -88,7 +88,7 @@ ROUTES: Final = (
         "/v1/discovery-chain/",
         {"GET": read, "POST": read_with_overrides},
         server_decides,
-        needs_clean_path=True,
+        literal_names=None,
         meta_on_error=True,
         refuses_namespace=True,
     ),

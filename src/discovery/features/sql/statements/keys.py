@@ -6,7 +6,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
-from discovery.cli.bulk_keys import decode_pairs, decode_value, key_path, read_pairs
+from discovery.cli.bulk_keys import (
+    decode_pairs,
+    decode_value,
+    fits_in_path,
+    key_path,
+    list_exact_prefix,
+    read_pairs,
+    widen_prefix,
+)
 from discovery.cli.client import Client, RequestError, StatusError
 from discovery.model.error_kinds import REFUSAL_KINDS, UNKNOWN_TOKEN_KINDS, ErrorKind
 from discovery.model.error_texts import find_kind
@@ -54,7 +62,7 @@ class Conflict(SqlError):
 def read_prefix(client: Client, prefix: str) -> Iterator[Entry]:
     """Yield the readable entries with a prefix while they arrive. Raises `SqlError`."""
     try:
-        for pair in read_pairs(client, prefix[:_MAX_PREFIX_LENGTH]):
+        for pair in read_pairs(client, widen_prefix(prefix[:_MAX_PREFIX_LENGTH])):
             if pair["Key"].startswith(prefix):
                 yield _decode(pair)
     except RequestError as error:
@@ -64,8 +72,7 @@ def read_prefix(client: Client, prefix: str) -> Iterator[Entry]:
 def read_names(client: Client, prefix: str) -> list[str]:
     """Return the readable keys with a prefix, without downloading their values. Raises `SqlError`."""
     try:
-        response = client.get(key_path(prefix[:_MAX_PREFIX_LENGTH]), {"keys": True}, accept=(200, 404))
-        return [key for key in response.json() if key.startswith(prefix)] if response.status == HTTPStatus.OK else []
+        return [key for key in list_exact_prefix(client, prefix[:_MAX_PREFIX_LENGTH]) if key.startswith(prefix)]
     except RequestError as error:
         raise _translate(error) from None
 
@@ -88,8 +95,13 @@ def _read_batch(client: Client, keys: Sequence[str]) -> list[dict[str, Any]]:
         is_put_refused = error.status == HTTPStatus.FORBIDDEN and error.kind not in UNKNOWN_TOKEN_KINDS
         if not is_put_refused and error.kind is not ErrorKind.ACROSS_KEY_GROUPS:
             raise
-    responses = ((key, client.get(key_path(key), accept=(200, 403, 404))) for key in keys)
-    return [pair for key, response in responses for pair in decode_pairs(response) if pair["Key"] == key]
+    pairs = []
+    for key in keys:
+        if fits_in_path(key):
+            pairs += decode_pairs(client.get(key_path(key), accept=(200, 403, 404)))
+        else:
+            pairs += [pair for pair in read_pairs(client, widen_prefix(key)) if pair["Key"] == key]
+    return pairs
 
 
 def _decode(pair: dict[str, Any]) -> Entry:
