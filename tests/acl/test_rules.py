@@ -235,5 +235,18 @@ def test_rule_inside_another_block_is_refused_only_if_it_restricts(text: str) ->
 
 
 def test_block_of_a_namespace_is_reported_as_ignored() -> None:
-    (remark,) = parse('namespace "default" { key_prefix "a/" { policy = "deny" } }').ignored
+    (remark,) = parse('namespace "default" { key_prefix "a/" { policy = "read" } }').ignored
     assert "namespace has no effect" in remark
+
+
+@pytest.mark.parametrize("keyword", ["namespace", "Namespace_Prefix", "partition", "partition_prefix"])
+@pytest.mark.parametrize("name", ["default", "", "services", "operator"])
+def test_enterprise_block_is_rejected_only_if_it_restricts(keyword: str, name: str) -> None:
+    wider = 'key_prefix "" { policy = "write" }'
+    for body in ('key "a" { policy = "LEVEL" }', 'namespace "default" { key_prefix "a/" { policy = "LEVEL" } }'):
+        text = f'{keyword} "{name}" {{ {body} }} {wider}'
+        assert parse(text.replace("LEVEL", "write")).ignored
+        for level in ("deny", "read"):
+            assert parse(text.replace("LEVEL", level), strict=False).rules == parse(wider).rules
+            with pytest.raises(InvalidRules, match="would grant more access"):
+                parse(text.replace("LEVEL", level))

@@ -58,9 +58,9 @@ _RESOURCES: Final = {name: (name, Match.PREFIX) for name in (ACL, KEYRING, MESH,
 
 A resource without names, such as `operator`, is treated as a prefix rule that matches everything.
 """
-_WITHOUT_EFFECT: Final = frozenset(
-    {"identity", "identity_prefix", "namespace", "namespace_prefix", "partition", "partition_prefix"}
-)
+_SCOPES: Final = frozenset({"namespace", "namespace_prefix", "partition", "partition_prefix"})
+"""Blocks of Consul Enterprise that contain further rules."""
+_WITHOUT_EFFECT: Final = _SCOPES | {"identity", "identity_prefix"}
 """Resources that only other editions or later releases of Consul have. Rules for them have no effect here."""
 MAX_LENGTH: Final = 65_536
 """Maximum length of a policy's rules, in characters.
@@ -184,6 +184,10 @@ class _Parser:
         if Access.DENY in _list_levels(entry.node):
             return True
         blocks = entry.node.entries if isinstance(entry.node, Table) else []
+        if entry.key.lower() in _WITHOUT_EFFECT:
+            # Neither the keyword nor the block's name is a misspelled resource, even if it looks like one.
+            bodies = [block.node for block in blocks if isinstance(block.node, Table)]
+            return any(self._would_restrict(rule) for body in bodies for rule in body.entries)
         if not (word := _find_similar(entry.key, _RESOURCES)):
             return any(map(self._would_restrict, blocks))
         resource, match = _RESOURCES[word]
@@ -208,7 +212,8 @@ class _Parser:
     def _add_resource(self, entry: Entry) -> None:
         word = entry.key.lower()
         if word in _WITHOUT_EFFECT:
-            self._ignore(entry.offset, f"{word} has no effect: this program has no such resource", restricts=False)
+            advice = "move the rules that you need out of this block" if word in _SCOPES else "remove it"
+            self._unknown_blocks.append((entry, f"{word} has no effect: this program has no such resource; {advice}"))
             return
         resource, match = _RESOURCES[word]
         if resource in UNNAMED:

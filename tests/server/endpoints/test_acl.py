@@ -253,3 +253,19 @@ async def test_only_the_first_use_of_a_policy_parses_it_on_the_event_loop(
         )
         assert [result.explanation and result.explanation.allow for result in results] == [True] * len(queries)
         assert on_loop == [text]
+
+
+async def test_ignored_denial_is_rejected_only_in_changed_rules(tmp_path: Path) -> None:
+    rules = 'key_prefix "" { policy = "read" } namespace "default" { key "a" { policy = "deny" } }'
+    policy = a.AclPolicy(id="7c1e4b90-2d3a-4f65-8b17-9a0e5d6c3f42", name="stored", rules=rules)
+    async with start_cluster(tmp_path, 1, access=MANAGED) as cluster:
+        node = await cluster.leader()
+        # Replication from the primary datacenter writes the same command.
+        await node.server.replica.propose(c.AclSet(policies=[policy]))
+        for policy_id, text in (("", rules), (policy.id, rules + ' operator = "read"')):
+            with pytest.raises(InvalidRules, match="would grant more access"):
+                await create_policy(node, text, policy_id)
+        assert (await create_policy(node, rules, policy.id)).name == "p"
+        token = await create_token(node, policies=[a.AclLink(id=policy.id)])
+        request = a.AuthorizeRequest(requests=[a.AuthorizationQuery("key", "b", "read")], token=token.secret_id)
+        assert [result.allow for result in await node.call(methods.ACL_AUTHORIZE, request)] == [True]
