@@ -111,7 +111,7 @@ _BIND_KEYS: Final = (
     "envoy_mesh_gateway_bind_addresses", "envoy_mesh_gateway_bind_tagged_addresses", "envoy_mesh_gateway_no_default_bind",
 )  # fmt: skip
 _EDGE_KEYS: Final = (*_BIND_KEYS, "envoy_gateway_trusted_hops")
-_INNER_KEYS: Final = (*_BIND_KEYS, "connect_timeout_ms")
+_INNER_KEYS: Final = (*_BIND_KEYS, "connect_timeout_ms", "envoy_gateway_no_imported_services")
 _PROXY_KEYS: Final = tuple(dict.fromkeys((*_SIDECAR_KEYS, *_EDGE_KEYS, *_INNER_KEYS)))
 _UPSTREAM_KEYS: Final = ("protocol", "connect_timeout_ms", "limits", "passive_health_check", "balance_outbound_connections")
 _LIMIT_KEYS: Final = ("max_connections", "max_pending_requests", "max_concurrent_requests", "passive_health_check")

@@ -18,6 +18,7 @@ from discovery.model.requests import IndexedCheckServiceNodes
 from tests.cli.programs import run
 from tests.cluster.agents import HTTP_PORT, BackEnd, until
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.features.mesh.fields.paths import list_marks
 from tests.features.peering.clusters import Side, establish, run_sides
 
 from .dataplanes import Dataplane, register, register_sidecar
@@ -25,6 +26,7 @@ from .hosts import FLAGS, INTENTIONS, READ_NODES, READ_SERVICES, create_root_set
 from .proxies import ACL, MANAGEMENT_TOKEN, Mesh
 
 GATEWAY_RULES = (grant("write", "gateway"), READ_SERVICES, READ_NODES)
+NO_IMPORTS = "envoy_gateway_no_imported_services"
 LONG = pytest.mark.long
 
 
@@ -136,6 +138,25 @@ def test_sidecar_at_a_client_agent_calls_an_imported_service(sites: list[Site]) 
     expect_no(proxy, f"sni={name}")
     expect_no(gateway, f"server_names={name}")
     assert not any("port_value=20001" in line for line in proxy.received), "the local service of this name is never used"
+
+
+@pytest.mark.effect_of(*list_marks(f"service/Proxy.Config.{NO_IMPORTS}", f"proxy-defaults/Config.{NO_IMPORTS}"))
+def test_gateway_setting_removes_only_the_routes_to_imports(sites: list[Site]) -> None:
+    west, east = sites
+    for site, peer in ((west, "east"), (east, "west")):
+        register_sidecar(site.server, "api", "api")
+        site.side.export(peer, "api")
+    imported = f"api.default.default.east.external.{west.domain}"
+    exported = f"server_names=api.default.default.west.external.{east.domain}"
+    gateway = east.connect_gateway(*GATEWAY_RULES).expect(f"server_names={imported}").expect(exported)
+
+    east.server.write("proxy-defaults", "global", Config={NO_IMPORTS: True})
+    expect_no(gateway, f"server_names={imported}")
+    east.server.write("proxy-defaults", "global", Config={NO_IMPORTS: False})
+    gateway.expect(f"server_names={imported}")
+    register(east.server, {"Service": "gateway", "Kind": "mesh-gateway", "Port": 8443, "Proxy": {"Config": {NO_IMPORTS: True}}})
+    expect_no(gateway, f"server_names={imported}")
+    assert gateway.has(exported)
 
 
 def test_transparent_sidecar_calls_an_imported_service_at_its_virtual_ip(sites: list[Site]) -> None:

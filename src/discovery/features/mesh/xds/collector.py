@@ -58,7 +58,7 @@ from discovery.features.mesh.envoy.mesh_gateway import build_mesh_gateway
 from discovery.features.mesh.envoy.sidecar import build_sidecar
 from discovery.features.mesh.envoy.terminating import build_terminating
 from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
-from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_number, get_protocol
+from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_flag, get_number, get_protocol
 from discovery.features.mesh.schema import IssuedCertificate
 from discovery.features.mesh.state.chain_check import find_excess
 from discovery.features.mesh.state.entry_limits import measure_entry
@@ -643,8 +643,10 @@ class Collector:
                 gateways = self._derive(reads.derive_mesh_gateways, self._caller, datacenter).value
                 endpoints[f"*.{datacenter_host(domain, datacenter)}"] = gateways
         peers = list((self._get_value(peers_query) or {}).values())
-        for peer in peers:
-            endpoints |= {each.server_name: each.endpoints for each in self._read_all_imports(peer)}
+        # A peer chooses the addresses behind these routes, and can use the routes itself, because they need no certificate.
+        if not get_flag(common.proxy.config, "envoy_gateway_no_imported_services"):
+            for peer in peers:
+                endpoints |= {each.server_name: each.endpoints for each in self._read_all_imports(peer)}
         exports = await self._collect_exports(peers)
         if any(each.destination.chain.protocol in HTTP_PROTOCOLS for each in exports):
             common = replace(common, leaf=self._read_gateway_leaf())
