@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from discovery.cli.cluster_files import read_setting
+from discovery.cli.retirement import Retirement
 from tests.cli.programs import Result, run_in_process
 
 from .agents import HTTP_PORT, Agent, fresh_address, until
@@ -108,6 +109,51 @@ def test_retired_client_does_not_return(site: Site, monkeypatch: pytest.MonkeyPa
     until(lambda: REFUSAL in client.log() or (is_named and "ACL not found" in client.log()), "the refusal of the agent's sync")
     assert site.list_nodes(server) == {"s1"}
     assert not server.dns("shop.service.consul").rr
+
+
+def test_forged_member_does_not_block_another_node(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = fresh_address()
+    host = fresh_address()
+    site.init(f"-client=stolen={host}", first)
+    server = site.start("s1", first).ready()
+    ids = {name: f"{number:08}-aaaa-4aaa-8aaa-aaaaaaaaaaaa" for number, name in enumerate(("stolen", "healthy"))}
+    for name, node_id in ids.items():
+        node = {"Node": name, "ID": node_id, "Address": host}
+        assert call(server, "PUT", "catalog/register", node, token=site.token)[0] == 200
+    tags = {"id": ids["healthy"].upper(), "role": "consul"}
+    monkeypatch.setattr(Retirement, "_list_members", lambda _: [{"Name": "stolen", "Addr": host, "Status": 4, "Tags": tags}])
+
+    policy = f"retired-node-{ids['stolen']}"
+    assert policy in site.run(f"-retire={host}").out
+    # Now only gossip has an ID for this name.
+    tags["role"] = "node"
+    assert site.init("-retire=stolen")["Policy"] == ""
+    assert [each["Name"] for each in site.get(server, "acl/policies") if each["Name"].startswith("retired")] == [policy]
+
+
+def test_tokens_that_can_write_the_node_are_deleted_or_reported(site: Site) -> None:
+    first = fresh_address()
+    site.init(first)
+    server = site.start("s1", first).ready()
+
+    def create(kind: str, **body: object) -> Any:
+        return call(server, "PUT", f"acl/{kind}", body, token=site.token)[1]
+
+    identities = [{"NodeName": "app", "Datacenter": "dc1"}]
+    create("policy", Name="nodes", Rules='node_prefix "a" { policy = "write" }')
+    create("role", Name="app", NodeIdentities=identities)
+    own = create("token", TemplatedPolicies=[{"TemplateName": "builtin/node", "TemplateVariables": {"Name": "app"}}])
+    unrelated = create("token", NodeIdentities=[{"NodeName": "other", "Datacenter": "dc1"}])
+    shared = [
+        create("token", Policies=[{"Name": "nodes"}]),
+        create("token", Roles=[{"Name": "app"}]),
+        create("token", NodeIdentities=identities, TemplatedPolicies=[{"TemplateName": "builtin/dns"}]),
+    ]
+    output = site.run("-retire=app").out
+    assert not succeeds(server, "GET", "acl/token/self", own["SecretID"])
+    assert unrelated["AccessorID"] not in output
+    for token in shared:
+        assert f"{token['AccessorID']} () can still write" in output
 
 
 @pytest.mark.parametrize("name", ["", "client", "client/", "10.0.0.1"])

@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from discovery.cli.client import RequestError
+from discovery.cli.client import RequestError, StatusError
 from discovery.cli.cluster_comparison import list_server_names
 from discovery.cli.cluster_files import read_setting
 from discovery.cli.cluster_tokens import create_operator_client
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import program_name
 from discovery.cli.revocations import describe_copies
+from discovery.model.error_kinds import ErrorKind
 from discovery.model.identifiers import fold
 from discovery.model.retired_nodes import name_retirement_policy
 
@@ -57,6 +58,8 @@ class Retirement:
         self.removed: list[str] = []
         """Descriptions of what this run has removed."""
         self.saved_folder = ""
+        self.policy = ""
+        """Name of the ACL policy that keeps the node out of the catalog, if there is one."""
         self._notes: list[str] = []
 
     def run(self) -> None:
@@ -65,7 +68,8 @@ class Retirement:
         if node:
             is_peer = any(peer["Node"] == node for peer in self._list_peers())
             is_tagged = any(each["Name"] == node and each["Tags"].get("role") == "consul" for each in self._list_members())
-            self._is_server = self._is_server or is_peer or is_tagged
+            # A stolen client can announce itself as a server, so its folder has precedence over the gossip tag.
+            self._is_server = self._is_server or is_peer or (is_tagged and not self._has_folder)
             if self._is_server and not self._has_folder:
                 self._refuse_other_name(node, address)
             if is_peer and self._is_running(node):
@@ -78,14 +82,17 @@ class Retirement:
             self._wait_until_stopped(node)
             self._remove_member(node)
             self._deregister(node)
+            self._note_remaining_tokens(node)
         if self._has_folder:
             self._move_folder()
 
     def _find_node(self) -> tuple[str, str, str]:
         """Return the machine's node name, node ID and address. Each is empty if it is not known."""
-        # A server that has restarted does not list the members that failed before.
-        known = {each["Node"]: (each["ID"], each["Address"]) for each in self._get("/v1/catalog/nodes")}
-        known |= {each["Name"]: (each["Tags"].get("id", ""), each["Addr"]) for each in self._list_members()}
+        # The catalog has precedence, because the gossip key is enough to forge a member. Only gossip knows agents that have left.
+        known = {each["Name"]: (each["Tags"].get("id", ""), each["Addr"]) for each in self._list_members()}
+        catalog = {each["Node"]: (each["ID"], each["Address"]) for each in self._get("/v1/catalog/nodes")}
+        registered = {fold(node): claim for node, claim in catalog.items()}
+        known = {node: registered.get(fold(node), claim) for node, claim in known.items()} | catalog
         name = self._own_node if self._has_folder else self._name
         names = {name} if name else list_server_names(self._name)
         nodes = {node for node in known if fold(node) in map(fold, names)}
@@ -115,36 +122,92 @@ class Retirement:
 
         if not node_id:
             self._notes.append("The cluster has no ID of this node, so only a new gossip key keeps it out of the catalog.")
-        elif not has_policy():
-            self._client.put("/v1/acl/policy", {"Name": name, "Description": f"Keeps the retired node {node} out of the catalog"})
-            # A secondary datacenter has to copy it from the primary one.
-            _wait(has_policy, f'{self._datacenter.name} lacks the policy {name}. Check "operator replication status".')
+        elif owner := self._find_other_owner(node, node_id):
+            self._notes.append(f"The ID {node_id} was not blocked, because {owner} has it too. Rotate the gossip key now.")
+        else:
+            if not has_policy():
+                description = f"Keeps the retired node {node} out of the catalog"
+                self._client.put("/v1/acl/policy", {"Name": name, "Description": description})
+                # A later step may fail, and then the summary is not printed.
+                print(f"Created the ACL policy {name}", file=sys.stderr)
+                # A secondary datacenter has to copy it from the primary one.
+                _wait(has_policy, f'{self._datacenter.name} lacks the policy {name}. Check "operator replication status".')
+            self.policy = name
+            self._notes.append(f"Keep the ACL policy {name}. It keeps {node} out of the catalog.")
         self._deregister(node)
+
+    def _find_other_owner(self, node: str, node_id: str) -> str:
+        """Return the name of another node or member with this ID, or an empty string.
+
+        The policy is replicated, so it would also block a node in another datacenter.
+        """
+        nodes = self._get("/v1/catalog/nodes")
+        owners = [each["Node"] for each in nodes if fold(each["ID"]) == fold(node_id)]
+        # If the catalog confirms the ID, a stopped member with that ID is an earlier name of the same machine.
+        members = [each for each in self._list_members() if not owners or each["Status"] in _RUNNING]
+        owners += [each["Name"] for each in members if fold(each["Tags"].get("id", "")) == fold(node_id)]
+        owners = [name for name in owners if fold(name) != fold(node)]
+        for datacenter in self._get("/v1/catalog/datacenters"):
+            if datacenter == self._datacenter.name:
+                continue
+            try:
+                nodes = self._get("/v1/catalog/nodes", {"dc": datacenter})
+            except RequestError as error:
+                self._notes.append(
+                    f"Check that no node in {datacenter} has the ID {node_id}. Its catalog is unavailable: {error}"
+                )
+            else:
+                owners += [f"{each['Node']} in {datacenter}" for each in nodes if fold(each["ID"]) == fold(node_id)]
+        return next(iter(owners), "")
 
     def _delete_tokens(self, node: str) -> None:
         """Delete the token of the folder, and all whose only right is to be this node, such as replaced ones."""
-        identity = {"NodeName": node, "Datacenter": self._datacenter.name}
         tokens = {}
         for token in self._get("/v1/acl/tokens"):
-            if identity not in (identities := token.get("NodeIdentities") or []):
-                continue
-            if len(identities) == 1 and not any(token.get(kind) for kind in ("Policies", "Roles", "ServiceIdentities")):
+            if (grants := _list_grants(token)) and all(self._is_node_identity(grant, node) for grant in grants):
                 tokens[token["AccessorID"]] = token
-            else:
-                self._notes.append(f"The token {token['AccessorID']} can write this node, but has other rights too. Check it.")
         if self._own_node and (secret := read_setting(Path(self._name, "secrets.hcl"), "agent")):
             response = self._client.with_token(secret).get("/v1/acl/token/self", accept=(200, 403))
             # The operator may have entered a token that other machines use too.
-            if response.status == 200 and identity in (response.json().get("NodeIdentities") or []):
+            if response.status == 200 and any(self._is_node_identity(grant, node) for grant in _list_grants(response.json())):
                 tokens[response.json()["AccessorID"]] = response.json()
             elif response.status == 200:
                 self._notes.append(f"The agent token {response.json()['AccessorID']} is not for this node alone. Replace it.")
         for accessor, token in tokens.items():
             self._client.delete(f"/v1/acl/token/{accessor}")
             self.removed.append(f"token {accessor} ({token.get('Description', '')})")
-        self._notes = [note for note in self._notes if not any(accessor in note for accessor in tokens)]
         if tokens and (warning := describe_copies(self._client, list(tokens))):
             self._notes.append(warning)
+
+    def _is_node_identity(self, grant: Mapping[str, Any], node: str) -> bool:
+        """Return whether `grant` is this node's identity, or the equivalent templated policy for this datacenter alone."""
+        datacenter = self._datacenter.name
+        if grant.get("TemplateName") == "builtin/node":
+            scope = grant.get("Datacenters") or self._get("/v1/catalog/datacenters")
+            return fold(grant["TemplateVariables"]["name"]) == fold(node) and scope == [datacenter]
+        return fold(grant.get("NodeName", "")) == fold(node) and grant["Datacenter"] == datacenter
+
+    def _note_remaining_tokens(self, node: str) -> None:
+        """Ask the servers which tokens can still write the node. These are only reported, because other machines may use them."""
+        own_accessor = self._get("/v1/acl/token/self")["AccessorID"]
+        # Logins can create thousands of tokens with the same grants.
+        decisions: dict[str, bool] = {}
+        for token in self._get("/v1/acl/tokens"):
+            accessor = token["AccessorID"]
+            # A legacy token has its own rules instead of grants.
+            key = repr(_list_grants(token) or accessor)
+            if key not in decisions:
+                query = {"Resource": "node", "Segment": node, "Access": "write"}
+                try:
+                    response = self._client.post("/v1/internal/acl/authorize", [query], {"accessor": accessor})
+                except StatusError as error:
+                    if error.kind is not ErrorKind.TOKEN_UNKNOWN:
+                        self._notes.append(f"Check whether the token {accessor} can write this node. The servers said: {error}")
+                    continue
+                decisions[key] = response.json()[0]["Allow"]
+            if decisions[key] and accessor != own_accessor:
+                name = f"{accessor} ({token['Description']})"
+                self._notes.append(f"The token {name} can still write this node. Replace it if the machine had it.")
 
     def _wait_until_stopped(self, node: str) -> None:
         """Wait for gossip to report the end of the agent. A running agent would join again after `force-leave`."""
@@ -229,6 +292,12 @@ class Retirement:
         lines = ["==> Removed:", "", *(f"      {text}" for text in self.removed), ""]
         lines += ['==> What remains to do (see "Retire a machine" in docs/agents.md):', ""]
         return "\n".join([*lines, *(f"      {text}" for text in (*steps, *self._notes))])
+
+
+def _list_grants(token: Mapping[str, Any]) -> list[Any]:
+    """Return all policies, roles and identities of a token."""
+    fields = ("Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
+    return [grant for field in fields for grant in token.get(field) or ()]
 
 
 def _wait(is_done: Callable[[], bool], problem: str) -> None:

@@ -412,7 +412,8 @@ def _retire(args: Arguments, record: _Record) -> None:
     retirement = Retirement(name, target, has_folder=name in folders)
     with error_context("The retirement is not complete. Repeat the command when this is corrected"):
         retirement.run()
-    print_result(args, retirement.describe(), {"Removed": retirement.removed, "SavedFolder": retirement.saved_folder})
+    result = {"Removed": retirement.removed, "SavedFolder": retirement.saved_folder, "Policy": retirement.policy}
+    print_result(args, retirement.describe(), result)
 
 
 def _create_all_tokens(args: Arguments, record: _Record) -> None:
