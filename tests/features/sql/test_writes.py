@@ -379,7 +379,7 @@ def test_keys_are_readable_from_an_address_that_may_not_write(sql_agent: SqlAgen
         def put(self, path: str, body: object = None, params: Params | None = None) -> Response:
             raise StatusError(403, b"Access is restricted")
 
-    sql_agent.put(f"{key}//%25", b"old")
+    sql_agent.http("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": f"{key}//%"}}])
     with open_session(RestrictedClient(get_endpoint(sql_agent))) as session:
         assert find_state(session, f"SELECT * FROM kv WHERE key IN ('{key}//%', '{key}', '')") == "SELECT 1"
         assert find_state(session, f"DELETE FROM kv WHERE key = '{key}//%'") == "42501"
