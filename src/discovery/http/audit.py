@@ -3,7 +3,7 @@
 import asyncio
 import re
 import uuid
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, quote, unquote, urlencode
@@ -73,12 +73,7 @@ class AuditLog:
         """
         if not self._api.identities.enabled or (event.auth and event.auth["accessor_id"]):
             return
-        try:
-            event.auth = _describe(await self._api.identities.resolve(self._find_secret(event.request)))
-        except TokenUnknown:
-            event.auth = {"accessor_id": "", "description": "unknown token"}
-        except DiscoveryError as error:
-            event.auth = {"accessor_id": "", "description": f"token could not be checked: {error}"}
+        event.auth = await describe_token(self._api.identities.resolve(self._find_secret(event.request)))
 
     def _find_secret(self, request: HttpRequest) -> str:
         if "?" in request.target and not _is_plain(request.target):
@@ -93,21 +88,27 @@ class AuditLog:
         if event not in self._unfinished:
             return None
         del self._unfinished[event]
-        request, now = event.request, runtime.now()
+        request = event.request
+        summary = {
+            "operation": request.method,
+            "endpoint": request.target if _is_plain(request.target) else _hide_secrets(request.target),
+            "remote_addr": request.remote,
+            "user_agent": clean_text(request.headers.get("User-Agent", "")),
+            "host": clean_text(request.headers.get("Host", "")),
+        }
+        return self.record("HTTPEvent", event.auth, summary, str(status))
+
+    def record(self, event_type: str, auth: dict[str, str] | None, request: dict[str, str], status: str) -> PendingRecord:
+        """Write the record of a finished request. `auth` is None if no token was checked. No argument may contain a secret."""
+        now = runtime.now()
         payload: dict[str, Any] = {
             "id": uuid.UUID(int=self._rng.getrandbits(128), version=4),
             "version": "1",
-            "type": "HTTPEvent",
+            "type": event_type,
             "timestamp": now,
-            "auth": _NOT_CHECKED if event.auth is None else event.auth,
-            "request": {
-                "operation": request.method,
-                "endpoint": request.target if _is_plain(request.target) else _hide_secrets(request.target),
-                "remote_addr": request.remote,
-                "user_agent": clean_text(request.headers.get("User-Agent", "")),
-                "host": clean_text(request.headers.get("Host", "")),
-            },
-            "response": {"status": str(status)},
+            "auth": _NOT_CHECKED if auth is None else auth,
+            "request": request,
+            "response": {"status": status},
             "stage": "OperationComplete",
         }
         return self._write(msgspec.json.encode({"created_at": now, "event_type": "audit", "payload": payload}).decode())
@@ -116,6 +117,16 @@ class AuditLog:
         """Write the events of all unfinished requests, when the server stops."""
         for event in list(self._unfinished):
             self.finish(event, 0)
+
+
+async def describe_token(lookup: Awaitable[Identity]) -> dict[str, str]:
+    """Return the field `auth` of a record: the token that `lookup` finds, or the reason why it finds none."""
+    try:
+        return _describe(await lookup)
+    except TokenUnknown:
+        return {"accessor_id": "", "description": "unknown token"}
+    except DiscoveryError as error:
+        return {"accessor_id": "", "description": f"token could not be checked: {error}"}
 
 
 def _describe(identity: Identity) -> dict[str, str]:

@@ -95,7 +95,8 @@ class HttpServer:
         """Create the server, with the routes of the features of `schema`. `request_limit` is the limit of `delegate`."""
         self.api = ApiServices(schema, delegate, services, agent, metrics, options, identities=identities, access=access)
         self._router = Router(schema.features)
-        self._guard = RequestGuard(options, request_limit, AuditLog(self.api, write_audit_event) if write_audit_event else None)
+        self.audit = AuditLog(self.api, write_audit_event) if write_audit_event else None
+        self._guard = RequestGuard(options, request_limit, self.audit)
         self._direct_keys = direct_keys
         self._request_metrics = RequestMetrics(metrics)
         self._request_log = RequestLog(report_slow)

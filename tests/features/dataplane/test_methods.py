@@ -1,10 +1,12 @@
 """Messages and statuses of the servers' gRPC methods. `tests/security/test_grpc_access.py` has their access rules."""
 
+import asyncio
 import json
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final
+from unittest import mock
 
 import pytest
 from dnslib import RCODE
@@ -222,3 +224,43 @@ def test_secondary_datacenter_forwards_logins_and_lists_wan_addresses(tmp_path: 
             assert lists == [[primary.address], ["198.51.100.1"]]
             assert call(secondary, LOGOUT, {1: secret, 2: "dc1"}).status is Status.OK
             assert call(primary, FEATURES, token=secret).status is Status.UNAUTHENTICATED
+
+
+def test_audit_log_records_each_login_and_logout(tmp_path: Path) -> None:
+    audit = f'-hcl=audit {{ enabled = true sink "file" {{ path = "{tmp_path}/audit/audit.json" }} }}'
+
+    def read_records() -> list[Any]:
+        lines = [line for file in (tmp_path / "audit").iterdir() for line in file.read_text().splitlines()]
+        return [json.loads(line)["payload"] for line in lines if "GRPCEvent" in line]
+
+    with run_agent(tmp_path, "audited", "-dev", PORT, ACL, audit) as agent:
+        bearer = add_auth_method(agent)
+        token = Message(call(agent, LOGIN, {1: "pods", 2: bearer}).messages[0].get_bytes(1))
+        accessor = token.get_text(1)
+        secret = token.get_text(2)
+        cases: list[tuple[str, dict[int, Field], str, str]] = [
+            (LOGOUT, {1: secret}, "OK", accessor),
+            (LOGOUT, {1: secret}, "OK", ""),
+            (LOGOUT, {}, "INVALID_ARGUMENT", ""),
+            (LOGIN, {1: "pods", 2: "a"}, "UNAUTHENTICATED", ""),
+            (LOGIN, {1: "pods", 2: SIGNER.sign(user="other")}, "PERMISSION_DENIED", ""),
+            (LOGIN, {1: b"\xff"}, "INVALID_ARGUMENT", ""),
+            (LOGIN, {2: "a" * MAX_REQUEST_BYTES}, "INVALID_ARGUMENT", ""),
+        ]
+        expected = [(LOGIN, "OK", accessor)]
+        for path, fields, status, recorded_accessor in cases:
+            assert call(agent, path, fields).status is Status[status]
+            expected.append((path, status, recorded_accessor))
+        with (
+            mock.patch("discovery.features.dataplane.agent.identify", mock.Mock(return_value=asyncio.Event().wait())),
+            closing(OpenCall(agent, LOGOUT, {1: secret})) as abandoned,
+        ):
+            assert abandoned.read().status is None
+        expected.append((LOGOUT, "CANCELLED", ""))
+        until(lambda: len(read_records()) >= len(expected), "the record of the abandoned call")
+    records = read_records()
+    assert [
+        (each["request"]["endpoint"], each["response"]["status"], each["auth"]["accessor_id"]) for each in records
+    ] == expected
+    assert all(each["request"]["remote_addr"] for each in records)
+    assert not any(text in json.dumps(records) for text in (secret, bearer))

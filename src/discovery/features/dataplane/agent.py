@@ -11,6 +11,7 @@ from typing import Final
 
 from discovery.daemon.features import AgentContext
 from discovery.features.login.schema import ACL_LOGIN, ACL_LOGOUT, LoginParams, LoginRequest, LogoutRequest
+from discovery.http.audit import describe_token
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError
 from discovery.server.context import ServerContext
@@ -37,8 +38,8 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     assert isinstance(shared_limits, RequestLimits)
     limits = PortLimits(shared_limits, agent.options.limits.client_request_rate, is_server=lambda _: False)
     add = partial(add_method, agent.grpc)
-    add("acl.ACLService/Login", partial(_log_in, agent), limits, is_write=True)
-    add("acl.ACLService/Logout", partial(_log_out, agent), limits, is_write=True)
+    add("acl.ACLService/Login", partial(_log_in, agent), limits, is_write=True, audit=agent.http.audit)
+    add("acl.ACLService/Logout", partial(_log_out, agent, server), limits, is_write=True, audit=agent.http.audit)
     add("dataplane.DataplaneService/GetSupportedDataplaneFeatures", partial(_list_features, server), limits)
     add("dataplane.DataplaneService/GetEnvoyBootstrapParams", partial(get_bootstrap_params, server), limits)
     add("serverdiscovery.ServerDiscoveryService/WatchServers", ServerWatch(server).serve, limits, kind="server_stream")
@@ -47,19 +48,22 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     yield
 
 
-async def _log_in(agent: AgentContext, request: Message, _call: Call) -> bytes:
+async def _log_in(agent: AgentContext, request: Message, call: Call) -> bytes:
     require_default_tenancy(namespace=request.get_text(4), partition=request.get_text(5))
     entries = (Message(entry, _MAX_ENTRY_FIELDS) for entry in request.get_repeated(3))
     meta = {entry.get_text(1): entry.get_text(2) for entry in entries}
     params = LoginParams(auth_method=request.get_text(1), bearer_token=request.get_text(2), meta=meta or None)
     login = LoginRequest(auth=params, datacenter=request.get_text(6), received_by=agent.http.api.receiver)
     token = await agent.delegate.call(ACL_LOGIN, login)
+    call.caller = {"accessor_id": token.accessor_id, "description": token.description}
     return encode_message({1: encode_message({1: token.accessor_id, 2: token.secret_id})})
 
 
-async def _log_out(agent: AgentContext, request: Message, _call: Call) -> bytes:
+async def _log_out(agent: AgentContext, server: ServerContext, request: Message, call: Call) -> bytes:
     if not (secret := request.get_text(1)) and agent.access.enabled:
         raise GrpcError(Status.INVALID_ARGUMENT, "the request has no token, expected the secret ID from a login")
+    if agent.http.audit is not None and agent.access.enabled:
+        call.caller = await describe_token(identify(server, secret))
     logout = LogoutRequest(token=secret, datacenter=request.get_text(2), received_by=agent.http.api.receiver)
     try:
         await agent.delegate.call(ACL_LOGOUT, logout)

@@ -1,9 +1,12 @@
-"""Steps that all methods share: limits, the check of the token, and the conversion of errors."""
+"""Steps that all methods share: limits, the check of the token, the audit log, and the conversion of errors."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from discovery.acl.identity import Identity, TokenUnknown
+from discovery.http.audit import AuditLog
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.methods import Method
@@ -37,9 +40,19 @@ _STATUSES: Final = {
 
 
 def add_method(
-    router: Router, name: str, handler: Handler, limits: PortLimits | None, *, kind: Kind = "unary", is_write: bool = False
+    router: Router,
+    name: str,
+    handler: Handler,
+    limits: PortLimits | None,
+    *,
+    kind: Kind = "unary",
+    is_write: bool = False,
+    audit: AuditLog | None = None,
 ) -> None:
-    """Serve the method `hashicorp.consul.NAME`. The handler may raise `GrpcError`, `DiscoveryError` and `InvalidMessage`."""
+    """Serve the method `hashicorp.consul.NAME`. The handler may raise `GrpcError`, `DiscoveryError` and `InvalidMessage`.
+
+    With `audit`, each call is recorded before it ends. The handler may set `call.caller` to the record's field `auth`.
+    """
     path = f"/hashicorp.consul.{name}"
     counted_as = Method(path, Empty, Empty, write=is_write)
 
@@ -56,15 +69,41 @@ def add_method(
             raise GrpcError(_STATUSES.get(error.kind, other), error.text) from None
 
     def start(request: bytes, call: Call) -> None:
+        work: Callable[[], Awaitable[bytes | None]]
         if len(request) > MAX_REQUEST_BYTES:
-            raise GrpcError(
-                Status.INVALID_ARGUMENT, f"the request has {len(request)} bytes, expected at most {MAX_REQUEST_BYTES}"
-            )
-        # The port counts the request itself, but not its decoded fields and their texts.
-        call.hold(_TASK_BYTES + 2 * len(request) + 64 * min(len(request) // 2, MAX_FIELDS))
-        call.respond_with(lambda: serve(request, call))
+            call.hold(_TASK_BYTES)
+            work = partial(_reject_size, len(request))
+        else:
+            # The port counts the request itself, but not its decoded fields and their texts.
+            call.hold(_TASK_BYTES + 2 * len(request) + 64 * min(len(request) // 2, MAX_FIELDS))
+            work = partial(serve, request, call)
+        call.respond_with(work if audit is None else partial(_run_audited, audit, call, work))
 
     router.routes[path] = Route(path, kind, start)
+
+
+async def _reject_size(size_bytes: int) -> None:
+    raise GrpcError(Status.INVALID_ARGUMENT, f"the request has {size_bytes} bytes, expected at most {MAX_REQUEST_BYTES}")
+
+
+async def _run_audited(audit: AuditLog, call: Call, work: Callable[[], Awaitable[bytes | None]]) -> bytes | None:
+    """Run `work`, and record its outcome. A cancelled call is recorded too, because its write may still be committed."""
+    status = Status.INTERNAL
+    try:
+        response = await work()
+        status = Status.OK
+    except GrpcError as error:
+        status = error.status
+        raise
+    except asyncio.CancelledError:
+        status = Status.CANCELLED
+        raise
+    finally:
+        request = {"operation": "POST", "endpoint": call.route.path, "remote_addr": call.client}
+        record = audit.record("GRPCEvent", call.caller, request, status.name)
+        if record is not None and status is not Status.CANCELLED:
+            await record
+    return response
 
 
 async def identify(server: ServerContext, secret: str) -> Identity:
