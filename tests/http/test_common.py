@@ -235,6 +235,7 @@ async def test_excess_connection_returns_429(api: ApiHarness) -> None:
     api.server.reconfigure(HttpOptions(limits=Limits(http_max_conns_per_client=1)))
     first = await api.connect()
     assert (await first.request("GET", "/v1/status/leader")).status == 200
+    first.send(b"PUT /v1/kv/busy HTTP/1.1\r\nHost: test\r\nContent-Length: 1\r\n\r\n")
     second = await api.connect()
     refused = await second.request("GET", "/v1/status/leader")
     assert refused.status == 429

@@ -198,6 +198,10 @@ def test_one_address_cannot_take_all_connections(cluster: Cluster, port: int, li
         server, attacker = cluster.servers[0], fresh_address()
         with contextlib.ExitStack() as stack:
             allowed = [connect(stack, server, port, attacker) for _ in range(limit)]
+            # On these ports, a silent connection would make room for a new one.
+            if start := {HTTP_PORT: b"GET /", HTTPS_PORT: b"\x16", GRPC_TLS_PORT: b"\x16"}.get(port):
+                for connection in allowed[:200]:
+                    connection.sendall(start)
             allowed.append(connect(stack, server, port))
             refused = [connect(stack, server, port, attacker) for _ in range(5)]
             until(lambda: count_ready(refused, select.POLLRDHUP) == 5, "the end of the connections above the limit")

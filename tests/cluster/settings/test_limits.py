@@ -58,8 +58,11 @@ def test_connection_above_the_limit_is_refused(server: Agent, port: int, limit: 
         target, source = (server.address, port), (fresh_address(), 0)
         with contextlib.ExitStack() as stack:
             # The timeout is shorter than that of the handshake, after which the agent would close any connection.
-            *_, last = [stack.enter_context(socket.create_connection(target, 4, source)) for _ in range(limit + 1)]
+            *others, last = [stack.enter_context(socket.create_connection(target, 4, source)) for _ in range(limit + 1)]
             if port == HTTP_PORT:
+                # An idle connection would make room for the last one.
+                for other in others:
+                    other.sendall(b"GET /")
                 last.sendall(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n")
             return last.recv(12) == (b"HTTP/1.1 429" if port == HTTP_PORT else b"")
 

@@ -37,7 +37,7 @@ class BaseConnection(asyncio.Protocol, ABC):
 
     __slots__ = (
         "_accepts_requests", "_budget", "_counted_bytes", "_deadline", "_drain_waiter", "_loop", "_reading_paused", "_timer",
-        "_timer_due", "_transport", "_unread", "_write_timer", "certificate_end", "is_writable", "remote",
+        "_timer_due", "_transport", "_unread", "_write_timer", "certificate_end", "idle_since", "is_writable", "remote",
     )  # fmt: skip
 
     _transport: asyncio.Transport
@@ -53,6 +53,8 @@ class BaseConnection(asyncio.Protocol, ABC):
         False while the transport's send buffer is full, because the client reads too slowly.
         """
         self._loop = asyncio.get_running_loop()
+        self.idle_since = self._loop.time()
+        """Event loop time at which the connection was opened or its last request ended."""
         self._budget = budget
         self._counted_bytes = 0
         self._accepts_requests = True
@@ -119,6 +121,7 @@ class BaseConnection(asyncio.Protocol, ABC):
 
     def _await_request(self) -> None:
         self._set_deadline(IDLE_TIMEOUT_SECONDS)
+        self.idle_since = self._deadline - IDLE_TIMEOUT_SECONDS
 
     def _await_head(self, start: bytes) -> None:
         """Wait for the rest of a request's head, with a deadline.

@@ -29,6 +29,7 @@ order to answer some requests itself. Requests are parsed by httptools, because 
 import asyncio
 import logging
 import re
+import socket
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -64,6 +65,7 @@ from discovery.tasks.response_memory import LARGE_BYTES, NO_SHARE, Share, respon
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.transport.listeners.idle import is_quiet
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
 from .base import IDLE_TIMEOUT_SECONDS, BaseConnection
@@ -111,6 +113,8 @@ class ConnectionLimits:
     def __init__(self, exceeded: Counter) -> None:
         self.exceeded = exceeded
         self.quota = ClientQuota()
+        self.admitted: dict[str, OrderedSet[Connection]] = {}
+        """Connections that count towards `quota`, by client address."""
         self.refused = ClientQuota(per_client=_MAX_REFUSED)
         self.budget = MemoryBudget()
 
@@ -183,7 +187,7 @@ class Connection(BaseConnection):
         self._fast_path = shared.fast_path
         self._guard = shared.guard
         self._is_admitted = True
-        """False if the connection exceeds the limit on open connections, so that its first request gets a 429."""
+        """False if the connection exceeds the limit on open connections, so that its first request may get a 429."""
         self._quota: ClientQuota | None = None
         """Quota in which the connection is counted."""
         self._body_bytes = 0
@@ -229,21 +233,71 @@ class Connection(BaseConnection):
             self._transport.abort()
             return
         limits = self._shared.limits
-        if limits.quota.acquire(self.remote):
-            self._quota = limits.quota
+        if self._acquire_quota():
             return
-        limits.exceeded.inc()
-        self._is_admitted = self._accepts_requests = False
         if limits.refused.acquire(self.remote):
+            # The decision waits for the first request. In a burst, the earlier connections only look idle until they send theirs.
+            self._is_admitted = self._accepts_requests = False
             self._quota = limits.refused
             self._await_disconnection()
-        else:
+        elif not self._replace_idle_connection():
+            self._is_admitted = self._accepts_requests = False
             self._transport.abort()
+
+    def _acquire_quota(self) -> bool:
+        limits = self._shared.limits
+        if not limits.quota.acquire(self.remote):
+            return False
+        self._release_quota()
+        self._quota = limits.quota
+        limits.admitted.setdefault(self.remote, OrderedSet()).add(self)
+        return True
+
+    def _release_quota(self) -> None:
+        limits = self._shared.limits
+        if self._quota is limits.quota:
+            limits.admitted[self.remote].discard(self)
+            if not limits.admitted[self.remote]:
+                del limits.admitted[self.remote]
+        if self._quota is not None:
+            self._quota.release(self.remote)
+            self._quota = None
+
+    def _replace_idle_connection(self) -> bool:
+        """Make room by closing the client's connection that has been idle longest. Return whether this one is admitted.
+
+        All applications on a host share one address, so one that leaks connections would otherwise lock out the others.
+        """
+        limits = self._shared.limits
+        candidates = [other for other in limits.admitted.get(self.remote, ()) if other._request is None and not other._unread]
+        idle = filter(Connection._has_quiet_socket, sorted(candidates, key=lambda other: other.idle_since))
+        # It takes more than one round only if a reload has lowered the limit.
+        while not self._acquire_quota():
+            oldest = next(idle, None)
+            if oldest is None:
+                limits.exceeded.inc()
+                return False
+            _limited_log.warning(
+                "closing idle HTTP connection at the connection limit; fix the client's leak or raise the limit",
+                client=self.remote,
+                setting="limits.http_max_conns_per_client",
+            )
+            oldest._release_quota()
+            oldest._accepts_requests = False
+            # An orderly TLS shutdown would keep the descriptor open, waiting for a client that has forgotten the connection.
+            oldest._transport.abort()
+        return True
+
+    def _has_quiet_socket(self) -> bool:
+        if not self._accepts_requests or self._transport.is_closing() or self._transport.get_write_buffer_size():
+            return False
+        sock = self._transport.get_extra_info("socket")
+        # A socket pair belongs to a child process, which calls the API on behalf of this address.
+        return sock is not None and sock.family != socket.AF_UNIX and is_quiet(sock)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._shared.connections.discard(self)
-        if self._quota is not None:
-            self._quota.release(self.remote)
+        self._release_quota()
         super().connection_lost(exc)
         if self._blocking_query is not None:
             self._blocking_query.end()
@@ -377,7 +431,13 @@ class Connection(BaseConnection):
 
     def data_received(self, data: bytes) -> None:
         if not self._accepts_requests:
-            if not self._is_admitted and not self._response_started:
+            if self._is_admitted or self._response_started or self._transport.is_closing():
+                return
+            if self._replace_idle_connection():
+                self._is_admitted = self._accepts_requests = True
+                self._await_request()
+                self.data_received(data)
+            else:
                 self._refuse(
                     429,
                     f"Too many connections from {self.remote}: {self._shared.limits.quota.client_limit} are open, which is the "

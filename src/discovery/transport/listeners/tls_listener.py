@@ -6,12 +6,15 @@ import re
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from discovery.model.limits import ClientQuota
 from discovery.tasks import OrderedSet, charge, get_scheduler, keep_running, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls_handshake import HandshakeRefused, accept_tls
+
+from .idle import is_quiet
 
 _log = RateLimitedLog(logging.getLogger(__name__))
 
@@ -48,7 +51,8 @@ class TlsListener:
 
     `context` returns the current TLS context, or None if there is no certificate. Then every connection fails. `timeout` is the
     time in seconds that a client has for the handshake. `name` names the port in the log. An address may have as many
-    unfinished handshakes as `quota` allows it connections.
+    unfinished handshakes as `quota` allows it connections. At that limit, a new connection replaces the oldest one that
+    has sent nothing.
     """
 
     def __init__(
@@ -69,7 +73,8 @@ class TlsListener:
         self._name = name
         self._quota = quota
         self._named = named
-        self._handshakes = ClientQuota()
+        self._handshakes: dict[str, dict[socket.socket, bool]] = {}
+        """Unfinished handshakes by client address, oldest first. The value is whether the first byte has arrived."""
         self._tasks: OrderedSet[asyncio.Task[None]] = OrderedSet()
         self._spawn(keep_running(self._accept, listening))
 
@@ -96,19 +101,39 @@ class TlsListener:
                 await asyncio.sleep(_PAUSE_AFTER_ERROR)
                 continue
             host = address[0] if isinstance(address, tuple) else ""
-            # A reload may have changed the limit.
-            self._handshakes.per_client = limit = self._quota.client_limit
-            if self._handshakes.acquire(host):
+            limit = self._quota.client_limit
+            if not (host and 0 < limit <= len(self._handshakes.get(host, ()))) or self._close_silent_connection(host):
+                self._handshakes.setdefault(host, {})[connection] = False
                 self._spawn(self._handle(connection, host))
             else:
                 _log.warning("refused connection, too many unfinished TLS handshakes", port=self._name, client=host, limit=limit)
                 connection.close()
+
+    def _close_silent_connection(self, host: str) -> bool:
+        """Close the oldest connection from `host` that has sent nothing. Return False if there is none."""
+        for connection, has_begun in self._handshakes[host].items():
+            if not has_begun and is_quiet(connection):
+                _log.warning("closing silent connection, too many unfinished TLS handshakes", port=self._name, client=host)
+                self._forget(connection, host)
+                # This wakes up the task that owns the socket. It fails only if the client has just disconnected.
+                with suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)
+                return True
+        return False
+
+    def _forget(self, connection: socket.socket, host: str) -> None:
+        handshakes = self._handshakes.get(host, {})
+        if handshakes.pop(connection, None) is not None and not handshakes:
+            del self._handshakes[host]
 
     async def _handle(self, connection: socket.socket, host: str) -> None:
         client, established = host or "socket file", False
         try:
             async with asyncio.timeout(self._timeout):
                 first = await _peek_first_byte(connection)
+                if connection not in self._handshakes.get(host, ()):
+                    return
+                self._handshakes[host][connection] = True
                 if first == _HANDSHAKE:
                     # The clients of a failed server arrive together, and each handshake takes about a millisecond.
                     await charge(host, "TLS handshake", get_scheduler().wait())
@@ -123,7 +148,7 @@ class TlsListener:
         except OSError as error:
             _log.warning("TLS handshake failed", port=self._name, client=client, error=error)
         finally:
-            self._handshakes.release(host)
+            self._forget(connection, host)
             if not established:
                 connection.close()
 
