@@ -25,6 +25,7 @@ from discovery.model.release import COMPATIBLE_VERSION
 from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
 from discovery.tasks import BackgroundTasks, load_module, stop_agent_on_failure
+from discovery.tasks.event_loop import EventLoop
 from discovery.telemetry import Logs, fields
 from discovery.telemetry.logs import JsonLines
 from discovery.telemetry.process_memory import configure_heap
@@ -67,7 +68,9 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
     if loaded.options.server and not loaded.options.dev_mode:
         configure_heap()
     try:
-        return uvloop.run(_run_process(_Process(schema, sources, loaded, logs), logs, is_standby=is_standby))
+        return uvloop.run(
+            _run_process(_Process(schema, sources, loaded, logs), logs, is_standby=is_standby), loop_factory=EventLoop
+        )
     except Exception:
         # The traceback of the interpreter could contain secrets. The log hides them.
         _log.critical("agent stopped by an unexpected error", exc_info=True)

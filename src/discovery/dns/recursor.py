@@ -11,12 +11,14 @@ file descriptors of the agent, and HTTP, RPC and Raft could not open connections
 import asyncio
 import logging
 import random
+import socket
 from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
 from discovery.model.dns_name import Name
 from discovery.model.limits import ClientQuota
 from discovery.tasks import runtime, start_task
+from discovery.tasks.resolver import get_family
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -47,6 +49,7 @@ MAX_WAITING: Final = 2048
 
 It is below the DNS server's limit for all lookups, so that slow recursors leave capacity for lookups in the catalog.
 """
+_MAX_DATAGRAM_BYTES: Final = 65535
 _CATALOG: Final = "catalog"
 """Client name under which the limits count the agent's own queries, which resolve host names from the catalog."""
 RANDOM: Final = "random"
@@ -190,30 +193,16 @@ def _log_failure(server: Address, error: Exception) -> None:
     _limited_log.warning("recursor did not respond", recursor=_format(server), error=error)
 
 
-class _ResponseProtocol(asyncio.DatagramProtocol):
-    """Socket that waits for the response to `query` and ignores other datagrams."""
-
-    def __init__(self, query: bytes) -> None:
-        self._query = query
-        self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-
-    def datagram_received(self, data: bytes, addr: object) -> None:
-        if not self.response.done() and is_response_to(data, self._query):
-            self.response.set_result(data)
-
-    def error_received(self, exc: Exception) -> None:
-        if not self.response.done():
-            self.response.set_exception(exc)
-
-
 async def _exchange_udp(server: Address, query: bytes) -> bytes:
     loop = asyncio.get_running_loop()
-    transport, protocol = await loop.create_datagram_endpoint(lambda: _ResponseProtocol(query), remote_addr=server)
-    try:
-        transport.sendto(query)
-        return await protocol.response
-    finally:
-        transport.close()
+    with socket.socket(get_family(server[0]), socket.SOCK_DGRAM) as connection:
+        connection.setblocking(False)
+        await loop.sock_connect(connection, server)
+        connection.send(query)
+        while True:
+            response = await loop.sock_recv(connection, _MAX_DATAGRAM_BYTES)
+            if is_response_to(response, query):
+                return response
 
 
 async def _exchange_tcp(server: Address, query: bytes) -> bytes:

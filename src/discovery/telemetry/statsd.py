@@ -8,12 +8,13 @@ Sources: StatsD's "Metric Types", Datadog's "Datagram Format", and the packets o
 import asyncio
 import logging
 import math
+import os
 import re
 import socket
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from discovery.tasks import runtime
+from discovery.tasks import ThreadPool, runtime
 
 from .instruments import Counter, Gauge, Instrument, Sample
 from .logs import fields
@@ -22,6 +23,7 @@ from .metrics import Metrics
 _log = logging.getLogger(__name__)
 
 _INTERVAL_SECONDS: Final = 1.0
+_SOCKET_FILE_THREAD: Final = ThreadPool("statsd-socket", 1)
 _TIMEOUT_SECONDS: Final = 10.0
 _WARNING_INTERVAL_SECONDS: Final = 60.0
 _PACKET_BYTES: Final = 1400
@@ -127,7 +129,10 @@ async def _connect(address: tuple[str, int] | str, kind: socket.SocketKind) -> s
     loop = asyncio.get_running_loop()
     target: Any = address
     family = socket.AF_UNIX
-    if not isinstance(address, str):
+    if isinstance(address, str):
+        # On a hung file system, `connect` would block the event loop while it follows the path.
+        await _SOCKET_FILE_THREAD.run(os.path.exists, address)
+    else:
         # Go prefers IPv4, so collectors at `localhost` often listen only there.
         family, _, _, _, target = min(await loop.getaddrinfo(*address, type=kind), key=lambda found: found[0] != socket.AF_INET)
     connection = socket.socket(family, kind)

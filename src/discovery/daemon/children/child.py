@@ -16,6 +16,7 @@ import msgspec
 import uvloop
 
 from discovery.tasks import report_failure, supervise
+from discovery.tasks.event_loop import EventLoop
 
 from ..process_control import end_with_parent
 from .channel import Channel, LogLine
@@ -46,7 +47,7 @@ def run_child(serve: Callable[[Channel, Sequence[socket.socket]], Awaitable[None
         score = Path("/proc/self/oom_score_adj")
         score.write_text(str(min(1000, max(OOM_SCORE_ADJUSTMENT, int(score.read_text()) + 1))))
     _log_to_agent()
-    uvloop.run(_run(serve))
+    uvloop.run(_run(serve), loop_factory=EventLoop)
 
 
 async def _run(serve: Callable[[Channel, Sequence[socket.socket]], Awaitable[None]]) -> NoReturn:

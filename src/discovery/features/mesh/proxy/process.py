@@ -11,6 +11,7 @@ import uvloop
 from discovery.cli.client import Client
 from discovery.cli.errors import CommandError
 from discovery.daemon.open_files import raise_limit
+from discovery.tasks.event_loop import EventLoop
 from discovery.telemetry import fields
 
 from .certificates import Certificates
@@ -49,7 +50,7 @@ class Proxy:
         gc.freeze()
         gc.set_threshold(_COLLECTION_THRESHOLD)
         try:
-            uvloop.run(self._serve())
+            uvloop.run(self._serve(), loop_factory=EventLoop)
         except asyncio.CancelledError:
             _log.info("proxy stopped")
         except ExceptionGroup as errors:

@@ -9,8 +9,10 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Self, cast
 
+from discovery.tasks.resolver import resolve_host
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .settings import Address
@@ -52,7 +54,12 @@ class Stream(asyncio.Protocol):
             await loop.create_unix_connection(lambda: self, address.path)
             return
         try:
-            await loop.create_connection(lambda: self, address.host, address.port)
+            *preferred, last = await resolve_host(address.host)
+            for ip in preferred:
+                with suppress(OSError):
+                    await loop.create_connection(lambda: self, ip, address.port)
+                    return
+            await loop.create_connection(lambda: self, last, address.port)
         except (ValueError, OverflowError) as error:
             raise OSError(f"invalid address: {error}") from None
 

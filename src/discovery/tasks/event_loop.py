@@ -1,0 +1,67 @@
+"""Event loop of the agent, its child processes and the built-in proxy."""
+
+import shutil
+import socket
+from contextlib import suppress
+from typing import Any, Final
+
+import uvloop
+
+from discovery.model.limits import MAX_PORT
+
+from .resolver import get_family, resolve_host
+from .threads import ThreadPool
+
+_PLUGIN_THREADS: Final = ThreadPool("open-plugin", 4)
+
+
+class EventLoop(uvloop.Loop):
+    """uvloop with the lookups of `resolver.py`, because uvloop's own lookups share two threads.
+
+    Libraries such as aiohttp call `getaddrinfo`, and so does `sock_connect`. `create_connection`, `create_datagram_endpoint` and
+    `create_server` bypass it, so pass only sockets or IP addresses to them.
+    """
+
+    async def getaddrinfo(
+        self,
+        host: str | bytes | None,
+        port: str | bytes | int | None,
+        *,
+        family: int = 0,
+        type: int = 0,
+        proto: int = 0,
+        flags: int = 0,
+    ) -> list[Any]:
+        """Return one entry for each IP address. `port` must be numeric, and `flags` are ignored. Raises as `resolve_host`."""
+        digits = port.decode() if isinstance(port, bytes) else str(port or 0)
+        if not digits.isdecimal() or len(digits) > len(str(MAX_PORT)) or int(digits) > MAX_PORT:
+            raise socket.gaierror(socket.EAI_SERVICE, f"invalid port {digits!r}, expected a number up to {MAX_PORT}")
+        found = [
+            (get_family(ip), type or socket.SOCK_STREAM, proto, "", _build_socket_address(ip, int(digits)))
+            for ip in await resolve_host(host.decode() if isinstance(host, bytes) else host or "")
+            if family in (socket.AF_UNSPEC, get_family(ip))
+        ]
+        if not found:
+            raise socket.gaierror(socket.EAI_NONAME, "the host has no address of the requested IP version")
+        return found
+
+    async def subprocess_exec(self, *args: Any, **kwargs: Any) -> Any:
+        """Start a library's process, such as a Kubernetes credential plugin. Our own code uses `processes.py`.
+
+        uvloop blocks until the executable is loaded, so first wait in a thread until its file system responds.
+        """
+        await _PLUGIN_THREADS.run(_open_executable, args[1])
+        return await super().subprocess_exec(*args, **kwargs)
+
+
+def _open_executable(name: str) -> None:
+    # The start itself reports any error.
+    with suppress(OSError), open(shutil.which(name) or name, "rb") as file:
+        file.read(1)
+
+
+def _build_socket_address(ip: str, port: int) -> tuple[str, int] | tuple[str, int, int, int]:
+    if get_family(ip) == socket.AF_INET:
+        return ip, port
+    address, _, zone = ip.partition("%")
+    return address, port, 0, socket.if_nametoindex(zone) if zone and not zone.isdecimal() else int(zone or 0)
