@@ -20,6 +20,8 @@ from datetime import UTC, datetime
 from typing import Any, Final, Generic, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
+from .processes import create_process
+
 T = TypeVar("T")
 
 
@@ -85,17 +87,17 @@ Raises `OSError`. The child gets copies of the sockets, and only the given envir
 
 async def start_process(module: str, sockets: Sequence[socket.socket], variables: Mapping[str, str]) -> Child:
     descriptors = [each.fileno() for each in sockets]
-    return await asyncio.create_subprocess_exec(
+    stderr = asyncio.StreamReader()
+    process = await create_process(
         # The program of the release archive accepts these arguments too.
-        *(sys.executable, "-P", "-m", module, *map(str, descriptors)),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
-        pass_fds=descriptors,
-        env=variables,
-        # Ctrl-C in a terminal must reach only the agent, which then ends its children.
-        start_new_session=True,
+        (sys.executable, "-P", "-m", module, *map(str, descriptors)),
+        asyncio.StreamReaderProtocol(stderr),
+        environment=variables,
+        descriptors=descriptors,
+        discards_stdout=True,
     )
+    process.stderr = stderr
+    return process
 
 
 class Runtime:

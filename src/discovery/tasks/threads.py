@@ -30,7 +30,9 @@ class ThreadPool(Executor):
     Calls start in the order of their arrival. The queue holds only calls whose callers are still waiting.
     """
 
-    def __init__(self, name: str, max_threads: int) -> None:
+    def __init__(self, name: str, max_threads: int, *, keeps_threads: bool = False) -> None:
+        """With `keeps_threads`, idle threads never exit."""
+        self._keeps_threads = keeps_threads
         self._name = name
         self._max_threads = max_threads
         self._changed = threading.Condition()
@@ -75,7 +77,7 @@ class ThreadPool(Executor):
 
     def _run_next(self) -> bool:
         with self._changed:
-            if not self._changed.wait_for(lambda: self._queue, _IDLE_SECONDS):
+            if not self._changed.wait_for(lambda: self._queue, None if self._keeps_threads else _IDLE_SECONDS):
                 self._threads -= 1
                 return False
             future, call = self._queue.popitem(last=False)
