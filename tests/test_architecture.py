@@ -290,6 +290,44 @@ def test_agent_gets_clocks_randomness_and_threads_from_its_runtime() -> None:
     assert {module: uses for module in modules if (uses := set(list_system_uses(module)))} == SYSTEM_USES
 
 
+BLOCKING_CALLS = re.compile(
+    r"socket\.(getaddrinfo|gethostby\w+|getfqdn|getservby\w+|create_connection)|subprocess\.\w+|os\.(system|fork|posix_spawnp?)"
+    r"|(.*\.)?(getnameinfo|(create_)?subprocess_(exec|shell)|Popen)|getaddrinfo|gethostby\w+|getfqdn"
+)
+IMPLICIT_LOOKUPS = re.compile(r"(.*\.)?(create_connection|open_connection|create_datagram_endpoint)")
+"""Calls that resolve a hostname in uvloop's two shared threads, unless they get a socket."""
+LOOKUP_EXCEPTIONS = {
+    "tasks.resolver": {"getaddrinfo"},
+    "tasks.event_loop": {"subprocess_exec"},
+    # Port names have their own thread pool.
+    "local.checks.open_connection": {"getservbyname", "create_connection"},
+    # The configuration is loaded before the event loop starts, and in a thread on a reload.
+    "config.tolerance": {"getaddrinfo"},
+    "features.etcd.settings.peers": {"getaddrinfo"},
+    # All remaining calls get IP addresses.
+    "dns.recursor": {"open_connection"},
+    "local.checks.http_connection": {"create_connection"},
+    "membership.sockets": {"create_connection"},
+}
+
+
+def list_lookups_and_process_starts(module: str) -> Iterator[str]:
+    for node in list_nodes(parse(module)):
+        if isinstance(node, ast.Call):
+            name = ast.unparse(node.func)
+            keywords = {keyword.arg for keyword in node.keywords}
+            is_implicit = IMPLICIT_LOOKUPS.fullmatch(name) and "sock" not in keywords
+            is_plain_loop = name == "uvloop.new_event_loop" or (name == "uvloop.run" and "loop_factory" not in keywords)
+            if BLOCKING_CALLS.fullmatch(name) or is_implicit or is_plain_loop:
+                yield name.rpartition(".")[2]
+
+
+def test_agent_resolves_names_and_starts_processes_in_one_place() -> None:
+    """Use `resolve_host` or the `getaddrinfo` of our `EventLoop`, and `create_process`."""
+    modules = [module for module in MODULES if not is_below(module, [*OTHER_PROCESSES, "features.mesh.commands"])]
+    assert {module: calls for module in modules if (calls := set(list_lookups_and_process_starts(module)))} == LOOKUP_EXCEPTIONS
+
+
 def list_public_functions(owner: ast.Module | ast.ClassDef) -> Iterator[tuple[Function, str]]:
     """Yield public functions and methods with their docstrings. That of a method includes that of its class."""
     shared = (ast.get_docstring(owner) or "") if isinstance(owner, ast.ClassDef) else ""

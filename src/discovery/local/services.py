@@ -527,7 +527,7 @@ class LocalState:
         return fold(target.service) in (fold(owner.service), fold(destination))
 
     def create_probe(self, spec: CheckSpec) -> Probe:
-        """Return a probe with the settings of this agent, without registering a check. Raises `RequestFailed`."""
+        """Return a probe with the settings of this agent, without registering a check."""
         return create_probe(spec, self._create_environment())
 
     def _create_environment(self) -> CheckEnvironment:

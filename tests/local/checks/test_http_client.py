@@ -24,6 +24,7 @@ from discovery.local.checks.http_response import BodyReader, Head, HeadReader
 from discovery.local.checks.open_connection import address_rule
 from discovery.model.check_targets import HttpError, parse_url
 from discovery.model.definitions import CheckSpec
+from discovery.tasks.event_loop import EventLoop
 from tests.transport.certificates import Authority
 
 from .odd_cases import BODY, CHUNKED, OK, ORIGIN, STALL, run_target
@@ -38,7 +39,7 @@ def on_both_loops(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..
 
     @functools.wraps(test)
     def run(**fixtures: object) -> None:
-        uvloop.run(asyncio.wait_for(test(**fixtures), 2 * TIMEOUT))
+        uvloop.run(asyncio.wait_for(test(**fixtures), 2 * TIMEOUT), loop_factory=EventLoop)
         asyncio.run(asyncio.wait_for(test(**fixtures), 2 * TIMEOUT))
 
     return run

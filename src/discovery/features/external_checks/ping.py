@@ -6,12 +6,13 @@ import struct
 from typing import Final
 
 from discovery.local.checks.open_connection import DialError, resolve
-from discovery.local.checks.result import Result, critical, passing
+from discovery.local.checks.result import Result, critical, is_exhaustion, passing, raise_if_exhausted
 from discovery.model.identifiers import join_host_port
 from discovery.tasks import runtime
 
 _ATTEMPTS: Final = 3
 _TIMEOUT_SECONDS: Final = 1.5
+_LOOKUP_TIMEOUT_SECONDS: Final = 30.0
 _REQUEST_TYPES: Final = {socket.AF_INET: 8, socket.AF_INET6: 128}
 _REPLY_TYPES: Final = {socket.AF_INET: 0, socket.AF_INET6: 129}
 _HEADER: Final = struct.Struct("!BxH4x")
@@ -29,7 +30,7 @@ class PingProbe:
 
     async def run(self) -> Result:
         try:
-            found = await resolve(join_host_port(self._host, 0), socket.SOCK_DGRAM, "icmp")
+            found = await resolve(join_host_port(self._host, 0), _LOOKUP_TIMEOUT_SECONDS, "icmp")
         except DialError as error:
             return critical(f"{_UNREACHABLE}: {error}")
         for attempt in range(_ATTEMPTS):
@@ -53,7 +54,8 @@ async def _is_reachable(family: socket.AddressFamily, address: tuple[object, ...
                     message = packet[-len(request) :]
                     if message[_HEADER.size :] == request[_HEADER.size :] and message[0] == _REPLY_TYPES[family]:
                         return True
-    except OSError:
+    except OSError as error:
+        raise_if_exhausted(error, "ping")
         return False
 
 
@@ -62,7 +64,9 @@ def _open_socket(family: socket.AddressFamily) -> socket.socket:
     protocol = socket.IPPROTO_ICMP if family == socket.AF_INET else socket.IPPROTO_ICMPV6
     try:
         return socket.socket(family, socket.SOCK_DGRAM, protocol)
-    except OSError:
+    except OSError as error:
+        if is_exhaustion(error):
+            raise
         return socket.socket(family, socket.SOCK_RAW, protocol)
 
 

@@ -12,6 +12,7 @@ from zlib import crc32
 from discovery.daemon.features import AgentContext
 from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.program import run_program
+from discovery.local.checks.result import NotStarted
 from discovery.local.checks.tls import TlsContexts
 from discovery.model.definitions import CheckSpec
 from discovery.model.errors import DiscoveryError, RequestFailed
@@ -34,18 +35,8 @@ class HandlerFailed(Exception):
 
 async def run_script(args: Sequence[str], index: int, result: str) -> str:
     """Run a program with `result` on its stdin, and return its output. Raises `HandlerFailed`, `OSError` and `ValueError`."""
-    # The event loop would give the program a socket, which cannot be opened as /dev/stdin.
-    reader, writer = os.pipe()
-    with os.fdopen(reader, "rb"):
-        pipe, _ = await asyncio.get_running_loop().connect_write_pipe(asyncio.Protocol, os.fdopen(writer, "wb"))
-        try:
-            pipe.write(result.encode())
-            pipe.close()
-            environment = {**os.environ, INDEX_VARIABLE: str(index)}
-            code, output = await run_program(args, None, _OUTPUT_BYTES, stdin=reader, environment=environment)
-        finally:
-            if pipe.get_write_buffer_size():
-                pipe.abort()
+    environment = {**os.environ, INDEX_VARIABLE: str(index)}
+    code, output = await run_program(args, None, _OUTPUT_BYTES, stdin=result.encode(), environment=environment)
     if code:
         raise HandlerFailed(f"{args[0]} ended with exit status {code}, output: {output.captured()}")
     return output.captured()
@@ -67,8 +58,10 @@ class HttpSender:
             body=result,
             tls_skip_verify=handler.tls_skip_verify,
         )
-        context = await asyncio.to_thread(self._tls.context, request)
-        outcome = await HttpProbe(request, handler.timeout_seconds, _OUTPUT_BYTES, context).run()
+        try:
+            outcome = await HttpProbe(request, handler.timeout_seconds, _OUTPUT_BYTES, lambda: self._tls.load(request)).run()
+        except NotStarted as error:
+            raise HandlerFailed(str(error)) from None
         if outcome.status != PASSING:
             raise HandlerFailed(outcome.output)
         return outcome.output

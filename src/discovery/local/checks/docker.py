@@ -12,11 +12,14 @@ from urllib.parse import quote
 
 import aiohttp
 
+from discovery.tasks import ThreadPool
+
 from .open_connection import error_text
-from .result import Result, Tail, critical
+from .result import NotStarted, Result, Tail, critical, raise_if_exhausted
 from .script import result_of_exit_code
 
 _SOCKET: Final = "unix:///var/run/docker.sock"
+_SOCKET_FILE_THREAD: Final = ThreadPool("docker-socket", 1)
 _HEADER_BYTES: Final = 8
 
 
@@ -35,12 +38,20 @@ class DockerProbe:
         self._socket = (engine or os.environ.get("DOCKER_HOST") or _SOCKET).removeprefix("unix://")
 
     async def run(self) -> Result:
+        """Run the command. Raises `NotStarted`."""
+        try:
+            # On a hung file system, `connect` would block the event loop while it follows the path.
+            async with asyncio.timeout(self._timeout):
+                await _SOCKET_FILE_THREAD.run(os.path.exists, self._socket)
+        except (TimeoutError, RuntimeError) as error:
+            raise NotStarted(f"dial unix {self._socket}: {str(error) or 'the file system does not respond'}") from None
         try:
             async with asyncio.timeout(self._timeout), self._session() as session:
                 return await self._exec(session)
         except TimeoutError:
             return critical(f"exec in container {self._container}: timed out")
         except (aiohttp.ClientError, OSError, ValueError) as error:
+            raise_if_exhausted(error, f"dial unix {self._socket}")
             return critical(f"create exec failed for container {self._container}: {self._error_text(error)}")
 
     def _session(self) -> aiohttp.ClientSession:

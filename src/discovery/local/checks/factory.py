@@ -22,9 +22,9 @@ from .alias import Alias, LocalAliases, RemoteAliases
 from .damping import Damping
 from .periodic import FirstRuns, Periodic, Schedule
 from .ports import TcpProbe, UdpProbe
-from .result import Probe, Publish, Result, Spawn, critical
+from .result import NotStarted, Probe, Publish, Result, Spawn
 from .script import OsServiceProbe, ScriptProbe
-from .tls import TlsContexts
+from .tls import LoadContext, TlsContexts
 from .ttl import TtlCheck
 
 _SIDECAR_PAUSES: Final = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0)
@@ -71,7 +71,6 @@ class _ReroutedProbe:
     """
 
     def __init__(self, spec: CheckSpec, environment: CheckEnvironment) -> None:
-        """Raise `RequestFailed` as `create_probe` does."""
         self._spec = self._routed = spec
         self._environment = environment
         self._probe = create_probe(spec, environment)
@@ -89,21 +88,20 @@ class _LateProbe:
     """
 
     def __init__(
-        self, module: str, create: Callable[[Any, ssl.SSLContext | None], Probe], get_context: Callable[[], ssl.SSLContext | None]
+        self, module: str, create: Callable[[Any, ssl.SSLContext | None], Probe], load_context: LoadContext | None
     ) -> None:
-        """Raise `RequestFailed` if the check needs a TLS context and none can be created."""
         self._module = module
         self._create = create
-        self._get_context = get_context
-        self._context = get_context()
+        self._load_context = load_context
+        self._context: ssl.SSLContext | None = None
         self._probe: Probe | None = None
 
     async def run(self) -> Result:
         try:
             module = await load_module(self._module)
-        except (ImportError, OSError) as error:
-            return critical(f"the agent cannot load {self._module}: {error}")
-        context = self._get_context()
+        except (ImportError, OSError, RuntimeError) as error:
+            raise NotStarted(f"cannot load {self._module}: {error}") from None
+        context = await self._load_context() if self._load_context else None
         if self._probe is None or context is not self._context:
             self._context, self._probe = context, self._create(module, context)
         return await self._probe.run()
@@ -114,7 +112,7 @@ async def _load_early(module: str) -> None:
 
     Ignore a failure: the probe repeats the import when it runs, and reports the error then.
     """
-    with contextlib.suppress(ImportError, OSError):
+    with contextlib.suppress(ImportError, OSError, RuntimeError):
         await load_module(module)
 
 
@@ -139,19 +137,19 @@ def create_runner(spec: CheckSpec, status: str, output: str, publish: Publish, e
 
 
 def create_probe(spec: CheckSpec, environment: CheckEnvironment) -> Probe:
-    """Return the probe of a check that has an interval. Raises `RequestFailed` if it needs TLS and has no usable context."""
+    """Return the probe of a check that has an interval. Raises `AssertionError` for any other check."""
     check_type, limit = get_check_type(spec), _find_output_limit(spec, environment)
     configured = spec.timeout if spec.timeout > 0 else _SCRIPT_TIMEOUT if is_script(spec) else _TIMEOUT
     timeout, args, name = configured.seconds, spec.args or spec.script_args or [], spec.tls_server_name
 
     def late(create: Callable[[Any, ssl.SSLContext | None], Probe], *, tls: bool, http2: bool = False) -> Probe:
         module = _LIBRARY_MODULES.get(check_type, __name__)
-        return _LateProbe(module, create, lambda: environment.tls().context(spec, http2=http2) if tls else None)
+        return _LateProbe(module, create, (lambda: environment.tls().load(spec, http2=http2)) if tls else None)
 
     match check_type:
         case "http":
-            # Plain HTTP may be redirected to HTTPS.
-            return late(lambda module, context: module.HttpProbe(spec, timeout, limit, context), tls=True)
+            # The probe loads its own context, because redirects decide whether it needs one.
+            return late(lambda module, _: module.HttpProbe(spec, timeout, limit, lambda: environment.tls().load(spec)), tls=False)
         case "tcp" if spec.tcp_use_tls:
             return late(lambda _, context: TcpProbe(spec.tcp, timeout, context, name), tls=True)
         case "tcp":

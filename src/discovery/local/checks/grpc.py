@@ -13,7 +13,7 @@ from discovery.model.varint import encode_varint, read_varint
 from discovery.telemetry.logs import describe_error
 
 from .http2 import Connection, ProtocolError, Response
-from .open_connection import DialError
+from .open_connection import ConnectTimeout, DialError
 from .result import Result, critical, passing
 
 _PATH: Final = "/grpc.health.v1.Health/Check"
@@ -54,11 +54,10 @@ class GrpcProbe:
 
     async def run(self) -> Result:
         try:
-            async with asyncio.timeout(self._timeout):
-                status = _decode_status(await self._call())
+            status = _decode_status(await self._call())
         except _RpcError as error:
             return critical(str(error))
-        except TimeoutError:
+        except (TimeoutError, ConnectTimeout):
             return critical(str(_RpcError("DeadlineExceeded", "context deadline exceeded")))
         except DialError as error:
             text = f'connection error: desc = "transport: Error while dialing {error}"'
@@ -71,9 +70,11 @@ class GrpcProbe:
 
     async def _call(self) -> bytes:
         """Call the health service and return its response message. Raises `_RpcError`."""
+        deadline = asyncio.get_running_loop().time() + self._timeout
         connection = await Connection.open(self._address, self._timeout, self._context, self._server_name)
         try:
-            return _extract_message(await connection.request(self._headers(), _add_prefix(_encode_request(self._service))))
+            async with asyncio.timeout_at(deadline):
+                return _extract_message(await connection.request(self._headers(), _add_prefix(_encode_request(self._service))))
         finally:
             connection.close()
 

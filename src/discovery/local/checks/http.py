@@ -2,9 +2,10 @@
 
 import asyncio
 import ssl as tls
+from functools import partial
 from typing import Final
 
-from discovery.model.check_targets import HttpError
+from discovery.model.check_targets import HttpError, Url
 from discovery.model.definitions import CheckSpec
 from discovery.model.limits import MAX_PORT
 from discovery.model.redaction import hide_credentials
@@ -15,6 +16,7 @@ from .http_request import REDIRECTS, Request, create_request, encode_tunnel_requ
 from .http_response import Head
 from .open_connection import address_rule
 from .result import Result, Tail, critical, passing, warning
+from .tls import LoadContext, TlsContexts
 
 _MAX_REQUESTS: Final = 10
 _TOO_MANY_REQUESTS: Final = 429
@@ -23,12 +25,13 @@ _TOO_MANY_REQUESTS: Final = 429
 class HttpProbe:
     """Probe that sends an HTTP request. `timeout` is in seconds. The result has the last `limit` bytes of the body."""
 
-    def __init__(self, spec: CheckSpec, timeout: float, limit: int, context: tls.SSLContext | None = None) -> None:
+    def __init__(self, spec: CheckSpec, timeout: float, limit: int, context: tls.SSLContext | LoadContext | None = None) -> None:
+        """Without a `context`, trust the system's CAs."""
         self._spec = spec
         self._timeout = timeout
         self._limit = limit
         self._method = spec.method or "GET"
-        self._context = context
+        self._context = context or partial(TlsContexts().load, spec)
         self._displayed_url = hide_credentials(spec.http)
         self._first_request: Request | None = None
 
@@ -50,12 +53,25 @@ class HttpProbe:
         Its body is added to `body`. Raise `HttpError` if no final status arrives.
         """
         request = first = self._first_request = self._first_request or create_request(self._spec)
-        deadline = asyncio.get_running_loop().time() + self._timeout
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + self._timeout
         for _ in range(_MAX_REQUESTS):
             connection, head = HttpConnection(), None
             try:
+                url = request.url
+                if url.port > MAX_PORT:
+                    raise HttpError(f"dial tcp: address {url.port}: invalid port")
+                # A proxy would resolve the name itself, so the rule could not be applied.
+                proxy = find_proxy(url) if address_rule.get() is None else None
+                remaining_seconds = deadline - clock()
+                context = None
+                if "https" in (url.scheme, (proxy or url).scheme):
+                    context = self._context if isinstance(self._context, tls.SSLContext) else await self._context()
+                    # The target is not to blame for the time that the CA certificates take to load.
+                    deadline = clock() + remaining_seconds
+                await connection.look_up(proxy or url, remaining_seconds)
                 async with asyncio.timeout_at(deadline):
-                    head = await self._send(connection, request)
+                    head = await self._send(connection, request, proxy, context)
                     if self._spec.disable_redirects or head.status not in REDIRECTS or not head.location:
                         if request.method != "HEAD":
                             await connection.read_body(head, body)
@@ -72,17 +88,16 @@ class HttpProbe:
             request = request.redirect(head.status, head.location, first.url)
         raise HttpError(f"stopped after {_MAX_REQUESTS} redirects")
 
-    async def _send(self, connection: HttpConnection, request: Request) -> Head:
+    async def _send(
+        self, connection: HttpConnection, request: Request, proxy: Url | None, context: tls.SSLContext | None
+    ) -> Head:
         url, server_name = request.url, self._spec.tls_server_name
-        if url.port > MAX_PORT:
-            raise HttpError(f"dial tcp: address {url.port}: invalid port")
-        # A proxy would resolve the name itself, so the rule could not be applied.
-        proxy = find_proxy(url) if address_rule.get() is None else None
         data = request.encode(proxy) if proxy and url.scheme == "http" else request.data
         if proxy is None:
-            await connection.open(url, self._context, server_name)
+            await connection.open(url, context, server_name)
         else:
-            await connection.open(proxy, self._context, is_proxy=True)
+            await connection.open(proxy, context, is_proxy=True)
             if url.scheme == "https":
-                await connection.open_tunnel(encode_tunnel_request(url, proxy), url, self._context, server_name)
+                assert context is not None
+                await connection.open_tunnel(encode_tunnel_request(url, proxy), url, context, server_name)
         return await connection.send(data)

@@ -14,7 +14,7 @@ import msgspec
 
 from discovery.telemetry.logs import describe_error
 
-from .open_connection import DialError, connect
+from .open_connection import ConnectTimeout, DialError, connect
 from .result import Result, critical, passing
 
 MAX_RESPONSE_BYTES: Final = 4 << 20
@@ -127,17 +127,18 @@ class H2PingProbe:
 
     async def run(self) -> Result:
         try:
-            async with asyncio.timeout(self._timeout):
-                await self._ping()
-        except TimeoutError:
+            await self._ping()
+        except (TimeoutError, ConnectTimeout):
             return critical("HTTP2 ping failed: context deadline exceeded")
         except (DialError, ProtocolError, OSError, EOFError) as error:
             return critical(f"HTTP2 ping failed: {describe_error(error)}")
         return passing("HTTP2 ping was successful")
 
     async def _ping(self) -> None:
+        deadline = asyncio.get_running_loop().time() + self._timeout
         connection = await Connection.open(self._address, self._timeout, self._context, self._server_name)
         try:
-            await connection.ping(_PING_PAYLOAD)
+            async with asyncio.timeout_at(deadline):
+                await connection.ping(_PING_PAYLOAD)
         finally:
             connection.close()

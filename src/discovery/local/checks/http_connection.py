@@ -55,6 +55,7 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
+        self._addresses: list[tuple[str, int]] = []
         self._received = bytearray()
         self._is_paused = False
         self._paused_session: tls.SSLObject | None = None
@@ -67,15 +68,21 @@ class HttpConnection(asyncio.Protocol):
         self._waiter: asyncio.Future[None] | None = None
         self._abort: asyncio.TimerHandle | None = None
 
-    async def open(self, url: Url, context: tls.SSLContext | None, server_name: str = "", *, is_proxy: bool = False) -> None:
-        """Connect to the host of `url`. Without a `context`, HTTPS uses Python's default one."""
-        address = join_host_port(url.host, url.port)
-        context = (context or tls.create_default_context()) if url.scheme == "https" else None
-        name = (server_name or url.host).rstrip(".") if context else None
+    async def look_up(self, url: Url, timeout_seconds: float) -> None:
+        """Resolve the host of `url` for `open`. Raises `HttpError` and `NotStarted`."""
         try:
-            await self._connect(await resolve(address, socket.SOCK_STREAM), context, name)
+            self._addresses = await resolve(join_host_port(url.host, url.port), timeout_seconds)
         except DialError as error:
             raise HttpError(str(error)) from None
+
+    async def open(self, url: Url, context: tls.SSLContext | None, server_name: str = "", *, is_proxy: bool = False) -> None:
+        """Connect to the host of `url`, after `look_up`. HTTPS needs a `context`."""
+        assert context is not None or url.scheme != "https"
+        address = join_host_port(url.host, url.port)
+        context = context if url.scheme == "https" else None
+        name = (server_name or url.host).rstrip(".") if context else None
+        try:
+            await self._connect(self._addresses, context, name)
         except OSError as error:
             raise HttpError(_describe_failure(address, error, "proxyconnect tcp: " if is_proxy else "")) from None
 
@@ -103,7 +110,7 @@ class HttpConnection(asyncio.Protocol):
                     return
             raise
 
-    async def open_tunnel(self, request: bytes, url: Url, context: tls.SSLContext | None, server_name: str) -> None:
+    async def open_tunnel(self, request: bytes, url: Url, context: tls.SSLContext, server_name: str) -> None:
         """Send a CONNECT request to the proxy, and begin TLS with the host of `url`."""
         head = await self.send(request)
         if head.status != _OK:
@@ -116,9 +123,7 @@ class HttpConnection(asyncio.Protocol):
         plain, self._transport, self._is_paused, self._paused_session = self._transport, None, False, None
         name = (server_name or url.host).rstrip(".")
         try:
-            self._transport = await self._loop.start_tls(
-                plain, self, context or tls.create_default_context(), server_hostname=name
-            )
+            self._transport = await self._loop.start_tls(plain, self, context, server_hostname=name)
         except OSError as error:
             raise HttpError(_describe_failure(join_host_port(url.host, url.port), error)) from None
 

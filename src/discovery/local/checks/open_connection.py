@@ -14,7 +14,13 @@ from typing import Final
 from discovery.model.check_targets import ADDRESS, is_valid_host
 from discovery.model.identifiers import join_host_port
 from discovery.model.limits import MAX_PORT
+from discovery.tasks import ThreadPool
+from discovery.tasks.resolver import require_free_descriptor, resolve_host
 
+from .result import NotStarted, raise_if_exhausted
+
+_PORT_NAMES: Final = ThreadPool("port-names", 4)
+_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,100}")
 _ERROR_TEXTS: Final = {errno.ETIMEDOUT: "connection timed out", errno.EHOSTUNREACH: "no route to host"}
 
 address_rule: Final[ContextVar[Callable[[str], str | None] | None]] = ContextVar("address_rule", default=None)
@@ -28,22 +34,38 @@ class DialError(Exception):
     """Failed connection. The message becomes the output of the check."""
 
 
+class ConnectTimeout(DialError):
+    """Timeout after the target's name was resolved."""
+
+
 def split_address(address: str, network: str = "tcp") -> tuple[str, int]:
-    """Split `host:port`. An IPv6 host has to be in brackets. The port may be the name of a service. Raises `DialError`."""
+    """Split `host:port` with a numeric port. An IPv6 host has to be in brackets. Raises `DialError`."""
+    host, port = _split(address, network)
+    return host, _parse_port(port, network)
+
+
+def _split(address: str, network: str) -> tuple[str, str]:
     parts = ADDRESS.fullmatch(address)
     if parts is None:
         has_many_colons = address.rpartition("]")[2].count(":") > 1
         raise DialError(
             f"dial {network}: address {address}: {'too many colons' if has_many_colons else 'missing port'} in address"
         )
-    host, port = parts[1] or parts[2] or "", parts[3]
-    try:
-        number = int(port) if re.fullmatch(r"[+-]?[0-9]+", port) else socket.getservbyname(port.lower(), network)
-    except (OSError, ValueError):
-        number = -1
-    if not 0 <= number <= MAX_PORT:
+    return parts[1] or parts[2] or "", parts[3]
+
+
+def _parse_port(port: str, network: str) -> int:
+    if not _NUMBER.fullmatch(port) or not 0 <= int(port) <= MAX_PORT:
         raise DialError(f"dial {network}: address {port}: invalid port")
-    return host, number
+    return int(port)
+
+
+def _look_up_port(name: str, network: str) -> int:
+    try:
+        return socket.getservbyname(name.lower(), network)
+    except (OSError, ValueError):
+        require_free_descriptor()
+        raise DialError(f"dial {network}: address {name}: invalid port") from None
 
 
 def error_text(error: OSError) -> str:
@@ -54,6 +76,8 @@ def error_text(error: OSError) -> str:
 
 
 def dial_error(address: str, error: OSError, network: str = "tcp") -> str:
+    """Return the check's output for a failed connection. Raises `NotStarted` if the agent itself is the cause."""
+    raise_if_exhausted(error, f"dial {network} {address}")
     if isinstance(error, socket.gaierror):
         return f"dial {network}: lookup {address.rpartition(':')[0]}: no such host"
     if isinstance(error, TimeoutError) and error.errno is None:
@@ -61,22 +85,34 @@ def dial_error(address: str, error: OSError, network: str = "tcp") -> str:
     return f"dial {network} {address}: connect: {error_text(error)}"
 
 
-async def resolve(address: str, socket_type: socket.SocketKind, network: str = "tcp") -> list[tuple[str, int]]:
-    """Resolve `host:port` to (IP address, port) pairs. Raise `DialError` if that fails or `address_rule` refuses an address."""
-    host, port = split_address(address, network)
+async def resolve(address: str, timeout_seconds: float, network: str = "tcp") -> list[tuple[str, int]]:
+    """Resolve `host:port` to (IP address, port) pairs. The port may be a service name.
+
+    Raises `DialError` if that fails or `address_rule` rejects an address, and `NotStarted`. Do not wrap the call in the check's
+    timeout, or the output would not say that the lookup was too slow.
+    """
+    host, service = _split(address, network)
     name = host or "localhost"
-    if not is_valid_host(name):
-        raise DialError(f"dial {network}: lookup {host}: no such host")
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(name.encode("idna"), port, type=socket_type)
+        if _NUMBER.fullmatch(service):
+            port = _parse_port(service, network)
+        else:
+            async with asyncio.timeout(timeout_seconds):
+                port = await _PORT_NAMES.run(_look_up_port, service, network)
+        if not is_valid_host(name):
+            raise DialError(f"dial {network}: lookup {host}: no such host")
+        found = await resolve_host(name, timeout_seconds)
+    except TimeoutError:
+        raise DialError(f"dial {network}: lookup {name}: i/o timeout (the system resolver did not respond in time)") from None
     except OSError as error:
         raise DialError(dial_error(address, error, network)) from None
+    except RuntimeError as error:
+        raise NotStarted(f"dial {network} {address}: {error}") from None
     if find_refusal := address_rule.get():
-        for *_, (ip, *_) in found:
-            if refusal := find_refusal(str(ip)):
+        for ip in found:
+            if refusal := find_refusal(ip.partition("%")[0]):
                 raise DialError(f"dial {network} {address}: {refusal}")
-    # A link-local IPv6 address is usable only with its zone.
-    return [(f"{ip}%{rest[-1]}" if rest and rest[-1] else str(ip), port) for *_, (ip, _, *rest) in found]
+    return [(ip, port) for ip in found]
 
 
 async def connect(
@@ -86,23 +122,28 @@ async def connect(
     context: tls.SSLContext | None = None,
     server_name: str | None = None,
 ) -> asyncio.Transport:
-    """Connect to `host:port`, over TLS if there is a `context`. `timeout` is the total time in seconds. Raises `DialError`."""
-    name = (server_name or split_address(address)[0] or "localhost").removesuffix(".") if context is not None else None
+    """Connect to `host:port`, over TLS if there is a `context`. `timeout` is the total time in seconds.
+
+    Raises `DialError` and `NotStarted`.
+    """
+    name = (server_name or _split(address, "tcp")[0] or "localhost").removesuffix(".") if context is not None else None
     current, loop = address, asyncio.get_running_loop()
+    deadline = loop.time() + timeout
+    candidates = await resolve(address, timeout)
     try:
-        async with asyncio.timeout(timeout):
-            candidates = await resolve(address, socket.SOCK_STREAM)
+        async with asyncio.timeout_at(deadline):
             for number, (ip, port) in enumerate(candidates, start=1):
                 current = join_host_port(ip, port)
                 try:
                     # An address that does not respond must leave time for the next ones.
                     async with asyncio.timeout(timeout / len(candidates)) if number < len(candidates) else nullcontext():
                         return (await loop.create_connection(protocol, ip, port, ssl=context, server_hostname=name))[0]
-                except OSError:
+                except OSError as error:
+                    raise_if_exhausted(error, f"dial tcp {current}")
                     if number == len(candidates):
                         raise
     except TimeoutError as error:
-        raise DialError(dial_error(current, error)) from None
+        raise ConnectTimeout(dial_error(current, error)) from None
     except tls.SSLError as error:
         raise DialError(f"tls: {error.reason or error}") from None
     except OSError as error:

@@ -9,9 +9,14 @@ seconds. That run does not move the schedule, so the later runs stay spread out.
 
 Runs start at ticks (`tasks/ticks.py`), so that the checks of an agent share its wake-ups. That delays a run by less than
 `TICK_SECONDS`. The delays do not add up, because the schedule continues from the time at which the run was due.
+
+A run that the agent cannot start, for example without a free file descriptor, says nothing about the target. The check keeps its
+status for `KEEP_STATUS_SECONDS` while the agent retries. After that such runs count as failures, because the status is too old.
 """
 
 import asyncio
+import logging
+import math
 import random
 from collections.abc import Callable
 from typing import Final
@@ -20,13 +25,19 @@ import msgspec
 
 from discovery.model.definitions import MIN_INTERVAL_SECONDS
 from discovery.model.errors import RequestFailed
-from discovery.model.records import PASSING
+from discovery.model.records import CRITICAL, PASSING
 from discovery.tasks import Guard, cancel_task
 from discovery.tasks.ticks import round_up_to_tick
+from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-from .result import Probe, Publish, Result, Spawn, critical_on_failure, internal_error
+from .result import NotStarted, Probe, Publish, Result, Spawn, critical_on_failure, internal_error
+
+_log = RateLimitedLog(logging.getLogger(__name__))
 
 TICK_SECONDS: Final = 0.1
+KEEP_STATUS_SECONDS: Final = 60.0
+_RETRY_SECONDS: Final = 5.0
+"""Maximum pause after a run that could not start."""
 _MAX_CRITICAL_WAIT_SECONDS: Final = 10.0
 """Longest wait for its first scheduled run that a critical check accepts without an extra run."""
 _FIRST_RUN_SPREAD_SECONDS: Final = 5.0
@@ -84,6 +95,9 @@ class Periodic:
         self._rng = rng
         self._spawn = spawn
         self._task: asyncio.Task[None] | None = None
+        self._is_critical = schedule.first_runs is not None
+        self._not_started_since = math.inf
+        """Time of the first of the consecutive runs that could not start. Infinite if the last run has started."""
         self._wake_up = asyncio.Event()
         self._waiting: list[asyncio.Future[Result]] = []
 
@@ -110,6 +124,8 @@ class Periodic:
         if not await self._run_early() and self._first_runs and due - earliest > _MAX_CRITICAL_WAIT_SECONDS:
             await self._run_first(self._first_runs, earliest + self._rng.random() * _FIRST_RUN_SPREAD_SECONDS, due)
         while True:
+            if self._not_started_since < math.inf:
+                due = min(due, loop.time() + _RETRY_SECONDS)
             tick = round_up_to_tick(due, TICK_SECONDS)
             on_demand = await self._wait_for_request(tick)
             # Requests that arrive during the run get the result of the next one.
@@ -120,8 +136,16 @@ class Periodic:
                 due = (due if ended - tick < self._interval / 2 else ended) + self._interval
 
     async def _run_probe(self) -> Result:
+        since = min(self._not_started_since, asyncio.get_running_loop().time())
+        self._not_started_since = math.inf
         with Guard("check failed") as guard:
-            return await self._probe.run()
+            try:
+                return await self._probe.run()
+            except (NotStarted, MemoryError) as error:
+                self._not_started_since = since
+                cause = str(error) or "out of memory"
+                _log.warning("check could not start, will retry", error=cause, keep_status_seconds=KEEP_STATUS_SECONDS)
+                return internal_error(cause)
         return internal_error(guard.reason)
 
     async def _run_early(self) -> bool:
@@ -156,8 +180,12 @@ class Periodic:
 
     def _handle_result(self, result: Result, waiting: int) -> None:
         """Publish `result` if the filter allows it. Also return it to the first `waiting` callers of `run_now`."""
+        is_recent = 0 <= asyncio.get_running_loop().time() - self._not_started_since < KEEP_STATUS_SECONDS
+        # A critical check has no status to lose, so its output shows the cause immediately.
+        keeps_status = is_recent and not self._is_critical
         with critical_on_failure(self._publish):
-            if (published := self._filter(result)) is not None:
+            if not keeps_status and (published := self._filter(result)) is not None:
+                self._is_critical = published.status == CRITICAL
                 self._publish(*published)
         for future in self._waiting[:waiting]:
             if not future.done():

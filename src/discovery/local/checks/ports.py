@@ -35,12 +35,9 @@ class UdpProbe:
 
     async def run(self) -> Result:
         try:
-            async with asyncio.timeout(self._timeout):
-                target = (await resolve(self._address, socket.SOCK_DGRAM, "udp"))[0]
+            target = (await resolve(self._address, self._timeout, "udp"))[0]
         except DialError as error:
             return critical(str(error))
-        except TimeoutError as error:
-            return critical(dial_error(self._address, error, "udp"))
         try:
             refusal = await self._send_packet(target)
         except OSError as error:

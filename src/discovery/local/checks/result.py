@@ -1,12 +1,33 @@
 """Results of checks, and limits for the size of their output."""
 
 import asyncio
+import errno
+import socket
+import ssl
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from discovery.model.records import CRITICAL, PASSING, WARNING
 from discovery.tasks import Guard
+
+_EXHAUSTION_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN)
+
+
+class NotStarted(Exception):
+    """Failure of the agent to start a probe, which says nothing about the target's health. The message is the cause."""
+
+
+def is_exhaustion(error: OSError) -> bool:
+    """Return whether `error` means that the agent is out of file descriptors, memory, threads or processes."""
+    # TLS and resolver errors have their own numbering.
+    return error.errno in _EXHAUSTION_ERRORS and not isinstance(error, ssl.SSLError | socket.gaierror)
+
+
+def raise_if_exhausted(error: Exception, action: str) -> None:
+    """Raise `NotStarted` if `action` has failed because the agent is out of a resource."""
+    if isinstance(error, OSError) and is_exhaustion(error):
+        raise NotStarted(f"{action}: {str(error.strerror).lower()}") from None
 
 
 class Result(NamedTuple):
@@ -51,7 +72,7 @@ class Probe(Protocol):
     """Test of the health of one target."""
 
     async def run(self) -> Result:
-        """Test the target and return the result. A failure of the target is a result, not an exception. Has its own timeout."""
+        """Test the target within the probe's own timeout. A failure of the target is a result. Raises `NotStarted`."""
 
 
 class Tail:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from .program import ProgramTimeout, run_program
-from .result import Result, critical, passing, warning
+from .result import Result, critical, passing, raise_if_exhausted, warning
 
 _COMMAND: Final = ("systemctl", "show", "--property=ActiveState", "--value", "--")
 _MAX_OUTPUT_BYTES: Final = 1024
@@ -37,6 +37,7 @@ class ScriptProbe:
         except ProgramTimeout as timeout:
             return critical(f"Timed out ({self._timeout_text}) running check\n\n{timeout.output.captured()}")
         except (OSError, ValueError) as error:
+            raise_if_exhausted(error, f"fork/exec {self._args[0]}")
             return critical(self._start_error(error))
         return result_of_exit_code(code, output.captured())
 
@@ -64,6 +65,7 @@ class OsServiceProbe:
         except ProgramTimeout:
             return critical(f"{self._name}: systemctl timed out")
         except (OSError, ValueError) as error:
+            raise_if_exhausted(error, f"fork/exec {_COMMAND[0]}")
             return critical(f"OS service checks need systemd: {error}")
         state = output.text.strip()
         if code != 0:

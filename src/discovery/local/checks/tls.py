@@ -1,13 +1,23 @@
 """TLS contexts for checks: trusted authorities and client certificates."""
 
+import asyncio
 import ssl
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import msgspec
 
 from discovery.model.definitions import CheckSpec
 from discovery.model.errors import RequestFailed
+from discovery.tasks import ThreadPool
+from discovery.tasks.resolver import require_free_descriptor
 
+from .result import NotStarted
+
+LoadContext = Callable[[], Awaitable[ssl.SSLContext]]
+
+_LOADER: Final = ThreadPool("check-tls", 1)
+_LOAD_TIMEOUT_SECONDS: Final = 10.0
 _HTTP2: Final = ["h2"]
 _CIPHERS: Final = "HIGH:!aNULL:!PSK:!SRP:@SECLEVEL=2"
 """Cipher list for checks. Python's default lacks ciphers that Consul offers: those with SHA-1 as MAC or with RSA key exchange."""
@@ -28,6 +38,18 @@ class TlsContexts:
         """Use the certificates in `agent`. If it is None, trust the system's authorities and present no client certificate."""
         self._agent = agent
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
+
+    async def load(self, spec: CheckSpec, *, http2: bool = False) -> ssl.SSLContext:
+        """Return the context for `spec`, and read its files in a thread if necessary. Raises `NotStarted`."""
+        if (spec.tls_skip_verify, http2) in self._contexts or (spec.tls_skip_verify and self._agent is None):
+            return self.context(spec, http2=http2)
+        try:
+            async with asyncio.timeout(_LOAD_TIMEOUT_SECONDS):
+                return await _LOADER.run(self.context, spec, http2=http2)
+        except TimeoutError:
+            raise NotStarted("loading the CA certificates timed out, check their file system") from None
+        except (RequestFailed, RuntimeError) as error:
+            raise NotStarted(str(error)) from None
 
     def context(self, spec: CheckSpec, *, http2: bool = False) -> ssl.SSLContext:
         """Return the context for `spec`. With `http2`, it offers only HTTP/2. Raises `RequestFailed` if a file cannot be read."""
@@ -58,7 +80,10 @@ class TlsContexts:
             context.load_verify_locations(file)
         # Even without verification, OpenSSL would search the system's folder for an unknown issuer in each handshake.
         if not agent.ca_files and not skip_verify:
+            # OpenSSL ignores a file that it cannot open, and the context would then never trust its CAs.
+            require_free_descriptor()
             context.load_default_certs()
+            require_free_descriptor()
         # Accept the servers that Consul accepts.
         context.set_ciphers(_CIPHERS)
         context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
