@@ -18,7 +18,6 @@ import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from functools import partial
 from subprocess import DEVNULL, PIPE, STDOUT, Popen
 from typing import Final
 from weakref import WeakValueDictionary
@@ -150,17 +149,20 @@ async def create_process(
 
     If the caller is cancelled, the process either never starts or is killed as soon as it has started.
     """
-    popen = partial(
-        Popen[bytes],
-        bufsize=0,
-        stdin=DEVNULL if stdin is None else PIPE,
-        stdout=DEVNULL if discards_stdout else PIPE,
-        stderr=PIPE if discards_stdout else STDOUT,
-        env=environment,
-        pass_fds=descriptors,
-        # The process can then be killed with its children, and Ctrl-C in a terminal reaches only the agent.
-        start_new_session=True,
-    )
+
+    def popen(command: Sequence[str]) -> Popen[bytes]:
+        return Popen(
+            command,
+            bufsize=0,
+            stdin=DEVNULL if stdin is None else PIPE,
+            stdout=DEVNULL if discards_stdout else PIPE,
+            stderr=PIPE if discards_stdout else STDOUT,
+            env=environment,
+            pass_fds=descriptors,
+            # The process can then be killed with its children, and Ctrl-C in a terminal reaches only the agent.
+            start_new_session=True,
+        )
+
     loop = asyncio.get_running_loop()
     # The thread takes this lock to begin, and a cancelled caller takes it to prevent that.
     claim = threading.Lock()
