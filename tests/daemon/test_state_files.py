@@ -196,7 +196,7 @@ def test_lost_check_is_critical_until_it_is_registered_again(tmp_path: Path, dam
 
 
 def test_service_whose_check_cannot_be_stored_never_exists_without_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Disk, "admit_write", lambda self, path, size: path.name == file_name("own") and fill_disk())
+    monkeypatch.setattr(Disk, "admit_write", lambda self, path, size: fill_disk() if path.name == file_name("own") else None)
 
     async def scenario() -> None:
         local = start_local_state(tmp_path)
