@@ -25,8 +25,9 @@ from discovery.model.release import COMPATIBLE_VERSION
 from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
 from discovery.tasks import CONFIG_THREADS, BackgroundTasks, load_module, stop_agent_on_failure
+from discovery.tasks.event_loop import EventLoop
 from discovery.telemetry import Logs, fields
-from discovery.telemetry.logs import JsonLines
+from discovery.telemetry.logs import JsonFormatter
 from discovery.telemetry.process_memory import configure_heap
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE
 
@@ -52,16 +53,15 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
 
     `is_standby` means that a Consul agent still owns the node during a migration.
     """
-    output, redact = sys.stdout, Redactor(loaded.secrets)
-    if loaded.options.log_json:
-        # Libraries and the interpreter write to these streams too, even after the log is closed.
-        sys.stdout, sys.stderr = JsonLines(output, logging.INFO, redact), JsonLines(sys.stderr, logging.ERROR, redact)
-    print("==> Starting discovery agent...", flush=True)
+    redact = Redactor(loaded.secrets)
     try:
-        logs = Logs(settings.log_options(loaded.options), output, redact)
+        logs = Logs(settings.log_options(loaded.options), redact=redact)
     except (ValueError, OSError) as error:
-        print(f"==> {error}", file=sys.stderr)
+        line = JsonFormatter(redact).format_message(str(error), logging.ERROR) if loaded.options.log_json else f"==> {error}"
+        print(line, file=sys.stderr)
         return 1
+    logs.capture_standard_streams()
+    print("==> Starting discovery agent...")
     # The user of a container may have no home directory, and kubernetes-asyncio cannot be imported without one.
     if os.path.expanduser("~") == "~":
         os.environ["HOME"] = "/"
@@ -69,7 +69,7 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
     if loaded.options.server and not loaded.options.dev_mode:
         configure_heap()
     try:
-        return uvloop.run(_Process(schema, sources, loaded, logs).run(is_standby=is_standby))
+        return uvloop.run(_Process(schema, sources, loaded, logs).run(is_standby=is_standby), loop_factory=EventLoop)
     except Exception:
         # The traceback of the interpreter could contain secrets. The log hides them.
         _log.critical("agent stopped by an unexpected error", exc_info=True)

@@ -1,10 +1,11 @@
 """Audit events: who sent which request, with which token, and with which result. The format is that of Consul Enterprise."""
 
+import asyncio
 import re
 import uuid
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 import msgspec
@@ -27,6 +28,11 @@ _is_plain: Final = re.compile(r"(?!.*/acl/)/[\w./~-]*(\?(?!.*(?i:token|code=))[\
 """Function that matches a request target (path and query string) that has no secret, and can be logged without escaping."""
 _NOT_CHECKED: Final = {"accessor_id": "", "description": "token was not checked"}
 
+PendingRecord: TypeAlias = asyncio.Future[None] | None
+"""Future that a response must wait for, or None if it need not wait. The future never fails, and is done within a second."""
+WriteRecord: TypeAlias = Callable[[str], PendingRecord]
+"""Function that writes one line of JSON to the audit log."""
+
 
 class AuditEvent:
     """Request in progress. `auth` describes its token without the secret, and is None while the token is not known."""
@@ -39,9 +45,9 @@ class AuditEvent:
 
 
 class AuditLog:
-    """Audit log with one event per request, written before the response is sent. `write` is called with each line of JSON."""
+    """Audit log with one event per request, written before the response is sent."""
 
-    def __init__(self, api: ApiServices, write: Callable[[str], None]) -> None:
+    def __init__(self, api: ApiServices, write: WriteRecord) -> None:
         self._api = api
         self._write = write
         self._rng = runtime.current().rng
@@ -67,12 +73,7 @@ class AuditLog:
         """
         if not self._api.identities.enabled or (event.auth and event.auth["accessor_id"]):
             return
-        try:
-            event.auth = _describe(await self._api.identities.resolve(self._find_secret(event.request)))
-        except TokenUnknown:
-            event.auth = {"accessor_id": "", "description": "unknown token"}
-        except DiscoveryError as error:
-            event.auth = {"accessor_id": "", "description": f"token could not be checked: {error}"}
+        event.auth = await describe_token(self._api.identities.resolve(self._find_secret(event.request)))
 
     def _find_secret(self, request: HttpRequest) -> str:
         if "?" in request.target and not _is_plain(request.target):
@@ -82,34 +83,50 @@ class AuditLog:
                     return secret
         return request.head.token or self._api.access.tokens.default
 
-    def finish(self, event: AuditEvent, status: int) -> None:
+    def finish(self, event: AuditEvent, status: int) -> PendingRecord:
         """Write `event` with the response's `status`, unless it was written before. `status` is 0 if no response was sent."""
         if event not in self._unfinished:
-            return
+            return None
         del self._unfinished[event]
-        request, now = event.request, runtime.now()
+        request = event.request
+        summary = {
+            "operation": request.method,
+            "endpoint": request.target if _is_plain(request.target) else _hide_secrets(request.target),
+            "remote_addr": request.remote,
+            "user_agent": clean_text(request.headers.get("User-Agent", "")),
+            "host": clean_text(request.headers.get("Host", "")),
+        }
+        return self.record("HTTPEvent", event.auth, summary, str(status))
+
+    def record(self, event_type: str, auth: dict[str, str] | None, request: dict[str, str], status: str) -> PendingRecord:
+        """Write the record of a finished request. `auth` is None if no token was checked. No argument may contain a secret."""
+        now = runtime.now()
         payload: dict[str, Any] = {
             "id": uuid.UUID(int=self._rng.getrandbits(128), version=4),
             "version": "1",
-            "type": "HTTPEvent",
+            "type": event_type,
             "timestamp": now,
-            "auth": _NOT_CHECKED if event.auth is None else event.auth,
-            "request": {
-                "operation": request.method,
-                "endpoint": request.target if _is_plain(request.target) else _hide_secrets(request.target),
-                "remote_addr": request.remote,
-                "user_agent": clean_text(request.headers.get("User-Agent", "")),
-                "host": clean_text(request.headers.get("Host", "")),
-            },
-            "response": {"status": str(status)},
+            "auth": _NOT_CHECKED if auth is None else auth,
+            "request": request,
+            "response": {"status": status},
             "stage": "OperationComplete",
         }
-        self._write(msgspec.json.encode({"created_at": now, "event_type": "audit", "payload": payload}).decode())
+        return self._write(msgspec.json.encode({"created_at": now, "event_type": "audit", "payload": payload}).decode())
 
     def finish_all(self) -> None:
         """Write the events of all unfinished requests, when the server stops."""
         for event in list(self._unfinished):
             self.finish(event, 0)
+
+
+async def describe_token(lookup: Awaitable[Identity]) -> dict[str, str]:
+    """Return the field `auth` of a record: the token that `lookup` finds, or the reason why it finds none."""
+    try:
+        return _describe(await lookup)
+    except TokenUnknown:
+        return {"accessor_id": "", "description": "unknown token"}
+    except DiscoveryError as error:
+        return {"accessor_id": "", "description": f"token could not be checked: {error}"}
 
 
 def _describe(identity: Identity) -> dict[str, str]:

@@ -20,6 +20,8 @@ from datetime import UTC, datetime
 from typing import Any, Final, Generic, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
+from .processes import create_process
+
 T = TypeVar("T")
 
 
@@ -85,24 +87,25 @@ Raises `OSError`. The child gets copies of the sockets, and only the given envir
 
 async def start_process(module: str, sockets: Sequence[socket.socket], variables: Mapping[str, str]) -> Child:
     descriptors = [each.fileno() for each in sockets]
-    return await asyncio.create_subprocess_exec(
+    stderr = asyncio.StreamReader()
+    process = await create_process(
         # The program of the release archive accepts these arguments too.
-        *(sys.executable, "-P", "-m", module, *map(str, descriptors)),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
-        pass_fds=descriptors,
-        env=variables,
-        # Ctrl-C in a terminal must reach only the agent, which then ends its children.
-        start_new_session=True,
+        (sys.executable, "-P", "-m", module, *map(str, descriptors)),
+        asyncio.StreamReaderProtocol(stderr),
+        environment=variables,
+        descriptors=descriptors,
+        discards_stdout=True,
     )
+    process.stderr = stderr
+    return process
 
 
 class Runtime:
     """Sources of everything that differs between two runs, such as time and randomness. The defaults are the real ones.
 
     `rng` is for jitter and random choices. `secret_rng` is for values that must not be guessable: tokens, keys, IDs and nonces.
-    `start_worker` is called with the name of the thread to start.
+    `start_worker` is called with the name of the thread to start. Without `has_log_threads`, the code that logs a line also
+    writes it, so that the line is in its output at a predictable time.
     """
 
     def __init__(
@@ -113,12 +116,14 @@ class Runtime:
         rng: random.Random | None = None,
         secret_rng: random.Random | None = None,
         start_worker: Callable[[str], Worker] = _ThreadWorker,
+        has_log_threads: bool = True,
     ) -> None:
         self.clock: Final = clock
         self.start_child: Final = start_child
         self.rng: Final = rng or random.Random()
         self.secret_rng: Final = secret_rng or random.SystemRandom()
         self.start_worker: Final = start_worker
+        self.has_log_threads: Final = has_log_threads
         self.values: Final[WeakKeyDictionary[PerRuntime[Any], Any]] = WeakKeyDictionary()
 
 
