@@ -120,6 +120,9 @@ def _restoring_files(folder: Path) -> Iterator[None]:
 class _VirtualProcess:
     """One run of an agent, with the methods of `subprocess.Popen` that `Agent` uses."""
 
+    _exit_status: int | None = None
+    """Status with which the agent has called the replacement for `os._exit`."""
+
     def __init__(self, back_end: "VirtualBackEnd", agent: Agent, seed: float) -> None:
         assert not agent.prefix, "a prefix of the command needs a real process"
         self._back_end = back_end
@@ -141,7 +144,10 @@ class _VirtualProcess:
         self.ranges_dir = Path(loaded.options.ranges.data_dir or self._data_dir / "ranges")
         with contextlib.closing(Logs(settings.log_options(loaded.options), redact=Redactor(loaded.secrets))) as logs:
             logs.addFilter(self._set_virtual_time)
-            return await _Process(schema, sources, loaded, logs).run(is_standby=False)
+            return await _Process(schema, sources, loaded, logs, self._exit_now).run(is_standby=False)
+
+    def _exit_now(self, status: int) -> None:
+        self._exit_status = status
 
     async def _start_child(self, module: str, sockets: Sequence[socket.socket], _variables: Mapping[str, str]) -> runtime.Child:
         assert module == range_process.__package__, f"{module} needs the mark `processes`"
@@ -165,6 +171,9 @@ class _VirtualProcess:
             child.kill()
         if self._main.done():
             self.kill()
+        elif self._exit_status is not None:
+            self.kill()
+            self.returncode = self._exit_status
 
     def send_signal(self, number: int) -> None:
         """Kill, pause or continue the agent, or call its handler. Raises `KeyError` for another signal that has none."""

@@ -6,9 +6,10 @@ import logging
 import os
 import signal
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
 import uvloop
 
@@ -69,7 +70,7 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
     if loaded.options.server and not loaded.options.dev_mode:
         configure_heap()
     try:
-        return uvloop.run(_Process(schema, sources, loaded, logs).run(is_standby=is_standby), loop_factory=EventLoop)
+        return uvloop.run(_Process(schema, sources, loaded, logs, os._exit).run(is_standby=is_standby), loop_factory=EventLoop)
     except Exception:
         # The traceback of the interpreter could contain secrets. The log hides them.
         _log.critical("agent stopped by an unexpected error", exc_info=True)
@@ -79,7 +80,10 @@ def run_agent(schema: Schema, sources: Sources, loaded: LoadedConfig, *, is_stan
 
 
 class _Process:
-    def __init__(self, schema: Schema, sources: Sources, loaded: LoadedConfig, logs: Logs) -> None:
+    def __init__(
+        self, schema: Schema, sources: Sources, loaded: LoadedConfig, logs: Logs, exit_now: Callable[[int], None]
+    ) -> None:
+        self._exit_now = exit_now
         self._schema = schema
         self._sources = sources
         self._loaded = loaded
@@ -89,8 +93,6 @@ class _Process:
         self._started = asyncio.Event()
         """Set when the agent can leave, reload and show metrics. Signals that arrive earlier wait for it."""
         self._tasks = BackgroundTasks()
-        self._start_timeout: asyncio.Timeout | None = None
-        """Timeout of the start that is in progress. It has no deadline until a stop signal arrives."""
 
     async def run(self, *, is_standby: bool) -> int:
         open_files.raise_limit()
@@ -107,7 +109,7 @@ class _Process:
     async def _run_agent(self, *, is_restart: bool = False) -> int:
         agent, options = self._agent, self._agent.options
         try:
-            await self._start_agent()
+            await agent.start()
         except (StartFailed, IdentityError, KeyringError, ConfigError, StorageError, ValueError) as error:
             print(f"==> Error starting agent: {self._logs.redact(str(error))}", file=sys.stderr, flush=True)
             return 1
@@ -133,39 +135,26 @@ class _Process:
                 self._started.clear()
             else:
                 _log.info("Exit code", extra=fields(code=status))
-                self._limit_stop(status)
+                asyncio.get_running_loop().call_later(_STOP_SECONDS, self._abandon_stop, status)
             return status
         finally:
             await agent.stop()
             if pid_file is not None:
                 await CONFIG_THREADS.run(_remove_pid_file, pid_file)
 
-    async def _start_agent(self) -> None:
-        timeout = self._start_timeout = asyncio.timeout(None)
-        try:
-            async with timeout:
-                await self._agent.start()
-        except TimeoutError:
-            if not timeout.expired():
-                raise
+    def _abandon_start(self) -> None:
+        if not self._started.is_set():
             _log.warning("exiting before the start has finished, without leaving the cluster; if the start hangs, check the disk")
-            self._exit_now(self._get_signal_status())
-        finally:
-            self._start_timeout = None
+            self._abort(self._get_signal_status())
 
-    def _limit_stop(self, status: int) -> None:
-        """Exit with `status` if the event loop is still running after `_STOP_SECONDS`."""
+    def _abandon_stop(self, status: int) -> None:
+        _log.error("exiting before the shutdown has finished; check the disk", extra=fields(waited=f"{_STOP_SECONDS:g}s"))
+        self._abort(status)
 
-        def give_up() -> None:
-            _log.error("exiting before the shutdown has finished; check the disk", extra=fields(waited=f"{_STOP_SECONDS:g}s"))
-            self._exit_now(status)
-
-        asyncio.get_running_loop().call_later(_STOP_SECONDS, give_up)
-
-    def _exit_now(self, status: int) -> NoReturn:
+    def _abort(self, status: int) -> None:
         """Exit without waiting for tasks or threads. For the data directory, this is the same as a crash."""
         self._logs.close()
-        os._exit(status)
+        self._exit_now(status)
 
     # --- Signals -----------------------------------------------------------------------------------------------------
 
@@ -189,10 +178,7 @@ class _Process:
                 _log.info("the agent is already stopping; to end it at once, press Ctrl-C again or send SIGKILL")
             return
         self._signalled_at = now
-        if self._start_timeout is not None:
-            self._start_timeout.reschedule(now + _START_AFTER_SIGNAL_SECONDS)
-        if self._agent.wants_restart:
-            self._limit_stop(self._get_signal_status())
+        asyncio.get_running_loop().call_later(_START_AFTER_SIGNAL_SECONDS, self._abandon_start)
         if graceful or (name == "terminated" and self._agent.is_leaving):
             _log.info("Gracefully shutting down agent...")
             self._tasks.spawn(stop_agent_on_failure(self._leave))
