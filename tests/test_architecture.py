@@ -293,7 +293,7 @@ IMPLICIT_LOOKUPS = re.compile(r"(.*\.)?(create_connection|open_connection|create
 """Calls that resolve a hostname in uvloop's two shared threads, unless they get a socket."""
 LOOKUP_EXCEPTIONS = {
     "tasks.resolver": {"getaddrinfo"},
-    "tasks.event_loop": {"subprocess_exec"},
+    "tasks.processes": {"Popen"},
     # Port names have their own thread pool.
     "local.checks.open_connection": {"getservbyname", "create_connection"},
     # The configuration is loaded before the event loop starts, and in a thread on a reload.

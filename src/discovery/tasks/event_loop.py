@@ -1,18 +1,13 @@
 """Event loop of the agent, its child processes and the built-in proxy."""
 
-import shutil
 import socket
-from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 import uvloop
 
 from discovery.model.limits import MAX_PORT
 
 from .resolver import get_family, resolve_host
-from .threads import ThreadPool
-
-_PLUGIN_THREADS: Final = ThreadPool("open-plugin", 4)
 
 
 class EventLoop(uvloop.Loop):
@@ -44,20 +39,6 @@ class EventLoop(uvloop.Loop):
         if not found:
             raise socket.gaierror(socket.EAI_NONAME, "the host has no address of the requested IP version")
         return found
-
-    async def subprocess_exec(self, *args: Any, **kwargs: Any) -> Any:
-        """Start a library's process, such as a Kubernetes credential plugin. Our own code uses `processes.py`.
-
-        uvloop blocks until the executable is loaded, so first wait in a thread until its file system responds.
-        """
-        await _PLUGIN_THREADS.run(_open_executable, args[1])
-        return await super().subprocess_exec(*args, **kwargs)
-
-
-def _open_executable(name: str) -> None:
-    # The start itself reports any error.
-    with suppress(OSError), open(shutil.which(name) or name, "rb") as file:
-        file.read(1)
 
 
 def _build_socket_address(ip: str, port: int) -> tuple[str, int] | tuple[str, int, int, int]:

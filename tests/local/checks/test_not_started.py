@@ -14,7 +14,6 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
-import uvloop
 
 from discovery.local.checks import program, tls
 from discovery.local.checks.periodic import KEEP_STATUS_SECONDS, Periodic, Schedule
@@ -23,7 +22,6 @@ from discovery.local.checks.result import NotStarted, Result, passing
 from discovery.local.checks.script import OsServiceProbe, ScriptProbe
 from discovery.model.definitions import CheckSpec
 from discovery.tasks import ThreadPool, processes, resolver
-from discovery.tasks.event_loop import EventLoop
 from tests.local.helpers import now, simulate
 
 
@@ -112,20 +110,6 @@ async def test_hung_executable_delays_only_its_own_checks(tmp_path: Path, monkey
     async with asyncio.timeout(60):
         while any(child.is_running() for child in abandoned):  # noqa: ASYNC110 (other processes)
             await asyncio.sleep(0.01)
-
-
-def test_hung_plugin_does_not_block_the_event_loop(tmp_path: Path) -> None:
-    path = write_script(tmp_path, "#!/bin/sh\nexit 3")
-
-    async def run() -> None:
-        with hang_file(path):
-            earlier = set(psutil.Process().children())
-            starting = asyncio.create_task(asyncio.create_subprocess_exec(path))
-            await asyncio.sleep(0)
-            assert set(psutil.Process().children()) <= earlier
-        assert await (await starting).wait() == 3
-
-    uvloop.run(run(), loop_factory=EventLoop)
 
 
 async def test_script_without_interpreter_line_runs_in_the_shell(tmp_path: Path) -> None:
