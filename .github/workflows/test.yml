@@ -14,14 +14,17 @@ jobs:
     timeout-minutes: 20
     strategy:
       matrix:
-        python: ["3.11", "3.14"]
+        # "3.x" is the newest stable release.
+        python: ["3.11", "3.x"]
     env:
-      PYTHON: python${{ matrix.python }}
+      PYTHON: python
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
+          check-latest: true
+      - run: scripts/demo
       - run: scripts/test
       - run: scripts/test --coverage
         if: matrix.python == '3.11'
