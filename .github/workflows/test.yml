@@ -49,7 +49,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # A long test builds the Debian package of the previous release from its commit.
+          # The upgrade tests build earlier releases from their commits.
           fetch-depth: 0
       - uses: actions/setup-go@v6
         with:

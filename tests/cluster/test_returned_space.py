@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.features.ranges.cluster import RangeCluster, run_ranges
+from tests.release import PREVIOUS_COMMIT
 from tests.storage.rig import small_disk
-from tests.upgrade.releases import CURRENT, unpack_previous
+from tests.upgrade.releases import CURRENT, build_release
 
 from .agents import Agent, until
 
@@ -66,7 +67,8 @@ def test_deletion_ends_the_refusal_of_three_servers(tmp_path: Path, prefix: str)
 
 
 def test_log_of_the_previous_release_shrinks_and_remains_readable_for_it(tmp_path: Path) -> None:
-    previous, server = unpack_previous(tmp_path / "previous"), Agent(tmp_path, "n1", "-server", "-bootstrap")
+    previous = build_release(PREVIOUS_COMMIT)
+    server = Agent(tmp_path, "n1", "-server", "-bootstrap")
     with use_small_disks([server], "128m"):
         previous.start(server).put("kept", b"1")
         for number in range(100):

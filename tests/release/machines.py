@@ -18,6 +18,7 @@ from typing import Any, Final
 import pytest
 
 from tests.support.namespaces import moved_into, package_registries
+from tests.upgrade.releases import export_commit
 
 from . import PREVIOUS_COMMIT
 from .builds import PROJECT, RELEASE_PYTHON, require, require_debian
@@ -49,17 +50,14 @@ _UNUSED_UNITS: Final = ("getty.target", "timers.target", "e2scrub_reap.service",
 
 
 def prepare_system(folder: Path) -> None:
-    """Create a Debian system in `root`, and the Debian packages of this tree and of release 0.4.0 in `current` and `previous`."""
+    """Create a Debian system in `root`, and packages of this tree and the previous release in `current` and `previous`."""
     require(_QEMU, "git", "mkfs.ext4", "objdump")
     if platform.machine() != "x86_64":
         pytest.skip("the emulated machine is x86-64, and packages can be built only for the host's architecture")
-    if subprocess.run(["git", "cat-file", "-e", PREVIOUS_COMMIT], cwd=PROJECT, capture_output=True, check=False).returncode:
-        pytest.skip("the clone lacks the commit of release 0.4.0, from which the old package is built; run git fetch --unshallow")
     suite, mirror = require_debian()
     source = folder / "previous-source"
     source.mkdir()
-    run("git", "archive", f"--output={source}.tar", PREVIOUS_COMMIT, folder=PROJECT)
-    run("tar", "-C", source, "-xf", f"{source}.tar")
+    export_commit(PREVIOUS_COMMIT, source)
     with package_registries(), ThreadPoolExecutor() as threads:
         system = threads.submit(bootstrap, folder / "root", suite, mirror, *_PACKAGES, *_TOOLS)
         for name, project in (("current", PROJECT), ("previous", source)):

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from discovery import __version__
+from tests.upgrade.releases import VERSION
 
 from .builds import PROJECT
 from .kubelets import wait_for
@@ -212,7 +213,7 @@ def test_upgrade_restarts_the_agent_with_its_data(system: Path, tmp_path: Path) 
     with run_machine(system / "root", system / "blank.img", tmp_path / "disk.img") as machine:
         install_server(machine, "previous")
         store_data(machine)
-        assert "discovery-0.4.0 " in machine.run(". operator/env.sh; discovery members")
+        assert f"discovery-{VERSION.read_text().strip()} " in machine.run(". operator/env.sh; discovery members")
         install_package(machine, "current")
         check_data(machine)
         assert f"discovery-{__version__} " in machine.run(". operator/env.sh; discovery members")

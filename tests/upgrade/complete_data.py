@@ -21,6 +21,7 @@ from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster
 from tests.transport.certificates import Authority
 
 from . import sample_data
+from .judged_writes import create_proxy, create_registration
 from .releases import BACKUP, DATA_DIR, FREQUENT_SNAPSHOTS, RESPONSES, Release, save_data_dirs, stop, wait_for_snapshot
 
 FLAGS = (
@@ -29,6 +30,8 @@ FLAGS = (
     "-grpc-tls-port=8503",
     f"-encrypt={base64.b64encode(b'key of recording').decode()}",
     "-hcl=acl { enable_token_persistence = true }",
+    # Callers expire after 35 days, so a recording only shows that their files load. test_stored_data.py compares the rows.
+    "-hcl=callers { enabled = true }",
     # A recording must not expire.
     '-hcl=history { retention = "876000h" kv_prefixes = ["in-"] }',
 )
@@ -119,6 +122,7 @@ def write(cluster: RangeCluster, name: str) -> dict[str, Any]:
     reads = [
         *sample_data.write(server, name),
         *_write_cluster(server, name),
+        *_write_with_new_rules(server, name),
         *_write_access_control(server, name),
         *_write_entries(server, name),
         *_write_local_state(server, name),
@@ -146,6 +150,14 @@ def _write_cluster(server: Agent, name: str) -> Sequence[str]:
     server.http("PUT", f"/v1/{autopilot}", server.http("GET", f"/v1/{autopilot}") | {"MaxTrailingLogs": 300})
     server.http("GET", f"/v1/agent/connect/ca/leaf/{name}")
     return f"health/node/{name}-external", f"coordinate/node/{name}", autopilot, "connect/ca/configuration"
+
+
+def _write_with_new_rules(server: Agent, name: str) -> Sequence[str]:
+    """Register a proxy that needs the `rules` capability."""
+    node = f"{name}-exposed"
+    proxy = create_proxy(node, ("/health", 21500), ("/health", 21501))
+    server.http("PUT", "/v1/catalog/register", create_registration(node, Service=proxy))
+    return [f"catalog/node/{node}"]
 
 
 def _write_peering(server: Agent, name: str) -> Sequence[str]:

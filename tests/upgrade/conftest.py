@@ -4,14 +4,20 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import Agent
+from tests.release import COMMIT_0_4, PREVIOUS_COMMIT
 
 from . import sample_data
-from .releases import Release, unpack_previous
+from .releases import Release, build_release
 
 
 @pytest.fixture(scope="session")
-def previous(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    return unpack_previous(tmp_path_factory.mktemp("previous"))
+def previous() -> Release:
+    return build_release(PREVIOUS_COMMIT)
+
+
+@pytest.fixture(scope="session")
+def release_0_4() -> Release:
+    return build_release(COMMIT_0_4)
 
 
 @pytest.fixture

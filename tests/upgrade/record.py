@@ -1,33 +1,32 @@
-"""Replacement of the files in `previous/` by those of this checkout (`scripts/support/record-release`)."""
+"""Replacement of the files in `previous/` by data that `PREVIOUS_COMMIT` writes (`scripts/support/record-release`)."""
 
 import itertools
 import json
 import shutil
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 from tests.cluster.agents import BackEnd, use_back_end
+from tests.release import PREVIOUS_COMMIT
 
 from . import complete_data, sample_data
 from .releases import (
     BACKUP,
     COMPLETE,
-    CURRENT,
     DATA_DIR,
     EARLIER,
     FILES,
     FREQUENT_SNAPSHOTS,
     RESPONSES,
+    VERSION,
     Release,
+    build_release,
     save_data_dirs,
     stop,
-    unpack_previous,
     wait_for_snapshot,
 )
 
-_ROOT = Path(__file__).parents[2]
 _numbers = itertools.count(1)
 
 
@@ -36,17 +35,6 @@ class _RecordingBackEnd(BackEnd):
 
     def create_address(self) -> str:
         return f"127.15.0.{next(_numbers)}"
-
-
-def build_wheel(folder: Path) -> Path:
-    """Build in a copy, so that no files of earlier builds enter the wheel."""
-    shutil.copytree(_ROOT / "src", folder / "src", ignore=shutil.ignore_patterns("__pycache__", "*.egg-info"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(_ROOT / name, folder)
-    subprocess.run(
-        [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation", "."], cwd=folder, check=True
-    )
-    return next(folder.glob("*.whl"))
 
 
 def record_data(release: Release, folder: Path) -> None:
@@ -66,25 +54,24 @@ def record_data(release: Release, folder: Path) -> None:
     save_data_dirs(DATA_DIR, second)
 
 
-def keep_samples() -> None:
-    """Move the data of the previous release to `earlier/`, and delete its wheel. Drop an earlier recording of this release."""
-    [wheel] = FILES.glob("*.whl")
-    wheel.unlink()
-    if (version := wheel.name.split("-")[1]) == CURRENT.version:
+def keep_samples(release: Release) -> None:
+    """Move the existing data to `earlier/`, or delete it if `release` wrote it too."""
+    version = VERSION.read_text().strip()
+    VERSION.unlink()
+    if version == release.version:
         shutil.rmtree(FILES)
     else:
         FILES.rename(EARLIER / version)
 
 
 def main() -> None:
-    if "dev" in CURRENT.version:
-        sys.exit(f"{CURRENT.version} is not a release. Set the version in src/discovery/__init__.py first.")
+    release = build_release(PREVIOUS_COMMIT)
+    if "dev" in release.version:
+        sys.exit(f"{release.version} is not a release. Set PREVIOUS_COMMIT in tests/release/__init__.py to a release's commit.")
+    keep_samples(release)
+    FILES.mkdir()
+    VERSION.write_text(f"{release.version}\n")
     with tempfile.TemporaryDirectory() as folder, use_back_end(_RecordingBackEnd()):
-        wheel = build_wheel(Path(folder, "source"))
-        keep_samples()
-        FILES.mkdir()
-        shutil.copy(wheel, FILES)
-        release = unpack_previous(Path(folder, "release"))
         record_data(release, Path(folder))
         complete_data.record(release, Path(folder), COMPLETE)
 

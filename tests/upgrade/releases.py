@@ -1,23 +1,35 @@
 """Files of the previous release, and agents that run a chosen release."""
 
+import fcntl
 import json
+import shutil
 import signal
+import subprocess
+import sys
 import tarfile
+import tempfile
 import zipfile
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
 import discovery
 from tests.cluster.agents import Agent, until
+
+_ROOT = Path(__file__).parents[2]
+_BUILDS = _ROOT / "build/releases"
 
 FILES = Path(__file__).parent / "previous"
 DATA_DIR = FILES / "data-dir.tar.gz"
 BACKUP = FILES / "backup.snap"
 RESPONSES = FILES / "responses.json"
+VERSION = FILES / "version"
+"""File with the version of the release that wrote the data."""
 COMPLETE = FILES / "complete"
 """Folder with files of the same names for three servers (`complete_data.py`)."""
 EARLIER = FILES.parent / "earlier"
-"""Folder with the data of each release before the previous one, by version. It has the layout of `FILES`, without the wheel."""
+"""Folder with the data of each release before the previous one, by version. It has the layout of `FILES`."""
 
 FREQUENT_SNAPSHOTS = '-hcl=raft_snapshot_threshold = 1 raft_snapshot_interval = "500ms" raft_trailing_logs = 1'
 
@@ -45,11 +57,37 @@ class Release(NamedTuple):
 CURRENT = Release(discovery.__version__, Path(discovery.__file__).parents[1])
 
 
-def unpack_previous(folder: Path) -> Release:
-    [wheel] = FILES.glob("*.whl")
+def export_commit(commit: str, folder: Path, *paths: str) -> None:
+    """Write `paths` of a commit, or all its files, into `folder`. Skip the test if the git history is not available."""
+    probe = ["git", "cat-file", "-e", commit]
+    if not shutil.which("git") or subprocess.run(probe, cwd=_ROOT, capture_output=True, check=False).returncode:
+        pytest.skip(f"commit {commit} of an earlier release is missing; use a full git clone, or run git fetch --unshallow")
+    archive = subprocess.check_output(["git", "archive", commit, *paths], cwd=_ROOT)
+    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+
+
+def build_release(commit: str) -> Release:
+    """Build and unpack the wheel of a commit, without network access. Parallel workers and later runs share the result."""
+    folder = _BUILDS / commit
+    _BUILDS.mkdir(parents=True, exist_ok=True)
+    with folder.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            # The rename is atomic, so an interrupted build is never reused.
+            with tempfile.TemporaryDirectory(dir=_BUILDS) as work:
+                _build_unpacked_wheel(commit, Path(work)).rename(folder)
+    [metadata] = folder.glob("*.dist-info")
+    return Release(metadata.stem.partition("-")[2], folder)
+
+
+def _build_unpacked_wheel(commit: str, work: Path) -> Path:
+    export_commit(commit, work, "src", "pyproject.toml", "README.md", "LICENSE")
+    build = "import setuptools.build_meta as backend; backend.build_wheel('dist')"
+    subprocess.run([sys.executable, "-c", build], cwd=work, stdout=subprocess.DEVNULL, check=True)
+    [wheel] = work.glob("dist/*.whl")
     with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(folder)
-    return Release(wheel.name.split("-")[1], folder)
+        archive.extractall(work / "unpacked")
+    return work / "unpacked"
 
 
 def stop(agent: Agent) -> None:

@@ -69,7 +69,7 @@ def read_files(server: Agent) -> dict[Path, bytes]:
 
 
 @pytest.mark.long
-def test_duplicate_path_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, previous: Release) -> None:
+def test_duplicate_path_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, release_0_4: Release) -> None:
     def register(server: Agent) -> tuple[int, str]:
         status, _, text = server.status_of("PUT", "/v1/catalog/register", create_registration("node", Service=proxy))
         return status, text.decode()
@@ -80,7 +80,7 @@ def test_duplicate_path_needs_all_servers_and_then_prevents_rollback(tmp_path: P
     proxy = create_proxy("web", ("/health", 21500), ("/health", 21501))
     cluster = Cluster(tmp_path, 3, flags=["-hcl=autopilot { cleanup_dead_servers = false }"])
     first, _, last = cluster.servers
-    last.prefix = previous.prefix
+    last.prefix = release_0_4.prefix
     with running(cluster):
         elect(cluster, last)
         assert "duplicate paths exposed" in register(first)[1]
@@ -103,7 +103,7 @@ def test_duplicate_path_needs_all_servers_and_then_prevents_rollback(tmp_path: P
             stop(last)
             assert any(last.data_dir.glob("raft/snapshots/*.snapshot")) is has_snapshot
             files, start = read_files(last), len(last.log())
-            last.prefix = previous.prefix
+            last.prefix = release_0_4.prefix
             assert last.start().wait() == 1
             assert "use the release that wrote it" in last.log()[start:]
             assert [file for file, data in read_files(last).items() if data != files.get(file)] == []

@@ -26,11 +26,11 @@ def has_last_check(server: Agent) -> bool:
 
 
 @pytest.mark.long
-def test_oversized_frames_load_and_allow_a_rollback(tmp_path: Path, previous: Release) -> None:
+def test_oversized_frames_load_and_allow_a_rollback(tmp_path: Path, release_0_4: Release) -> None:
     backup = str(tmp_path / "backup.snap")
     with running(Cluster(tmp_path, 1, flags=[FREQUENT_SNAPSHOTS])) as cluster:
         [server] = cluster.servers
-        register(previous.start(server))
+        register(release_0_4.start(server))
         address = f"{server.address}:8500"
         assert run("snapshot", "save", backup, address=address).code == 0
         assert "a frame has" in run("snapshot", "restore", backup, address=address).err
@@ -44,4 +44,4 @@ def test_oversized_frames_load_and_allow_a_rollback(tmp_path: Path, previous: Re
         assert run("snapshot", "restore", backup, address=address).code == 0
         assert has_last_check(server)
 
-        assert has_last_check(previous.start(server))
+        assert has_last_check(release_0_4.start(server))

@@ -19,7 +19,8 @@ from .releases import CURRENT, Release
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, previous: Release) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("mixed"), 1, clients=1, flags=['-hcl=history { retention = "1h" }'])
     server, client = cluster.agents
-    (server if request.param == "older server" else client).prefix = previous.prefix
+    release = request.getfixturevalue("release_0_4") if request.param == "0.4 server" else previous
+    (client if request.param == "older client" else server).prefix = release.prefix
     with running(cluster):
         yield cluster
         assert "Traceback" not in server.log() + client.log()
@@ -80,7 +81,7 @@ def test_client_understands_errors_of_the_other_release(cluster: Cluster) -> Non
     assert text.endswith(b"Missing check 'nothing' registration")
 
 
-@pytest.mark.parametrize("cluster", ["older server"], indirect=True)
+@pytest.mark.parametrize("cluster", ["0.4 server"], indirect=True)
 def test_client_reads_nothing_for_a_peer_from_an_older_server(cluster: Cluster) -> None:
     server, client = cluster.agents
     server.http("PUT", "/v1/catalog/register", {"Node": "local", "Address": "192.0.2.2", "Service": {"Service": "api"}})
@@ -102,10 +103,10 @@ def test_client_reads_nothing_for_a_peer_from_an_older_server(cluster: Cluster) 
 
 
 @pytest.mark.long
-def test_peering_is_refused_until_the_last_server_is_upgraded(tmp_path: Path, previous: Release) -> None:
+def test_peering_is_refused_until_the_last_server_is_upgraded(tmp_path: Path, release_0_4: Release) -> None:
     cluster = Cluster(tmp_path, 2, flags=["-grpc-tls-port=8503"])
     newer, older = cluster.servers
-    older.prefix = previous.prefix
+    older.prefix = release_0_4.prefix
     token = encode_token(Token(ca=["x"], server_addresses=["127.0.0.1:1"], server_name="server", peer_id="1"))
     with running(cluster):
         for leader in sorted(cluster.servers, key=lambda server: server is not cluster.leader()):

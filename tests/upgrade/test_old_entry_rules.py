@@ -1,4 +1,4 @@
-"""The frozen rules for entries and intentions, and the leader's decisions, compared with the previous release."""
+"""The frozen rules for entries and intentions, and the leader's decisions, compared with release 0.4.0."""
 
 import json
 import random
@@ -107,10 +107,10 @@ def admit(store: StateStore, command: Any) -> Any:
 
 @pytest.mark.parametrize("role", ["store", "leader"])
 @pytest.mark.parametrize("count", [10, pytest.param(200, marks=pytest.mark.long)])
-def test_changes_have_the_outcomes_of_the_previous_release(previous: Release, role: str, count: int) -> None:
+def test_changes_have_the_outcomes_of_release_0_4(release_0_4: Release, role: str, count: int) -> None:
     """With the role `leader`, this also shows that the leader admits nothing that would end the rollback."""
     runs = [generate_run(seed, is_normalized=role == "leader") for seed in range(count)]
-    program = [*previous.prefix, sys.executable, apply_entries.__file__, role]
+    program = [*release_0_4.prefix, sys.executable, apply_entries.__file__, role]
     expected = json.loads(subprocess.check_output(program, input=msgspec.msgpack.encode(runs)))
     outcomes = apply_entries.apply(runs, admit if role == "leader" else None)
     for position, (new, old) in enumerate(zip(outcomes, expected, strict=True)):

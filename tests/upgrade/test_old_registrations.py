@@ -1,4 +1,4 @@
-"""The frozen rules for registrations, compared with the store of the previous release."""
+"""The frozen rules for registrations, compared with the store of release 0.4.0."""
 
 import json
 import random
@@ -129,21 +129,21 @@ def to_command(write: Write) -> c.Register | c.RegisterMany | c.Txn:
     return c.Register(write) if isinstance(write, r.RegisterRequest) else c.Txn(write)
 
 
-def require_same_outcomes(previous: Release, commands: list[Any]) -> None:
+def require_same_outcomes(release_0_4: Release, commands: list[Any]) -> None:
     block = c.encode_block(commands)
-    expected = json.loads(subprocess.check_output([*previous.prefix, sys.executable, apply_catalog.__file__], input=block))
+    expected = json.loads(subprocess.check_output([*release_0_4.prefix, sys.executable, apply_catalog.__file__], input=block))
     for command, new, old in zip(commands, apply_catalog.apply(block), expected, strict=True):
         assert new == old, command
 
 
 @pytest.mark.parametrize("count", [500, pytest.param(20_000, marks=pytest.mark.long)])
-def test_old_commands_have_the_outcomes_of_the_previous_release(previous: Release, count: int) -> None:
+def test_old_commands_have_the_outcomes_of_release_0_4(release_0_4: Release, count: int) -> None:
     rng = random.Random(count)
-    require_same_outcomes(previous, [to_command(generate_write(rng)) for _ in range(count)])
+    require_same_outcomes(release_0_4, [to_command(generate_write(rng)) for _ in range(count)])
 
 
 @pytest.mark.parametrize("count", [400, pytest.param(4000, marks=pytest.mark.long)])
-async def test_previous_release_applies_admitted_commands_alike(tmp_path: Path, previous: Release, count: int) -> None:
+async def test_release_0_4_applies_admitted_commands_alike(tmp_path: Path, release_0_4: Release, count: int) -> None:
     rng, commands = random.Random(count), []
     names: dict[type, Any] = {
         r.RegisterRequest: methods.CATALOG_REGISTER,
@@ -168,7 +168,7 @@ async def test_previous_release_applies_admitted_commands_alike(tmp_path: Path, 
     assert end.call_count > 0
     assert len(commands) > count / 5
     assert all(command.is_admitted for command in commands)
-    require_same_outcomes(previous, commands)
+    require_same_outcomes(release_0_4, commands)
 
 
 def test_trial_changes_nothing_wherever_it_stops(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,15 +184,15 @@ def test_trial_changes_nothing_wherever_it_stops(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.long
-def test_agent_syncs_one_path_on_two_ports_after_the_upgrade(tmp_path: Path, previous: Release) -> None:
+def test_agent_syncs_one_path_on_two_ports_after_the_upgrade(tmp_path: Path, release_0_4: Release) -> None:
     paths = "".join(f'{{ path = "/h", local_path_port = 80, listener_port = {port} }},' for port in (21500, 21501))
     proxy = f'proxy {{ destination_service_name = "web", expose {{ paths = [{paths}] }} }}'
     cluster = Cluster(tmp_path, 3, clients=1)
     old, client = cluster.servers[2], cluster.agents[3]
-    old.prefix = previous.prefix
+    old.prefix = release_0_4.prefix
     with running(cluster):
         if old.http("GET", "/v1/status/leader").startswith(f"{old.address}:"):
-            previous.start(old)
+            release_0_4.start(old)
         stop(client)
         client.flags = (*client.flags, f'-hcl=service {{ name = "p", kind = "connect-proxy", port = 1, {proxy} }}')
         CURRENT.start(client)
@@ -203,7 +203,7 @@ def test_agent_syncs_one_path_on_two_ports_after_the_upgrade(tmp_path: Path, pre
         CURRENT.start(old)
         until(lambda: old.http("GET", "/v1/catalog/service/p?stale"), "the sync of the proxy", timeout=90)
         stop(old)
-        old.prefix = previous.prefix
+        old.prefix = release_0_4.prefix
         old.start()
         assert old.wait() != 0
         assert "command 21 is unknown" in old.log()

@@ -66,12 +66,12 @@ def write_split_services(agent: Agent, protocol: str) -> None:
 
 
 @pytest.mark.long
-def test_secondary_copies_from_an_upgraded_primary_in_both_releases_and_rolls_back(tmp_path: Path, previous: Release) -> None:
+def test_secondary_copies_from_an_upgraded_primary_in_both_releases_and_rolls_back(tmp_path: Path, release_0_4: Release) -> None:
     def wait_for_copies() -> None:
         until(lambda: read_copies(secondary) == read_copies(primary), "the copies")
 
     primary, secondary = create_servers(tmp_path)
-    primary.prefix = secondary.prefix = previous.prefix
+    primary.prefix = secondary.prefix = release_0_4.prefix
     with started(primary, secondary):
         wait_for_same_root(primary.ready(), secondary.ready())
         write_split_services(primary, "http")
@@ -100,5 +100,5 @@ def test_secondary_copies_from_an_upgraded_primary_in_both_releases_and_rolls_ba
         # Without the primary datacenter, only its own log can give the server this state.
         primary.kill()
         secondary.kill()
-        assert judged_writes.read_state(previous.start(secondary)) == expected
+        assert judged_writes.read_state(release_0_4.start(secondary)) == expected
         assert not list(secondary.data_dir.glob("raft/snapshots/*.snapshot"))

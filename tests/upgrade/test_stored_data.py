@@ -10,7 +10,11 @@ import pytest
 from tests.cluster.agents import Agent, Cluster, running, until
 
 from . import sample_data
-from .releases import BACKUP, CURRENT, DATA_DIR, RESPONSES, Release, unpack_data_dirs
+from .releases import BACKUP, CURRENT, DATA_DIR, RESPONSES, VERSION, Release, unpack_data_dirs
+
+
+def test_recorded_data_is_from_the_previous_release(previous: Release) -> None:
+    assert VERSION.read_text().strip() == previous.version, "run scripts/support/record-release"
 
 
 def test_data_directory_survives_upgrade_and_rollback(server: Agent, previous: Release) -> None:
@@ -73,5 +77,18 @@ def test_both_releases_read_and_write_one_history(tmp_path: Path, previous: Rele
             agent.http("PUT", f"/v1/history/erasure?key=app/other{number}")
             until(partial(is_erased, f"app/other{number}"), "the erasure")
             until(is_recorded, "all versions after the erasure")
+    finally:
+        agent.kill()
+
+
+@pytest.mark.long
+def test_callers_survive_upgrade_and_rollback(tmp_path: Path, previous: Release) -> None:
+    agent = Agent(tmp_path, "s1", "-server", "-bootstrap", "-hcl=callers { enabled = true }")
+    services: list[str] = []
+    try:
+        for number, release in enumerate((previous, CURRENT, previous)):
+            services.append(f"web{number}")
+            release.start(agent).dns(f"web{number}.service.consul")
+            until(lambda: all(agent.http("GET", f"/v1/callers?service={name}")["Callers"] for name in services), "all callers")
     finally:
         agent.kill()

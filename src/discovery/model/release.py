@@ -8,7 +8,7 @@ COMPATIBLE_VERSION: Final = "1.16.4"
 RELEASE_TAG: Final = "release"
 """Gossip tag with an agent's own release. Consul has no such tag."""
 
-PREVIOUS_RELEASE: Final = (0, 4)
+PREVIOUS_RELEASE: Final = (0, 5)
 """Major and minor version of the oldest release whose agents may run beside this one."""
 
 UPGRADE_ADVICE: Final = "first upgrade all agents to {}.{}, see docs/upgrading.md".format(*PREVIOUS_RELEASE)

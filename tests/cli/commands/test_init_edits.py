@@ -27,7 +27,8 @@ from discovery.cli.prometheus_servers import describe_remaining_steps, replace_s
 from discovery.cli.recommended import NOTICE, Cluster, format_prometheus
 from tests.config.helpers import load_fragments
 from tests.docs.pages import CLUSTER_PAGE, DOCS, read_commands
-from tests.upgrade.releases import unpack_previous
+from tests.release import COMMIT_0_4, PREVIOUS_COMMIT
+from tests.upgrade.releases import build_release
 
 from .test_init import read_all
 
@@ -49,21 +50,30 @@ def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("discovery.cli.client._connect", Mock(side_effect=OSError(errno.ENETUNREACH, "Network is unreachable")))
 
 
-@pytest.fixture(scope="module")
-def released_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder that the previous release has written."""
-    release, folder = unpack_previous(tmp_path_factory.mktemp("release")), tmp_path_factory.mktemp("folder")
-    command = [*release.prefix, sys.executable, "-m", "discovery", "init", *OPTIONS, *SERVERS]
+def run_released_init(commit: str, folder: Path) -> Path:
+    command = [*build_release(commit).prefix, sys.executable, "-m", "discovery", "init", *OPTIONS, *SERVERS]
     subprocess.run(command, cwd=folder, check=True, capture_output=True)
     return folder
 
 
-@pytest.fixture(params=["current", "released"])
-def any_folder(request: pytest.FixtureRequest, released_folder: Path) -> None:
+@pytest.fixture(scope="module")
+def released_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a folder that the previous release has written."""
+    return run_released_init(PREVIOUS_COMMIT, tmp_path_factory.mktemp("folder"))
+
+
+@pytest.fixture(scope="module")
+def legacy_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a folder that release 0.4.0 has written. It has no checksums."""
+    return run_released_init(COMMIT_0_4, tmp_path_factory.mktemp("folder"))
+
+
+@pytest.fixture(params=["current", "released", "legacy"])
+def any_folder(request: pytest.FixtureRequest) -> None:
     if request.param == "current":
         assert INIT([*OPTIONS, *SERVERS]) == 0
     else:
-        shutil.copytree(released_folder, ".", dirs_exist_ok=True)
+        shutil.copytree(request.getfixturevalue(f"{request.param}_folder"), ".", dirs_exist_ok=True)
 
 
 def copy(folder: str, machine: str = "") -> subprocess.CompletedProcess[str]:
@@ -203,7 +213,13 @@ def test_pages_edit_no_file_of_init() -> None:
         ("released", "../machines"),
         *(
             pytest.param(*case, marks=pytest.mark.long)
-            for case in (("released", "."), ("current", "."), ("current", "../machines"))
+            for case in (
+                ("released", "."),
+                ("legacy", "."),
+                ("legacy", "../machines"),
+                ("current", "."),
+                ("current", "../machines"),
+            )
         ),
     ],
     indirect=["any_folder"],
@@ -317,16 +333,12 @@ def test_callers_are_on_unless_the_operator_has_turned_them_off() -> None:
 
 
 @pytest.mark.long
-def test_previous_release_accepts_the_files_without_the_block_callers(tmp_path: Path) -> None:
-    """This is the step of the rollback in docs/upgrading.md."""
+def test_previous_release_accepts_the_files() -> None:
     assert INIT([f"-config-dir={Path(SERVERS[0]).absolute()}", *SERVERS]) == 0
-    command = [*unpack_previous(tmp_path).prefix, sys.executable, "-m", "discovery", "validate"]
-    for path in (Path(SERVERS[0], "server.hcl"), Path("client/client.hcl")):
-        refused = subprocess.run([*command, path.parent], check=False, capture_output=True, text=True)
-        assert "invalid config key callers" in refused.stderr
-        path.write_text(re.sub(r"callers \{[^}]*\}", "", path.read_text()))
-        (path.parent / "site.hcl").write_text('bind_addr = "10.77.0.1"')
-        subprocess.run([*command, path.parent], check=True)
+    command = [*build_release(PREVIOUS_COMMIT).prefix, sys.executable, "-m", "discovery", "validate"]
+    for folder in (SERVERS[0], "client"):
+        Path(folder, "site.hcl").write_text('bind_addr = "10.77.0.1"')
+        subprocess.run([*command, folder], check=True)
 
 
 def test_copy_stops_at_a_conflict_and_removes_only_its_own_stale_files() -> None:
@@ -346,8 +358,8 @@ def test_copy_stops_at_a_conflict_and_removes_only_its_own_stale_files() -> None
     assert {path.name for path in machine.glob("*.hcl")} == {"mine.hcl", "secrets.hcl", "server.hcl", "site.hcl"}
 
 
-def test_first_copy_shows_an_edit_on_a_machine_of_the_previous_release(released_folder: Path) -> None:
-    shutil.copytree(released_folder, ".", dirs_exist_ok=True)
+def test_first_copy_shows_an_edit_on_a_machine_of_release_0_4(legacy_folder: Path) -> None:
+    shutil.copytree(legacy_folder, ".", dirs_exist_ok=True)
     machine = shutil.copytree("prometheus", Path("../machines/prometheus"))
     append(machine / "prometheus.yml", "alerting: {}\n")
     assert INIT(["-overwrite", *SERVERS, "10.77.0.4"]) == 0
