@@ -5,6 +5,7 @@ The service is resolved before and after the leader is killed. All processes end
 
 import http.server
 import json
+import shutil
 import signal
 import subprocess
 import sys
@@ -134,10 +135,17 @@ def demo(folder: Path, stack: ExitStack) -> None:
     say("done, stopping all agents")
 
 
-def main() -> None:
-    with tempfile.TemporaryDirectory(prefix="discovery-demo-") as folder, ExitStack() as stack:
-        demo(Path(folder), stack)
+def run(steps: Callable[[Path, ExitStack], None]) -> None:
+    """Run a demonstration in a temporary directory, and keep the directory if the demonstration fails."""
+    folder = Path(tempfile.mkdtemp(prefix="discovery-demo-"))
+    try:
+        with ExitStack() as stack:
+            steps(folder, stack)
+    except BaseException:
+        say(f"the demo did not finish; its logs and data are in {folder}")
+        raise
+    shutil.rmtree(folder)
 
 
 if __name__ == "__main__":
-    main()
+    run(demo)

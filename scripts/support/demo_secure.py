@@ -6,14 +6,13 @@ It uses the files of `discovery init`. All processes end with the demonstration.
 import json
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.error
 import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
 
-from demo import CLIENT, HTTP_PORT, SERVERS, agent, resolve, say, until
+from demo import CLIENT, HTTP_PORT, SERVERS, agent, resolve, run, say, until
 
 
 def configure(folder: Path, host: str) -> str:
@@ -55,5 +54,4 @@ def demo(folder: Path, stack: ExitStack) -> None:
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory(prefix="discovery-demo-") as directory, ExitStack() as running:
-        demo(Path(directory), running)
+    run(demo)

@@ -1,0 +1,23 @@
+"""The temporary directory of `scripts/demo`."""
+
+import runpy
+import sys
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+
+import pytest
+
+from .pages import ROOT
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_demo_keeps_its_logs_only_after_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool) -> None:
+    def steps(folder: Path, _stack: ExitStack) -> None:
+        (folder / "agent.log").touch()
+        if fails:
+            sys.exit("timed out")
+
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    with pytest.raises(SystemExit) if fails else nullcontext():
+        runpy.run_path(str(ROOT / "scripts/support/demo.py"))["run"](steps)
+    assert any(tmp_path.glob("*/agent.log")) is fails
