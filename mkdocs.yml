@@ -112,6 +112,7 @@ nav:
           - ranges.md
           - upgrading.md
           - troubleshooting.md
+          - recovery.md
   - Reference:
       - configuration.md
       - checks-reference.md

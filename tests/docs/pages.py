@@ -19,6 +19,7 @@ CLUSTER_PAGE = DOCS / "running-a-cluster.md"
 CREDENTIALS_PAGE = DOCS / "credentials.md"
 DATACENTERS_PAGE = DOCS / "datacenters.md"
 PEERING_PAGE = DOCS / "peering.md"
+RECOVERY_PAGE = DOCS / "recovery.md"
 RECOVERY_SECTION = "Recover from expired certificates"
 """Section of `CREDENTIALS_PAGE` that needs expired certificates, so only `test_years.py` runs it."""
 CONTINUATIONS = {
@@ -28,8 +29,33 @@ CONTINUATIONS = {
     "Renew the certificates": [
         ("credentials.md", each) for each in ("Before you start", "Renew certificates", "Change the authority")
     ],
+    "Restore a backup": [
+        ("recovery.md", each) for each in ("Prepare your shell", "Restore after a total loss", "Recover from lost quorum")
+    ],
 }
 """Sections of other pages that run on the cluster of `CLUSTER_PAGE`, by the heading there that links to them."""
+
+_POWER_OFF = 'for host in {}; do timeout 10 ssh "root@$host" systemctl poweroff --force --force || true; done'
+_DELETE_DATA = 'for host in $servers; do ssh "root@$host" "systemctl stop discovery && rm -r /var/lib/discovery/{}"; done'
+FAULTS = {
+    ("backups.md", "Restore everything"): "discovery kv put app/port 1",
+    ("backups.md", "Restore one key"): "discovery kv delete app/port",
+    ("backups.md", "Restore some keys"): "discovery kv put app/port 1; discovery kv put other/key new",
+    ("datacenters.md", "Restore the primary datacenter"): _DELETE_DATA.format("*"),
+    ("datacenters.md", "Promote a secondary datacenter"): _POWER_OFF.format("$servers"),
+    ("history.md", "Undo the change of a key"): """
+        discovery kv put config/pool 8
+        until discovery kv history config/pool | grep created; do sleep 1; done
+        discovery kv put config/pool 800
+    """,
+    ("recovery.md", "Restore after a total loss"): _DELETE_DATA.format("raft"),
+    ("recovery.md", "Recover from lost quorum"): _POWER_OFF.format("10.77.0.3 10.77.0.4"),
+    ("running-a-cluster.md", "Find a failed server"): f"""
+        {_POWER_OFF.format("10.77.0.1")}
+        until discovery kv put app/color green; do sleep 1; done
+    """,
+}
+"""Commands that cause the damage which a section repairs. Pages must not show them, because readers paste during an outage."""
 
 needs_namespaces = pytest.mark.skipif(not can_create_namespaces(), reason="this user cannot create namespaces")
 
@@ -47,8 +73,12 @@ def read_commands(markdown: str) -> str:
 
 
 def read_sections(page: Path) -> dict[str, str]:
-    """Return the commands of a page by the heading of their section."""
-    return {text.partition("\n")[0]: read_commands(text) for text in re.split(r"(?m)^## ", page.read_text())}
+    """Return the commands of a page by the heading of their section, each preceded by its entry in `FAULTS`."""
+    sections = {text.partition("\n")[0]: read_commands(text) for text in re.split(r"(?m)^## ", page.read_text())}
+    for (name, heading), fault in FAULTS.items():
+        if page == DOCS / name:
+            sections[heading] = f"{fault}\n{sections[heading]}"
+    return sections
 
 
 def read_own_commands(page: Path) -> str:

@@ -1,7 +1,7 @@
 """The commands of the operator's pages, one after the other on the same cluster, from fresh machines to a restored backup.
 
-docs/running-a-cluster.md gives the order. The test follows its links to the pages on the web interface, monitoring, backups
-and credentials.
+docs/running-a-cluster.md gives the order. The test follows its links to the pages on the web interface, monitoring, backups,
+credentials and disaster recovery.
 
 Each machine has its own network, host name and system folders. The folder `machine` has replacements for ssh, scp and systemctl.
 The machines cannot reach a package registry, so their pip finds the dependencies among the libraries of the tests.
@@ -76,7 +76,7 @@ RESULTS = {
         done
         expect_scraped_since "$changed_at"
     """,
-    "Lose a server": "expect_color green",
+    "Find a failed server": "expect_color green",
     "Replace a server": "expect_voters host2 host3 host4; kill -HUP $prometheus_pid",
     "Upgrade": f"""
         expect_release {NEXT_VERSION}
@@ -91,6 +91,7 @@ RESULTS = {
         restoring_at=$(date +%s)
     """,
     "Restore after a total loss": """
+        ssh root@10.77.0.2 'ls /var/lib/discovery-old.*/backups/*'
         expect_color blue
         expect_voters host2 host3 host4
         expect_shop_at_client
@@ -98,9 +99,9 @@ RESULTS = {
         node_id=$(get agent/self | jq .Config.NodeID)
         until get 'health/service/web?passing' | jq -e "map(.Node.ID) == [$node_id]"; do sleep 1; done
     """,
-    "Lose the majority": "expect_voters host2; expect_color blue",
+    "Recover from lost quorum": "expect_voters host2; expect_color blue; discovery kv put app/recovered yes",
 }
-"""Commands that check the result of a section, by its heading. They change nothing."""
+"""Commands that check the result of a section, by its heading."""
 
 
 def read_commands_with_checks() -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .pages import CLUSTER_PAGE, CREDENTIALS_PAGE, DOCS, ROOT, read_commands
+from .pages import CLUSTER_PAGE, CREDENTIALS_PAGE, DOCS, RECOVERY_PAGE, ROOT, read_commands
 
 _FOLDERS = ("src", "tests", "scripts", "benchmarks", "docs", "examples", "packaging", "config", "monitoring")
 _FILES = [
@@ -111,10 +111,25 @@ def test_name_of_missing_page_is_found(name: str) -> None:
     assert list(list_missing_pages(f"See [this]({name}) and [that](#terms).", DOCS / "index.md")) == [name]
 
 
-def test_page_on_credentials_repeats_the_functions_that_it_calls() -> None:
+@pytest.mark.parametrize("runbook", [CREDENTIALS_PAGE, RECOVERY_PAGE], ids=lambda page: page.stem)
+def test_runbook_repeats_the_functions_that_it_calls(runbook: Path) -> None:
     """An operator follows that page months after the set-up, in a new shell."""
-    commands = read_commands(CREDENTIALS_PAGE.read_text())
+    commands = read_commands(runbook.read_text())
     for page in (CLUSTER_PAGE, DOCS / "ui.md"):
         for function in re.finditer(r"(?ms)^(\w+)\(\) \{$.*?^\}$", read_commands(page.read_text())):
             if re.search(rf"(?<![\w-]){function[1]}\b", commands):
                 assert function[0] in commands
+
+
+def test_code_blocks_cause_no_outage_and_recoveries_delete_nothing() -> None:
+    """Such commands belong in `FAULTS` of `pages.py`."""
+    found: list[tuple[str, str, str]] = []
+    for page in _PAGES:
+        for section in re.split(r"(?m)^##+ ", page.read_text()):
+            heading = section.partition("\n")[0]
+            forbidden = r"\bpoweroff\b|\brm .*/var/lib/"
+            if re.search(r"(?i)recover|restor|undo|roll back|\blos[est]\b|damage", heading):
+                forbidden += r"|\brm |\bkv (?:put|delete) "
+            for block in re.findall(r"(?s)```.*?```", section):
+                found += [(page.name, heading, command) for command in re.findall(forbidden, block)]
+    assert found == []

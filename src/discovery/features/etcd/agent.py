@@ -41,7 +41,7 @@ def check_directories(options: Options) -> None:
     if os.path.exists(marker := Path(options.data_dir) / INCOMPLETE_MARKER):
         raise StartFailed(
             f'{marker} shows that "migrate etcd" has not finished. If it has on the other servers, delete this file. Otherwise '
-            'delete all in this directory except the folder member, start etcd, and run "etcdctl alarm disarm"; '
+            'move everything except "member" out of this directory, start etcd, and run "etcdctl alarm disarm"; '
             "that loses any writes that the new servers have accepted"
         )
     try:

@@ -104,7 +104,7 @@ class PeerAccess:
             raise PeerRefused(f"server {hello.server_id} does not know the cluster id yet: it learns it from the leader")
         if required and hello.cluster_id != required:
             raise PeerRefused(
-                f"server {hello.server_id} belongs to a different cluster: if it is to join this one, empty its data_dir, "
+                f"server {hello.server_id} belongs to a different cluster: if it is to join this one, move its data_dir away, "
                 "which loses its copy of the data of that cluster"
             )
 

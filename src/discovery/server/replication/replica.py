@@ -1074,7 +1074,7 @@ class Replica:
         advice = (
             f"log entry {entry.index} of term {entry.term} cannot be applied, the state of this server is frozen. If other "
             "servers have a leader, stop this one, move its data_dir away and start it again. Otherwise save its data with "
-            '"discovery snapshot save -stale", start the servers with an empty data_dir, and restore the data; '
+            '"discovery snapshot save -stale", restart each server with its data_dir moved away, and restore the data; '
             "that loses all writes from this entry on"
         )
         current_at = runtime.monotonic()
