@@ -30,14 +30,14 @@ def with_length(packet: bytes) -> bytes:
     return len(packet).to_bytes(2) + packet
 
 
-async def exchange_raw_udp(client: Client, packet: bytes) -> bytes:
-    """Send `packet` and then a valid query, and return the first response. If `packet` was dropped, it has the id 0xFFFF."""
+async def exchange_raw_udp(client: Client, *packets: bytes) -> bytes:
+    """Send `packets`, and return the first response. A busy server may answer concurrent lookups in any order."""
     loop = asyncio.get_running_loop()
     with closing(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as sender:
         sender.setblocking(False)
         sender.connect(client.address)
-        await loop.sock_sendall(sender, packet)
-        await loop.sock_sendall(sender, encode_query(number=0xFFFF))
+        for packet in packets:
+            await loop.sock_sendall(sender, packet)
         return await asyncio.wait_for(loop.sock_recv(sender, 65535), 30)
 
 
@@ -148,7 +148,7 @@ async def test_malformed_or_unsupported_query_returns_error(packet: bytes, rcode
 @pytest.mark.parametrize("packet", [b"", b"\0", VALID_QUERY[:11], VALID_QUERY[:2] + b"\x81\x80" + VALID_QUERY[4:]])
 async def test_packet_that_is_not_a_query_is_dropped(packet: bytes) -> None:
     async with running_server() as client:
-        response = await exchange_raw_udp(client, packet)
+        response = await exchange_raw_udp(client, packet, encode_query(number=0xFFFF))
         assert response[:2] == b"\xff\xff"
         assert client.server.malformed == 1
 
