@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Coroutine
 from pathlib import Path
 from types import FrameType
 from typing import Any, Final, TypeVar
@@ -28,7 +28,7 @@ import uvloop
 
 from discovery.__main__ import main
 from discovery.daemon.children.supervisor import Supervisor
-from discovery.http.connection.connection import EncodedResponse, Response
+from discovery.http.connection.connection import Answer
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.server import HttpServer
 
@@ -135,7 +135,7 @@ def _label_requests() -> None:
     """Store the request in the context of its task, which all callbacks of the task share."""
     respond = HttpServer._respond
 
-    def labelled_respond(server: HttpServer, request: HttpRequest) -> EncodedResponse | Awaitable[Response] | None:
+    def labelled_respond(server: HttpServer, request: HttpRequest) -> Answer | None:
         _request.set(f"{request.method} {request.target[:80]}")
         return respond(server, request)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from copy import copy
 from functools import partial
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import TokenUnknown
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
-from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse, Response
+from discovery.http.connection.connection import Answer, ConnectionFactory, ConnectionLimits, EncodedResponse, Response
 from discovery.http.fastpath.cached_queries import FastPath, RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.request.context import ApiServices, RequestContext
@@ -236,21 +236,21 @@ class HttpServer:
         assert isinstance(reply, Reply)
         return reply
 
-    def _respond(self, request: HttpRequest) -> Awaitable[Response] | None:
-        """Return an awaitable for the response to `request`.
+    def _respond(self, request: HttpRequest) -> Answer | None:
+        """Return the function that processes `request`.
 
         Return None if the route streams and must first be handed to aiohttp.
         """
         try:
             found = self._find_route(request)
         except NotLoaded:
-            return self._answer(request, None, self.api.options)
+            return partial(self._answer, request, None, self.api.options)
         if not isinstance(found, Reply):
             if found[0].streams and request.aiohttp is None:
                 return None
             if request.method in found[0].methods:
                 request.endpoint = f"{request.method} {found[0].path}"
-        return self._answer(request, found, self.api.options)
+        return partial(self._answer, request, found, self.api.options)
 
     async def _answer(self, request: HttpRequest, found: FoundRoute | Reply | None, options: HttpOptions) -> Response:
         """Process `request`, and encode the response. `options` are those that were in effect when the request arrived."""

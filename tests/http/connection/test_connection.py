@@ -362,3 +362,17 @@ async def test_https_connection_serves_all_kinds_of_requests(api: ApiHarness, tm
     client.send(b"\0\r\n\r\n")
     assert (await client.receive()).status == 400
     client.writer.close()
+
+
+async def test_disconnection_before_handler_starts_leaves_no_coroutine(api: ApiHarness, recwarn: pytest.WarningsRecorder) -> None:
+    await api.connect()
+    factory = api.server._connections
+    assert factory is not None
+    await wait_until(lambda: factory.connections, "the connection")
+    [connection] = factory.connections
+    # The loop then reports the lost connection before it starts the request's task.
+    asyncio.get_running_loop().call_soon(connection.data_received, LEADER)
+    connection._transport.abort()
+    await wait_until(lambda: not factory.connections and not factory.tasks, "the request to be cancelled")
+    gc.collect()
+    assert [str(each.message) for each in recwarn if "never awaited" in str(each.message)] == []

@@ -5,6 +5,7 @@
 
 import asyncio
 import logging
+from functools import partial
 from itertools import pairwise
 from typing import Any, Final
 
@@ -109,7 +110,9 @@ async def understood_by_connection(pieces: list[bytes]) -> tuple[list[Understood
         leader_contact=delegate.leader_contact,
         wait_seconds=lambda _requested: 1.0,
     )
-    connections = ConnectionFactory(respond, fast_path, ConnectionLimits(Counter()), RequestGuard(HttpOptions()))
+    connections = ConnectionFactory(
+        lambda request: partial(respond, request), fast_path, ConnectionLimits(Counter()), RequestGuard(HttpOptions())
+    )
     # `feed` would not wait for the thread that loads aiohttp.
     await connections.aiohttp.load()
     transport = await feed(connections(), pieces)

@@ -29,7 +29,7 @@ order to answer some requests itself. Requests are parsed by httptools, because 
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from http import HTTPStatus
@@ -115,16 +115,20 @@ class ConnectionLimits:
         self.budget = MemoryBudget()
 
 
+Answer = Callable[[], Awaitable[Response]]
+"""Function that processes a request. It is not a coroutine yet, because the request's task may be cancelled before it starts."""
+
+
 class ConnectionFactory:
     """Factory for the connections of all listeners. It also holds the objects that they share.
 
-    `respond` processes a request. It returns an awaitable whose result is the encoded response, or a `StreamResponse` that was
+    `respond` routes a request. It returns an `Answer` whose result is the encoded response, or a `StreamResponse` that was
     already sent. It returns None if the request must first be handed to aiohttp.
     """
 
     def __init__(
         self,
-        respond: Callable[[HttpRequest], Awaitable[Response] | None],
+        respond: Callable[[HttpRequest], Answer | None],
         fast_path: FastPath,
         limits: ConnectionLimits,
         guard: RequestGuard,
@@ -356,21 +360,18 @@ class Connection(BaseConnection):
         if event is not None and self._guard.audit is not None:
             self._guard.audit.finish(event, status)
 
-    async def _audit(self, audit: AuditLog, request: HttpRequest, pending: Awaitable[Response]) -> Response:
-        """Await the handler's response (`pending`), write the request's audit event, and then return the response."""
+    async def _audit(self, audit: AuditLog, request: HttpRequest, answer: Answer) -> Response:
+        """Await the handler's response, write the request's audit event, and then return the response."""
         event, self._event, status = self._event or audit.begin(request), None, 0
         try:
             await audit.identify(event)
-            response = await pending
+            response = await answer()
             status = read_status(response.data) if isinstance(response, EncodedResponse) else response.status
             if status < 400:
                 # The leader may have accepted a new token that this agent did not know yet.
                 await audit.identify(event)
         finally:
             audit.finish(event, status)
-            if isinstance(pending, Coroutine):
-                # It has not started if the client has left while its token was looked up.
-                pending.close()
         return response
 
     # --- Receiving ---------------------------------------------------------------------------------------------------
@@ -529,11 +530,11 @@ class Connection(BaseConnection):
         self._request = request
         self._blocking_query = None
         self._refreshing_for = subscribers
-        response = self._shared.respond(request)
-        if response is None:
+        answer = self._shared.respond(request)
+        if answer is None:
             self._pass_to_aiohttp(request)
         else:
-            self._task = start_task(charge(self.remote, request.endpoint, self._respond(request, response)))
+            self._task = start_task(charge(self.remote, request.endpoint, self._respond(request, answer)))
 
     def _send(self, request: HttpRequest, response: EncodedResponse) -> None:
         """Cache the response if possible, and send it. A long body (`response.parts`) is left for the caller to send."""
@@ -544,7 +545,7 @@ class Connection(BaseConnection):
         self._release_subscribers()
         self.write(response.data)
 
-    async def _respond(self, request: HttpRequest, pending: Awaitable[Response] | None) -> bool:
+    async def _respond(self, request: HttpRequest, answer: Answer | None) -> bool:
         """Wait for the response to `request`, and send it. Return whether the connection remains open."""
         client_address.set(self.remote)
         is_request_counted.set(self._is_counted)
@@ -552,9 +553,9 @@ class Connection(BaseConnection):
         # The blocking queries of other clients must not wait behind the large responses of this one.
         response_share.set(NO_SHARE if self._refreshing_for is not None and self._refreshing_for.are_waiting else share)
         try:
-            assert pending is not None, "aiohttp processes the request already"
+            assert answer is not None, "aiohttp processes the request already"
             audit = self._guard.audit
-            response = await (pending if audit is None else self._audit(audit, request, pending))
+            response = await (answer() if audit is None else self._audit(audit, request, answer))
             if not isinstance(response, EncodedResponse):
                 await response.write_eof()
             else:
@@ -679,8 +680,8 @@ class Connection(BaseConnection):
         request = self._request
         assert request is not None
         request.aiohttp = aiohttp_request
-        response = self._shared.respond(request)
-        return await charge(self.remote, request.endpoint, self._respond(request, response))
+        answer = self._shared.respond(request)
+        return await charge(self.remote, request.endpoint, self._respond(request, answer))
 
     def on_aiohttp_close(self) -> None:
         """React when aiohttp closes its transport.
