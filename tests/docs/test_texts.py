@@ -128,7 +128,8 @@ def test_code_blocks_cause_no_outage_and_recoveries_delete_nothing() -> None:
         for section in re.split(r"(?m)^##+ ", page.read_text()):
             heading = section.partition("\n")[0]
             forbidden = r"\bpoweroff\b|\brm .*/var/lib/"
-            if re.search(r"(?i)recover|restor|undo|roll back|\blos[est]\b|damage", heading):
+            # The introduction of a page may set up sample data.
+            if not heading.startswith("# ") and re.search(r"(?i)recover|restor|undo|roll back|\blos[est]\b|damage", heading):
                 forbidden += r"|\brm |\bkv (?:put|delete) "
             for block in re.findall(r"(?s)```.*?```", section):
                 found += [(page.name, heading, command) for command in re.findall(forbidden, block)]
