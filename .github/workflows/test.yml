@@ -14,14 +14,17 @@ jobs:
     timeout-minutes: 20
     strategy:
       matrix:
-        python: ["3.11", "3.14"]
+        # "3.x" is the newest stable release.
+        python: ["3.11", "3.x"]
     env:
-      PYTHON: python${{ matrix.python }}
+      PYTHON: python
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
+          check-latest: true
+      - run: scripts/demo
       - run: scripts/test
       - run: scripts/test --coverage
         if: matrix.python == '3.11'
@@ -46,7 +49,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # A long test builds the Debian package of the previous release from its commit.
+          # The upgrade tests build earlier releases from their commits.
           fetch-depth: 0
       - uses: actions/setup-go@v6
         with:
