@@ -52,3 +52,20 @@ def test_hung_server_keeps_serving_current_answers(tmp_path: Path, role: str) ->
             assert clock.now() - started < 2, "requests waited for an election timeout"
             clock.sleep(1)
         disk_of(victim).heal()
+
+
+def test_write_at_hung_leader_does_not_block_later_syncs(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 3, clients=1, flags=[f"-hcl={SETTINGS}"])) as cluster, background() as threads:
+        (client,) = cluster.clients
+        victim = cluster.leader()
+        # A follower would end the forwarded write by itself when the leader changes.
+        current_links().cut([client], cluster.followers())
+        for name in ("first", "second"):
+            client.http("PUT", "/v1/agent/service/register", {"Name": name, "Check": {"TTL": "1h", "Status": "passing"}})
+        until(lambda: client.dns("second.service.consul").rr, "the services to be in DNS")
+        disk_of(victim).hang()
+        threads.submit(client.http, "PUT", "/v1/agent/check/fail/service:first")
+        until(lambda: not client.dns("first.service.consul").rr, "the first service to leave DNS")
+        client.http("PUT", "/v1/agent/check/fail/service:second")
+        until(lambda: not client.dns("second.service.consul").rr, "the second service to leave DNS", 10)
+        disk_of(victim).heal()

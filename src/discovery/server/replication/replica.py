@@ -1234,8 +1234,13 @@ class Replica:
 
     def _on_disk_hang(self) -> None:
         self._note_condition()
+        if self.is_leader or self._stopped:
+            return
+        # A former leader cannot apply its committed entries until they are on its disk. An agent that waits for such a write
+        # would not sync any later change of its checks.
+        self._proposals.fail(OutcomeUnknown())
         seconds = self._writer.hanging_seconds
-        if seconds % 60 == 10 and not (self.is_leader or self._stopped):
+        if seconds % 60 == 10:
             text = "a write of the Raft log hangs, the leader answers stale reads until it ends; check the disk"
             self._log.warning(text, extra=fields(seconds=seconds))
 
