@@ -1,4 +1,4 @@
-"""Applications that depend on the one server of three whose disk hangs, with ACLs and the default timeouts."""
+"""Applications that depend on servers whose disks hang, with ACLs and the default timeouts."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -69,3 +69,19 @@ def test_write_at_hung_leader_does_not_block_later_syncs(tmp_path: Path) -> None
         client.http("PUT", "/v1/agent/check/fail/service:second")
         until(lambda: not client.dns("second.service.consul").rr, "the second service to leave DNS", 10)
         disk_of(victim).heal()
+
+
+def test_dns_keeps_answering_while_all_disks_hang(tmp_path: Path) -> None:
+    clock = current_back_end()
+    with running(Cluster(tmp_path, 3, flags=[f"-hcl={SETTINGS}"])) as cluster, background() as threads:
+        leader = cluster.leader()
+        leader.http("PUT", "/v1/agent/service/register", {"Name": "steady"})
+        until(lambda: all(each.dns("steady.service.consul").rr for each in cluster.servers), "the service to be in DNS")
+        for server in cluster.servers:
+            disk_of(server).hang()
+        threads.submit(leader.status_of, "PUT", "/v1/kv/key")
+        for second in range(40):
+            assert all(each.dns("steady.service.consul").rr for each in cluster.servers), f"no answer after {second} s"
+            clock.sleep(1)
+        for server in cluster.servers:
+            disk_of(server).heal()

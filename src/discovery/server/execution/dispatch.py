@@ -487,6 +487,8 @@ class Dispatcher:
         work after this server's state had stopped. Otherwise the state has missed no write, and can answer the read.
         """
         replica = self._replica
+        if replica.condition is Condition.DISK_HANGS and not replica.is_left_behind:
+            return None
         seconds = min(replica.last_contact(), self._hold_time) - replica.measure_silence()
         if seconds <= 0 and not replica.known_leader:
             return None

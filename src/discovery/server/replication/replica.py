@@ -72,7 +72,7 @@ from .compaction import Compaction
 from .condition import Condition, Source
 from .disk_space import DiskSpace
 from .disk_watch import DiskWatch
-from .log_writer import LogWriter
+from .log_writer import HANG_SECONDS, LogWriter
 from .metrics import ReplicationMetrics
 from .proposals import IsCommitted, Proposals, encode_proposal, fail_future, nothing_committed
 from .read_barriers import ReadBarriers
@@ -330,9 +330,11 @@ class Replica:
             if condition.is_frozen:
                 for _ in self._store.watches.fire_all():
                     pass
-        self._is_outlasted = condition.is_frozen and (
-            self._is_outlasted or self._raft.leader_contact > self._changed_at + _OUTLAST_SECONDS
-        )
+        outlasted_at = self._changed_at + _OUTLAST_SECONDS
+        if condition is Condition.DISK_HANGS:
+            # With shared storage, the leader's disk hangs too. It commits nothing, but sends heartbeats until its write timeout.
+            outlasted_at += max(0.0, self.timings.write_timeout - HANG_SECONDS)
+        self._is_outlasted = condition.is_frozen and (self._is_outlasted or self._raft.leader_contact > outlasted_at)
 
     def _note_gap(self, now: float) -> None:
         """Record a period without contact to a leader, before a new message resets the time of the last contact.
