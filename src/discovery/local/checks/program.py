@@ -78,7 +78,9 @@ async def _start(
         async with asyncio.timeout(None if timeout is None else max(timeout, _MIN_START_TIMEOUT_SECONDS)):
             return await create_process(args, output, stdin=stdin, environment=environment)
     except TimeoutError:
-        raise OSError(errno.EAGAIN, "loading the executable timed out, check its file system") from None
+        # The child must close its copies of the agent's open files first, and on FUSE or NFS that can hang too.
+        advice = "check its file system, and those of the data directory and the log files"
+        raise OSError(errno.EAGAIN, f"loading the executable timed out, {advice}") from None
 
 
 async def _wait_or_kill(event: asyncio.Event, deadline: float | None, process: Process) -> bool:
