@@ -1,5 +1,6 @@
 """Applications that depend on servers whose disks hang, with ACLs and the default timeouts."""
 
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -85,3 +86,12 @@ def test_dns_keeps_answering_while_all_disks_hang(tmp_path: Path) -> None:
             clock.sleep(1)
         for server in cluster.servers:
             disk_of(server).heal()
+
+
+def test_client_with_callers_stops_in_order_while_its_disk_hangs(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1, clients=1, flags=["-hcl=callers { enabled = true }"])) as cluster:
+        [client] = cluster.clients
+        disk_of(client).hang()
+        client.signal(signal.SIGTERM)
+        client.wait()
+        assert "exiting before the shutdown has finished" not in client.log()

@@ -1,15 +1,18 @@
 """An SQLite file beside the replicated state, such as that of the history: opening it, and access from the event loop."""
 
+import asyncio
 import os
 import sqlite3
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
 from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat
 from discovery.tasks import ThreadPool
+
+from .pending_files import CLOSE_SECONDS
 
 T = TypeVar("T")
 
@@ -42,6 +45,11 @@ class SqliteFile(ABC):
         """Close the file. The next access opens it again. A database in memory remains, because it would be lost."""
         if self.path is not None:
             await self._thread.run(self._close)
+
+    async def stop(self) -> None:
+        """Close the file at shutdown. If the disk hangs, leave it open: SQLite recovers at the next start, as after a crash."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self.close(), CLOSE_SECONDS)
 
     def _run(self, function: Callable[[sqlite3.Connection], T]) -> T:
         self._connection = self._connection or self._open()

@@ -22,7 +22,8 @@ from discovery.model.methods import CATALOG_LIST_SERVICES
 from discovery.model.requests import DCSpecificRequest
 from discovery.model.server_members import ALIVE, parse_server
 from discovery.storage.files import atomic_write
-from discovery.tasks import DATA_THREADS, runtime
+from discovery.storage.pending_files import CLOSE_SECONDS
+from discovery.tasks import DATA_THREADS, ThreadPool, runtime
 from discovery.telemetry import fields
 
 from . import FEATURE
@@ -69,7 +70,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     finally:
         await reporter.stop()
         if collector is not None and collector.store is not None:
-            await collector.store.close()
+            await collector.store.stop()
 
 
 def _list_own_addresses() -> list[str]:
@@ -107,6 +108,8 @@ class Reporter:
         """Record that a server has stored last. None until the agent has the servers' time and their copy."""
         self._failures = 0
         self._can_save = True
+        # With one thread, a write that has timed out cannot overtake a later one.
+        self._file_thread = ThreadPool("callers-file", 1)
 
     async def run(self) -> None:
         counter, paid_until = self._counter, 0.0
@@ -231,7 +234,8 @@ class Reporter:
         confirmed = self._counter.confirmed if self._sent is None else record.time
         try:
             if self._path is not None:
-                await DATA_THREADS.run(atomic_write, self._path, confirmed.to_bytes(8) + data)
+                async with asyncio.timeout(CLOSE_SECONDS):
+                    await self._file_thread.run(atomic_write, self._path, confirmed.to_bytes(8) + data)
             self._can_save = True
         except OSError as error:
             if self._can_save:

@@ -40,7 +40,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        await store.close()
+        await store.stop()
 
 
 async def _offer(agent: AgentContext, reader: HistoryReader) -> None:
