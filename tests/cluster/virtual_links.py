@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, Final, Literal
 from unittest import mock
 
-from .agents import Agent
+from .agents import SERF_PORT, SERVER_PORT, Agent
 from .virtual_time import VirtualTimeLoop, send_without_delay
 
 Agents = Agent | Iterable[Agent]
@@ -28,6 +28,8 @@ Agents = Agent | Iterable[Agent]
 _BUFFER_BYTES: Final = 4 << 20
 """Data of a connection that may wait for its link before the sender must wait too. Linux has the same limit by default."""
 _CONNECT_RETRY_SECONDS: Final = 1.0
+_PORTS: Final = (SERF_PORT, SERVER_PORT, 0)
+"""Ports that have links of their own. 0 stands for all others."""
 _RAW: Final = socket.SocketType
 """Base class of `socket.socket`, which has the original methods."""
 _LIBC: Final = ctypes.CDLL(None)
@@ -112,11 +114,14 @@ class _Sender:
 
 
 class Links:
-    """Links of a `VirtualBackEnd`. Each fault applies to all links from `sources` to `targets` and, if `both_ways`, back."""
+    """Links of a `VirtualBackEnd`. Each fault applies to all links from `sources` to `targets` and, if `both_ways`, back.
+
+    With `port`, it affects only gossip (`SERF_PORT`), or only Raft and RPC (`SERVER_PORT`).
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._links: defaultdict[tuple[str, str], _Link] = defaultdict(_Link)
+        self._links: defaultdict[tuple[str, str, int], _Link] = defaultdict(_Link)
         self._addresses: dict[asyncio.AbstractEventLoop | None, str] = {}
         self._senders: dict[socket.socket, _Sender] = {}
         self._waiting: dict[_Sender, None] = {}
@@ -128,9 +133,9 @@ class Links:
 
     # --- Faults ------------------------------------------------------------------------------------------------------
 
-    def cut(self, sources: Agents, targets: Agents, *, both_ways: bool = True) -> None:
+    def cut(self, sources: Agents, targets: Agents, *, both_ways: bool = True, port: int | None = None) -> None:
         """Reset and refuse the connections that `sources` open to `targets`, and drop their datagrams, as a firewall does."""
-        for link in self._select(sources, targets, both_ways):
+        for link in self._select(sources, targets, both_ways, port):
             link.state = "cut"
         for sender in [*self._senders.values(), *self._waiting]:
             if sender.opened_on.state == "cut":
@@ -138,19 +143,19 @@ class Links:
                 sender.link = sender.opened_on = _Link()
         self._update_waiting()
 
-    def silence(self, sources: Agents, targets: Agents, *, both_ways: bool = True) -> None:
+    def silence(self, sources: Agents, targets: Agents, *, both_ways: bool = True, port: int | None = None) -> None:
         """Let nothing arrive, without an error. Datagrams are lost. Data and new connections wait for `heal` or a timeout."""
-        for link in self._select(sources, targets, both_ways):
+        for link in self._select(sources, targets, both_ways, port):
             link.state = "silent"
 
-    def delay(self, sources: Agents, targets: Agents, seconds: float, *, both_ways: bool = True) -> None:
+    def delay(self, sources: Agents, targets: Agents, seconds: float, *, both_ways: bool = True, port: int | None = None) -> None:
         """Let all that is sent from now on take `seconds` in each direction. A new connection takes one round trip."""
-        for link in self._select(sources, targets, both_ways):
+        for link in self._select(sources, targets, both_ways, port):
             link.delay_seconds = seconds
 
-    def heal(self, sources: Agents, targets: Agents, *, both_ways: bool = True) -> None:
+    def heal(self, sources: Agents, targets: Agents, *, both_ways: bool = True, port: int | None = None) -> None:
         """End cuts and silence. Delays remain."""
-        for link in self._select(sources, targets, both_ways):
+        for link in self._select(sources, targets, both_ways, port):
             link.state = "open"
 
     def heal_all(self) -> None:
@@ -158,12 +163,16 @@ class Links:
         for link in self._links.values():
             link.state = "open"
 
-    def _select(self, sources: Agents, targets: Agents, both_ways: bool) -> Iterator[_Link]:
+    def _select(self, sources: Agents, targets: Agents, both_ways: bool, port: int | None) -> Iterator[_Link]:
         for source, target in itertools.product(*([each] if isinstance(each, Agent) else each for each in (sources, targets))):
             if source.address != target.address:
-                yield self._links[source.address, target.address]
-                if both_ways:
-                    yield self._links[target.address, source.address]
+                for each in _PORTS if port is None else (port,):
+                    yield self._find_link(source.address, target.address, each)
+                    if both_ways:
+                        yield self._find_link(target.address, source.address, each)
+
+    def _find_link(self, source: str, target: str, port: int) -> _Link:
+        return self._links[source, target, port if port in _PORTS else 0]
 
     # --- Interface for the back end ----------------------------------------------------------------------------------
 
@@ -234,7 +243,8 @@ class Links:
             await VirtualTimeLoop.sock_connect(loop, connection, target)
             return
         source, host = self._addresses[loop], _unmap(target)[0]
-        link, back = self._links[source, host], self._links[host, source]
+        link = self._find_link(source, host, target[1])
+        back = self._find_link(host, source, target[1])
         if round_trip := link.delay_seconds + back.delay_seconds:
             await asyncio.sleep(round_trip)
         while link.state != "cut" and "silent" in (link.state, back.state):  # noqa: ASYNC110 (TCP repeats its attempt too)
@@ -307,7 +317,7 @@ class Links:
     def _send_datagram(self, sender: socket.socket, data: Any, *rest: Any) -> int:
         _refuse_if_disconnected()
         source = self._addresses.get(asyncio._get_running_loop())
-        link = self._links.get((source, _unmap(rest[-1])[0])) if source and isinstance(rest[-1], tuple) else None
+        link = self._find_link(source, *_unmap(rest[-1])) if source and isinstance(rest[-1], tuple) else None
         if link is None or (link.state == "open" and not link.delay_seconds):
             return _RAW.sendto(sender, data, *rest)
         if link.state == "open":
