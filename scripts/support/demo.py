@@ -1,6 +1,7 @@
 """Demonstration: three servers and a client on loopback, and an HTTP service that is resolved over DNS.
 
-The service is resolved before and after the leader is killed. All processes end with the demonstration.
+The service is resolved before and after the leader is killed, and again by a restarted client without any server.
+All processes end with the demonstration.
 """
 
 import http.server
@@ -89,7 +90,7 @@ def agent(folder: Path, name: str, address: str, *flags: str) -> Iterator[subpro
     command = [sys.executable, "-m", "discovery", "agent", f"-node={name}", f"-bind={address}", f"-client={address}"]
     command += [f"-data-dir={folder / name}", "-hcl=performance { raft_multiplier = 1 }", "-log-level=info", *flags]
     command.append("-hcl=callers { enabled = true }")
-    with (folder / f"{name}.log").open("wb") as log:
+    with (folder / f"{name}.log").open("ab") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log)
         try:
             yield process
@@ -106,7 +107,8 @@ def demo(folder: Path, stack: ExitStack) -> None:
         address: stack.enter_context(agent(folder, f"server{n}", address, "-server", "-bootstrap-expect=3", *join))
         for n, address in enumerate(SERVERS, 1)
     }
-    stack.enter_context(agent(folder, "client1", CLIENT, *join))
+    client_flags = [*join, '-hcl=dns_config { serve_stale_for = "72h" }']
+    client = stack.enter_context(agent(folder, "client1", CLIENT, *client_flags))
     leader = until("a leader", lambda: call("GET", SERVERS[0], "/v1/status/leader")).rsplit(":", 1)[0]
     say(f"the servers elected {leader} after {time.monotonic() - started:.1f} s")
 
@@ -132,6 +134,16 @@ def demo(folder: Path, stack: ExitStack) -> None:
     new_leader = call("GET", survivors[0], "/v1/status/leader").rsplit(":", 1)[0]
     answer = until("web.service.consul", lambda: resolve(CLIENT, "web.service.consul", "A"))
     say(f"the new leader is {new_leader}, and the client agent resolves: web.service.consul A {', '.join(answer)}")
+
+    say("killing the remaining servers, and restarting the client agent")
+    for server in servers.values():
+        server.kill()
+        server.wait()
+    client.send_signal(signal.SIGUSR2)
+    client.wait(TIMEOUT)
+    stack.enter_context(agent(folder, "client1", CLIENT, *client_flags))
+    answer = until("web.service.consul", lambda: resolve(CLIENT, "web.service.consul", "A"))
+    say(f"without any server, the client agent still resolves: web.service.consul A {', '.join(answer)}")
     say("done, stopping all agents")
 
 
