@@ -112,6 +112,7 @@ nav:
           - ranges.md
           - upgrading.md
           - troubleshooting.md
+          - outages.md
           - recovery.md
   - Reference:
       - configuration.md
