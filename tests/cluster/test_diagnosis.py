@@ -147,7 +147,7 @@ def test_leader_reports_followers_that_reply_but_store_nothing(cluster: Cluster)
         write = send(leader, "PUT /v1/kv/stalled")
         until(lambda: read_stalled_seconds(leader), "the metric")
         names = f"{followers[0].name}, {followers[1].name}"
-        assert re.search(rf'\[WARN\].*{warning}.*waiting_for="{names}"', leader.log())
+        until(lambda: re.search(rf'\[WARN\].*{warning}.*waiting_for="{names}"', leader.log()), "the warning")
         assert re.search(rf"stopped at the leader {leader.name}: .* waiting for {names}", doctor(address)["error raft"])
     finish(write)
     until(lambda: not read_stalled_seconds(leader), "the metric to return to 0")

@@ -75,9 +75,9 @@ def test_flood_of_foreign_names_does_not_affect_other_requests(agent: Agent) -> 
             assert agent.dns("consul.service.consul", tcp=tcp).rr
     finally:
         flood.stop()
+    until(lambda: "too many are waiting" in agent.log(), "the warning")
     log = agent.log()
     assert "Too many open files" not in log
-    assert "too many are waiting" in log
     assert f"soft=200 hard={OPEN_FILES}" in log
 
 
