@@ -1,13 +1,15 @@
 """Measurement of how late the event loop runs its timers.
 
 All parts of the agent share one event loop. If it is blocked for long, Raft and gossip miss their deadlines.
+The same measurement detects pauses of the process for `tasks/running_time.py`.
 """
 
 import asyncio
 import logging
+import math
 from typing import Final
 
-from discovery.tasks import runtime
+from discovery.tasks import running_time, runtime
 from discovery.tasks.ticks import find_next_tick
 from discovery.telemetry import Sample, fields
 from discovery.telemetry.delays import Delays
@@ -35,6 +37,7 @@ class LoopLagMonitor:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sample: Sample, delays: Delays, *, is_server: bool) -> None:
         self._loop = loop
+        self._clock = running_time.get_clock(loop)
         self._sample = sample
         self._delays = delays
         self._is_server = is_server
@@ -45,6 +48,7 @@ class LoopLagMonitor:
         self._schedule(lag=0.0)
 
     def stop(self) -> None:
+        self._clock.expect_wake_up(math.inf)
         if self._timer is not None:
             self._timer.cancel()
 
@@ -54,6 +58,7 @@ class LoopLagMonitor:
         self._started, self._processor_seconds = now, processor_seconds
         self._due = find_next_tick(now) if is_idle and not self._is_server else now + LAG_INTERVAL_SECONDS
         self._timer = self._loop.call_at(self._due, self._on_timer)
+        self._clock.expect_wake_up(self._due - now)
 
     def _on_timer(self) -> None:
         lag = max(0.0, self._loop.time() - self._due)

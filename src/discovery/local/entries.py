@@ -44,7 +44,7 @@ class ServiceEntry(msgspec.Struct, frozen=True):
 class CheckEntry(msgspec.Struct):
     """Check of this agent. `spec` and `runner` are None for maintenance modes.
 
-    `critical_since` is a time of the event loop's clock, or None if the status is not critical.
+    `critical_since` is a value of `running_time.now`, or None if the status is not critical.
     """
 
     check: HealthCheck

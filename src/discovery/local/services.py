@@ -7,7 +7,6 @@ existing check keeps its status and output, unless it passed for another target.
 Source: Consul documentation (agent API, service and check definitions) and the observed behaviour of 1.8.
 """
 
-import asyncio
 import logging
 import random
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -40,7 +39,7 @@ from discovery.model.records import (
 from discovery.model.service_rules import CONNECT_PROXY
 from discovery.model.sizes import require_sizes
 from discovery.model.support import find_service_gaps, list_protections
-from discovery.tasks import BackgroundTasks, keep_running, runtime
+from discovery.tasks import BackgroundTasks, keep_running, running_time, runtime
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -476,7 +475,7 @@ class LocalState:
         """
         for check_id, entry in self._registry.checks.items():
             if entry.is_result_restored and not entry.has_result and isinstance(entry.runner, Periodic):
-                self._registry.set_result(check_id, CRITICAL, "", asyncio.get_running_loop().time())
+                self._registry.set_result(check_id, CRITICAL, "", running_time.now())
                 entry.has_result = entry.is_result_restored = False
                 # The thresholds of the old runner count from the discarded status.
                 assert entry.spec is not None
@@ -561,7 +560,7 @@ class LocalState:
                 self._store.checks.remove(previous.check.check_id, *list_owners(previous.check.service_id))
             if (previous.check.check_id, previous.check.service_id) != (check_id, entry.check.service_id):
                 self._states.remove(previous.check.check_id)
-        self._registry.put_check(entry, asyncio.get_running_loop().time())
+        self._registry.put_check(entry, running_time.now())
         if previous is not None and previous.check.service_id != entry.check.service_id:
             self._exposed.update(previous.check.service_id)
         self._exposed.update(entry.check.service_id)
@@ -587,7 +586,7 @@ class LocalState:
             _log.info("Check is now passing", extra=fields(check=check_id))
         if not isinstance(entry.runner, TtlCheck):
             self._states.save(entry.check, status, output, entry.spec)
-        self._registry.set_result(check_id, status, output, asyncio.get_running_loop().time())
+        self._registry.set_result(check_id, status, output, running_time.now())
 
     def remove_check(self, check_id: str) -> None:
         """Remove a check. Ignore an unknown ID. Raise `InvalidRequest` if the ID is empty."""
@@ -822,7 +821,7 @@ class LocalState:
             if spec.service_id:
                 # Without the check, its service would count as healthy.
                 failed = self._create_health_check(spec, get_check_type(spec), CRITICAL, error.text)
-                self._registry.put_check(CheckEntry(failed, None, spec.token, REMOTE), asyncio.get_running_loop().time())
+                self._registry.put_check(CheckEntry(failed, None, spec.token, REMOTE), running_time.now())
             return
         unset_duration = _ZERO_DURATION if _ZERO_DURATION in (check.interval, check.timeout) else ""
         is_renamed = spec.check_id != check.check_id
@@ -835,7 +834,7 @@ class LocalState:
     async def _reap_forever(self) -> None:
         while True:
             await sleep_until_tick(REAP_INTERVAL_SECONDS)
-            self._reap(asyncio.get_running_loop().time())
+            self._reap(running_time.now())
 
     def _reap(self, now: float) -> None:
         for check_id, entry in list(self._registry.checks.items()):

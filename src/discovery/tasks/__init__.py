@@ -12,7 +12,7 @@ Large libraries and features are imported in a thread when they are first needed
 upgrading its files.
 """
 
-from . import runtime
+from . import running_time, runtime
 from .blocking_queries import Pacing, follow
 from .group_commit import LARGE_GROUP, MAX_GROUP, GroupCommit, replace_outcomes, wait_while_growing
 from .imports import is_loaded, load_module
@@ -74,6 +74,7 @@ __all__ = [
     "replace_outcomes",
     "report_failure",
     "run_in_steps",
+    "running_time",
     "runtime",
     "sort_in_steps",
     "start_task",

@@ -37,7 +37,7 @@ from discovery.model.records import (
     NodeService,
 )
 from discovery.model.requests import TxnCheckOp, TxnOp, TxnServiceOp
-from discovery.tasks import BackgroundTasks, Pacing, Pauses, follow, in_batches, keep_running, runtime
+from discovery.tasks import BackgroundTasks, Pacing, Pauses, follow, in_batches, keep_running, running_time, runtime
 from discovery.telemetry import fields
 
 from . import RUNNING_CHECKS
@@ -137,7 +137,7 @@ class RunningCheck:
         return is_same_check and (old.spec, old.ping_host) == (target.spec, target.ping_host)
 
     def _record(self, status: str, output: str) -> None:
-        now = runtime.monotonic()
+        now = running_time.now()
         self.result = Result(status, output)
         self._critical_since = min(self._critical_since, now) if status == CRITICAL else math.inf
         self._critical_seconds = max(now - self._critical_since, 0.0)

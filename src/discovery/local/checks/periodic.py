@@ -26,7 +26,7 @@ import msgspec
 from discovery.model.definitions import MIN_INTERVAL_SECONDS
 from discovery.model.errors import RequestFailed
 from discovery.model.records import CRITICAL, PASSING
-from discovery.tasks import Guard, cancel_task
+from discovery.tasks import Guard, cancel_task, running_time
 from discovery.tasks.ticks import round_up_to_tick
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -140,7 +140,13 @@ class Periodic:
         self._not_started_since = math.inf
         with Guard("check failed") as guard:
             try:
-                return await self._probe.run()
+                clock = running_time.get_clock()
+                paused_seconds = clock.measure_pauses()
+                result = await self._probe.run()
+                if result.status == CRITICAL and clock.measure_pauses() > paused_seconds:
+                    # A pause of the agent may have used up the timeout. More retries could hide a real failure forever.
+                    result = await self._probe.run()
+                return result
             except (NotStarted, MemoryError) as error:
                 self._not_started_since = since
                 cause = str(error) or "out of memory"

@@ -1,9 +1,9 @@
 """TTL checks: the service reports its own status. The check becomes critical if no report arrives in time."""
 
-import asyncio
 from typing import Final
 
 from discovery.model.records import CRITICAL
+from discovery.tasks import running_time
 
 from .result import Publish, critical_on_failure, truncate
 
@@ -18,12 +18,12 @@ class TtlCheck:
         self._limit = limit
         self._publish = publish
         self._last_output = output
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: running_time.Timer | None = None
 
     def start(self) -> None:
         """Start or restart the timer."""
         self.stop()
-        self._timer = asyncio.get_running_loop().call_later(self.ttl, self._expire)
+        self._timer = running_time.Timer(self.ttl, self._expire)
 
     def stop(self) -> None:
         if self._timer is not None:

@@ -25,7 +25,7 @@ from discovery.raft.messages import Server
 from discovery.server.replication.disk_watch import Problem
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
-from discovery.tasks import runtime
+from discovery.tasks import running_time, runtime
 from discovery.telemetry import Metrics, fields
 
 from .promotion import Decision, ServerStatus, decide, failure_tolerance, is_dead, optimistic_failure_tolerance
@@ -263,7 +263,7 @@ class Autopilot:
         healthy = gossip_status == ALIVE and in_sync and not problem and server.id not in self._replica.find_rebuilding_servers()
         health = self._record_health(server.id, healthy)
         meta = self._node_meta(server.id)
-        now = asyncio.get_running_loop().time()
+        now = running_time.now()
         stabilization = 0.0 if self.hooks.skips_stabilization(server.id) else settings.server_stabilization_time.seconds
         status = ServerStatus(
             id=server.id,
@@ -286,14 +286,14 @@ class Autopilot:
         if member is None or member.voter:
             self._replicas_since.pop(server.id, None)
             return True
-        now = asyncio.get_running_loop().time()
+        now = running_time.now()
         since = self._replicas_since.setdefault(server.id, now)
         return server.voter and (now - since < settings.server_stabilization_time.seconds or self.hooks.keeps_votes())
 
     def _record_health(self, server_id: ServerId, healthy: bool) -> _HealthRecord:
         record = self._health.get(server_id)
         if record is None or record.healthy != healthy:
-            record = _HealthRecord(healthy, asyncio.get_running_loop().time(), runtime.now())
+            record = _HealthRecord(healthy, running_time.now(), runtime.now())
             self._health[server_id] = record
         return record
 

@@ -71,7 +71,7 @@ from discovery.server.replication.replica import Replica
 from discovery.server.timestamps import current_time
 from discovery.state.session import check_ids
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses, join_in_steps, runtime
+from discovery.tasks import Pauses, join_in_steps, running_time, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -267,7 +267,7 @@ class Reconciler:
         Return the seconds after which another call is needed, or infinity.
         """
         await self._replica.finish_entry()
-        now, nodes = runtime.monotonic(), [node for node in nodes if self._serf_status(node.node) == PASSING]
+        now, nodes = running_time.now(), [node for node in nodes if self._serf_status(node.node) == PASSING]
         # A new leader counts its election as contact with all servers, so contact only postpones the failure.
         self._absent_since = {
             node.node: now if self._has_contact(ServerId(node.id)) else self._absent_since.get(node.node, now) for node in nodes
@@ -391,7 +391,7 @@ class Reconciler:
         await self._remove_replaced_node(member)
         request = self._build_registration(member, server)
         if self._awaits_sync(member):
-            if runtime.monotonic() - self._returned[member.name][1] >= _UNPROMPTED_SYNC_WAIT:
+            if running_time.now() - self._returned[member.name][1] >= _UNPROMPTED_SYNC_WAIT:
                 self._report_past_failure(member.name)
             self.queue.postpone(member)
             return
@@ -468,7 +468,7 @@ class Reconciler:
         if not is_stale or member.tags.get(SYNCED_TAG) == str(failed_at):
             self._returned.pop(member.name, None)
             return False
-        now = runtime.monotonic()
+        now = running_time.now()
         if self._returned.get(member.name, (0, now))[0] != failed_at:
             self._returned[member.name] = failed_at, now
         limit = _MAX_SYNC_WAIT if CAPABILITIES_TAG in member.tags else _SILENT_SYNC_WAIT
@@ -489,7 +489,7 @@ class Reconciler:
 
     def _measure_difference(self, member: Member) -> float:
         """Return for how many seconds a member's ID or address has differed from its node in the catalog. 0 if they match."""
-        node, claim, now = self._find_node(member.name), (id_of(member), member.address), runtime.monotonic()
+        node, claim, now = self._find_node(member.name), (id_of(member), member.address), running_time.now()
         known, since = self._differences.pop(member.name, (claim, now))
         if node is None or (node.id.lower(), node.address) == claim:
             return 0.0
@@ -539,7 +539,7 @@ class Reconciler:
         self._returned.pop(member.name, None)
         if not self._owns_node(member) or self._serf_status(member.name) == CRITICAL:
             return
-        now = runtime.monotonic()
+        now = running_time.now()
         if RESTART_TAG in member.tags and now < self._restarting_since.setdefault(member.name, now) + _RESTART_WAIT:
             self.queue.postpone(member)
             return

@@ -7,11 +7,12 @@ early. As in Consul, a session expires after twice its TTL. Source: Consul docum
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from discovery.model.records import Session
 from discovery.model.session_ttl import read_session_ttl
 from discovery.state.store import StateStore
-from discovery.tasks import BackgroundTasks
+from discovery.tasks import BackgroundTasks, running_time
 from discovery.telemetry import fields
 
 _TTL_MULTIPLIER = 2
@@ -24,7 +25,7 @@ class SessionTimers:
         self._store = store
         self._destroy = destroy
         self._log = log
-        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._timers: dict[str, running_time.Timer] = {}
         self._tasks = BackgroundTasks()
         self._expiries: dict[str, asyncio.Task[None]] = {}
 
@@ -60,8 +61,7 @@ class SessionTimers:
         running = self._timers.pop(session.id, None)
         if running is not None:
             running.cancel()
-        loop = asyncio.get_running_loop()
-        self._timers[session.id] = loop.call_later(ttl * _TTL_MULTIPLIER, self._expire, session.id)
+        self._timers[session.id] = running_time.Timer(ttl * _TTL_MULTIPLIER, partial(self._expire, session.id))
 
     def find_expiry(self, session_id: str) -> asyncio.Task[None] | None:
         """Return the task that is destroying an expired session, or None.

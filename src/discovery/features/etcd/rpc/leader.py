@@ -18,7 +18,7 @@ from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.store import EtcdStore, needs_space
 from discovery.model.errors import NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.replication.replica import Replica
-from discovery.tasks import Pauses, run_in_steps, runtime
+from discovery.tasks import Pauses, run_in_steps, running_time
 
 _EXPIRIES_PER_PROPOSAL: Final = 256
 _LEASES_PER_CHECKPOINT: Final = 1000
@@ -32,7 +32,7 @@ _NEW_LEADER_SECONDS: Final = 1.0
 class LeaseTimers:
     """Timers for `leases`, grouped by the tick in which they expire. No call takes longer when there are more leases.
 
-    Times are seconds on the monotonic clock.
+    Times are seconds on `clock`.
     """
 
     def __init__(self, leases: Mapping[int, Lease], clock: Callable[[], float]) -> None:
@@ -180,7 +180,7 @@ class EtcdLeader:
         """Revoke the leases that expire, until this is cancelled."""
         while True:
             store = self._get_store()
-            timers = self._timers = LeaseTimers(store.leases, runtime.monotonic)
+            timers = self._timers = LeaseTimers(store.leases, running_time.get_clock().now)
             self._timers_term = self._replica.term
             store.on_lease_change = partial(timers.restart, is_renewal=False)
             try:
