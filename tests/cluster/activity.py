@@ -71,7 +71,7 @@ class ProtectedCluster(Cluster):
         """Run a full collection in an agent."""
         path = Path(f"{agent.data_dir}.heap")
         path.unlink(missing_ok=True)
-        agent.signal(signal.SIGUSR2)
+        agent.signal(signal.SIGURG)
         return msgspec.json.decode(until(path.read_bytes, f"the heap report of {agent.name}"), type=HeapReport)
 
 

@@ -2,7 +2,7 @@
 
     HEAP_REPORT=FILE [KEEP_GARBAGE=1] python -m tests.cluster.garbage_agent agent ...
 
-Each SIGUSR2 replaces FILE with a `HeapReport`. With KEEP_GARBAGE, there are no automatic collections after the first signal, so
+Each SIGURG replaces FILE with a `HeapReport`. With KEEP_GARBAGE, there are no automatic collections after the first signal, so
 the next report has all reference cycles, however short their life was.
 """
 
@@ -74,7 +74,7 @@ def collect() -> HeapReport:
 
 
 def report(path: Path) -> None:
-    while signal.sigwait({signal.SIGUSR2}):
+    while signal.sigwait({signal.SIGURG}):
         if os.environ.get("KEEP_GARBAGE"):
             gc.disable()
             # mypy forbids replacing a method. This process must not collect, and the agent has no setting for that.
@@ -86,6 +86,6 @@ def report(path: Path) -> None:
 
 if __name__ == "__main__":
     # All threads inherit the mask, so that only `sigwait` receives the signal.
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR2})
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGURG})
     threading.Thread(target=report, args=(Path(os.environ["HEAP_REPORT"]),), daemon=True).start()
     sys.exit(main())

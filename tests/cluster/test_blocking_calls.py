@@ -48,10 +48,10 @@ def block(*_):
     call.add_done_callback(lambda _: print("planted", flush=True))
 
 pool._worker = work
-signal.signal(signal.SIGUSR2, block)
+signal.signal(signal.SIGURG, block)
 runpy.run_module("discovery", run_name="__main__")
 """
-"""Agent that names the threads of the shared pool, and makes two blocking calls when it gets SIGUSR2."""
+"""Agent that names the threads of the shared pool, and makes two blocking calls when it gets SIGURG."""
 
 
 @contextmanager
@@ -179,7 +179,7 @@ def test_everyday_operations_make_no_blocking_call(cluster: Cluster) -> None:
 def test_trace_finds_planted_blocking_calls(cluster: Cluster) -> None:
     [client] = cluster.clients
     with trace_blocking_calls(client) as calls:
-        client.signal(signal.SIGUSR2)
+        client.signal(signal.SIGURG)
         until(lambda: "planted" in client.log(), "the planted calls")
     assert any("/etc/hosts" in call for call in calls)
     assert any("/planted" in call for call in calls)

@@ -78,9 +78,10 @@ def test_tags_that_are_set_later_are_known() -> None:
     found = [path.relative_to(root).as_posix() for path in sorted(root.rglob("*.py")) for _ in call.findall(path.read_text())]
     assert found == [
         "daemon/agent.py",
+        "daemon/agent.py",
+        "daemon/agent.py",
         "daemon/gossip.py",
         "daemon/server.py",
         "features/callers/agent.py",
-        "features/pods/agent.py",
         "features/ranges/routing/server.py",
     ], "add a new tag to `reserve_later_tags`, and to the test of the largest tags"

@@ -128,7 +128,7 @@ def _hold_signals() -> None:
     """Set up an agent's signals for the time before its event loop runs, while it imports modules and reads its configuration.
 
     - SIGINT ends the process. This needs a handler, because a shell script starts background programs with SIGINT ignored.
-    - SIGTERM keeps its default action, which ends the process too.
+    - SIGTERM and SIGUSR2 keep their default action, which ends the process too.
     - SIGHUP and SIGUSR1 stay pending until `daemon/run.py` has installed their handlers. By default, they would end the process.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGHUP, signal.SIGUSR1))

@@ -39,7 +39,7 @@ from discovery.model.lookups import LookupCounter
 from discovery.model.redaction import Redactor
 from discovery.model.release import COMPATIBLE_VERSION
 from discovery.model.requests import CoordinateUpdateRequest
-from discovery.model.server_members import SYNCED_TAG
+from discovery.model.server_members import RESTART_TAG, SYNCED_TAG
 from discovery.server.external_files import load_local_files
 from discovery.server.replication.raft_node import Storage, open_storage
 from discovery.storage.errors import DataDirectoryOwnerMismatch, StorageError
@@ -87,6 +87,8 @@ from .slow_requests import SlowRequestLog
 _log = logging.getLogger(__name__)
 
 _LEAVE_TIMEOUT_SECONDS: Final = 15.0
+_ANNOUNCEMENT_ROUNDS: Final = 3
+"""Gossip rounds in which an agent spreads the announcement of its restart before it stops."""
 _KEYS_OF_THE_START: Final = (
     "node_name", "datacenter", "advertise_addr", "tagged_addresses", "locality", "translate_wan_addrs", "disable_coordinates",
 )  # fmt: skip
@@ -447,7 +449,7 @@ class Agent:
         The leader may then mark the node as alive again.
         """
         tags = self.gossip.lan.local_member().tags
-        if tags.get(SYNCED_TAG) != str(failed_at):
+        if tags.get(SYNCED_TAG) != str(failed_at) and RESTART_TAG not in tags:
             self.gossip.lan.update_tags(tags | {SYNCED_TAG: str(failed_at)})
 
     def _when_listening(self, callback: Callable[[], None]) -> None:
@@ -548,6 +550,14 @@ class Agent:
         self.tasks.spawn(stop_agent_on_failure(self.leave))
 
     # --- Leave and stop ----------------------------------------------------------------------------------------------
+
+    async def announce_restart(self) -> None:
+        _log.info("announcing a restart")
+        self.local.prepare_restart()
+        # The tags of a server may have no space for both.
+        self.gossip.lan.set_tag(SYNCED_TAG, "")
+        self.gossip.lan.set_tag(RESTART_TAG, "1")
+        await asyncio.sleep(_ANNOUNCEMENT_ROUNDS * self.options.gossip_lan.gossip_interval)
 
     async def leave(self) -> None:
         """Leave the cluster gracefully, then set `finished`.

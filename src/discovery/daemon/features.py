@@ -74,7 +74,7 @@ class AgentContext(Protocol):
     tasks: BackgroundTasks
     """Tasks that are cancelled before any part of the agent stops."""
     before_terminate: list[Callable[[], Awaitable[None]]]
-    """Functions that are awaited after SIGTERM, while the agent still works, if it stops without leaving the cluster.
+    """Functions that are awaited after a stop signal, while the agent still works, if it stops without leaving the cluster.
 
     Each function must limit its own duration.
     """
@@ -82,6 +82,9 @@ class AgentContext(Protocol):
     """Functions that each return why a feature is not ready, or an empty text if it is ready."""
     lookups: LookupCounter | None
     """Counts the lookups of proxies and configured watches. A feature may set it, together with those of `http` and `dns`."""
+
+    async def announce_restart(self) -> None:
+        """Ask the leader to keep this node's services and sessions for a grace period. The agent must stop afterwards."""
 
     def start_task(self, work: Callable[[], Awaitable[object]]) -> None:
         """Add a task to `tasks` that runs `work` once the listeners are open, and again if it fails."""

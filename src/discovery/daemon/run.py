@@ -163,6 +163,8 @@ class _Process:
         options = self._loaded.options
         loop.add_signal_handler(signal.SIGINT, self._shut_down, "interrupt", not options.skip_leave_on_interrupt)
         loop.add_signal_handler(signal.SIGTERM, self._shut_down, "terminated", options.leave_on_terminate)
+        # A host shutdown also sends SIGTERM, and must get no grace period. So a restart has its own signal.
+        loop.add_signal_handler(signal.SIGUSR2, self._shut_down, "restart", False)
         loop.add_signal_handler(signal.SIGHUP, lambda: self._tasks.spawn(self._reload()))
         loop.add_signal_handler(signal.SIGUSR1, lambda: self._tasks.spawn(self._dump_metrics()))
 
@@ -179,9 +181,12 @@ class _Process:
             return
         self._signalled_at = now
         asyncio.get_running_loop().call_later(_START_AFTER_SIGNAL_SECONDS, self._abandon_start)
-        if graceful or (name == "terminated" and self._agent.is_leaving):
+        if graceful or (name != "interrupt" and self._agent.is_leaving):
             _log.info("Gracefully shutting down agent...")
             self._tasks.spawn(stop_agent_on_failure(self._leave))
+        elif name == "restart" and self._started.is_set():
+            self._agent.before_terminate.append(self._agent.announce_restart)
+            self._agent.tasks.spawn(stop_agent_on_failure(self._terminate))
         elif name == "terminated" and self._agent.before_terminate:
             self._agent.tasks.spawn(stop_agent_on_failure(self._terminate))
         else:

@@ -13,7 +13,6 @@ from discovery.model.server_members import (
     CLUSTER_TAG,
     GROUP_NAME,
     GROUPED_CAPABILITIES,
-    RESTART_TAG,
     SYNCED_TAG,
 )
 from discovery.telemetry import fields
@@ -27,6 +26,7 @@ _log = getLogger(__name__)
 
 def reserve_later_tags(schema: Schema, options: Options) -> dict[str, str]:
     """Return the largest set of tags that this agent can add in the LAN pool after its start, with values of full length."""
+    # `RESTART_TAG` replaces this tag, and is smaller.
     lengths = {SYNCED_TAG: _MAX_INDEX_DIGITS}
     # A server replaces `MEMBER_OF_TAG` with `CLUSTER_TAG`, which is larger only together with the proof.
     if options.server and options.derived.requires_address_proofs:
@@ -35,8 +35,6 @@ def reserve_later_tags(schema: Schema, options: Options) -> dict[str, str]:
         lengths[MEMBER_OF_TAG] = MAX_CLUSTER_BYTES
     if options.server:
         lengths |= {feature.client_tag: 1 for feature in schema.features if feature.client_tag}
-    else:
-        lengths[RESTART_TAG] = 1
     if options.callers.enabled:
         lengths["callers"] = 2 if options.server else 24
     return {name: "0" * length for name, length in lengths.items()}

@@ -89,6 +89,8 @@ class SavedHeartbeat(Record, frozen=True, kw_only=True):
 
     at: int = always(int)
     boot: str = always(str)
+    is_restarting: bool = False
+    """Whether the agent has announced a restart."""
 
 
 class SavedDrain(Record, frozen=True, kw_only=True):

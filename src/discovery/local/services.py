@@ -468,6 +468,14 @@ class LocalState:
             if check_id in self._registry.check_ids_of(spec.service_id):
                 self.remove_check(check_id)
 
+    def prepare_restart(self) -> None:
+        """Record that the agent stops for an announced restart, during which TTL checks must not expire."""
+        self._states.is_restarting = True
+        for entry in self._registry.checks.values():
+            # A status from the registration has not been stored yet.
+            if isinstance(entry.runner, TtlCheck) and not entry.has_result and not entry.is_result_restored:
+                self._states.save_ttl(entry.check, entry.check.status, entry.check.output, entry.runner.ttl)
+
     def discard_restored_results(self) -> None:
         """Discard the results that periodic checks have restored from disk: make these checks critical, and run them now.
 

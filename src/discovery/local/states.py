@@ -2,6 +2,8 @@
 
 The result of a TTL check is valid until the TTL expires, as in Consul. The results of other checks are valid after a short
 restart: the agent was stopped for at most `MAX_DOWNTIME_SECONDS`. No result is valid after a reboot of the machine.
+
+Applications cannot report to a stopped agent, so a TTL does not expire during a short restart that the agent has announced.
 """
 
 import zlib
@@ -39,6 +41,9 @@ class CheckStates:
         has_run_before = self._heartbeats.has_file(_HEARTBEAT_KEY)
         heartbeat = self._heartbeats.load_by_name().get(file_name(_HEARTBEAT_KEY))
         self._is_short_restart = heartbeat is not None and 0 <= self._wall() - heartbeat.at <= MAX_DOWNTIME_SECONDS
+        self._stopped_at = heartbeat.at if heartbeat and heartbeat.is_restarting and self._is_short_restart else None
+        """Time at which the previous process stopped for an announced restart."""
+        self.is_restarting = False
         # A damaged heartbeat is the sign of a power failure, and so of a reboot.
         if has_run_before and (heartbeat is None or heartbeat.boot != self._boot_id):
             self.remove_except(())
@@ -51,7 +56,7 @@ class CheckStates:
             return None
         if result.status == PASSING and result.target not in (None, hash_target(spec)):
             return None
-        is_valid = result.expires > self._wall() if spec.ttl > 0 else self._is_short_restart
+        is_valid = result.expires > (self._stopped_at or self._wall()) if spec.ttl > 0 else self._is_short_restart
         return (result.status, result.output) if is_valid else None
 
     def save_ttl(self, check: HealthCheck, status: str, output: str, ttl: float) -> bool:
@@ -90,7 +95,8 @@ class CheckStates:
 
     def save_heartbeat(self) -> None:
         """Store the current time as the last one at which the agent was alive."""
-        self._heartbeats.save(_HEARTBEAT_KEY, SavedHeartbeat(at=int(self._wall()), boot=self._boot_id))
+        heartbeat = SavedHeartbeat(at=int(self._wall()), boot=self._boot_id, is_restarting=self.is_restarting)
+        self._heartbeats.save(_HEARTBEAT_KEY, heartbeat)
 
     async def save_heartbeats_forever(self) -> None:
         while True:

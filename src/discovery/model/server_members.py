@@ -49,7 +49,7 @@ RECONNECT_TIMEOUT_TAG: Final = "rc_tm"
 """Gossip tag with the `advertise_reconnect_timeout` of a client agent."""
 
 RESTART_TAG: Final = "restart"
-"""Gossip tag of a client agent that is about to stop, and expects to start again. Consul has no such tag."""
+"""Gossip tag of an agent that is about to stop, and expects to start again. Consul has no such tag."""
 
 ADDRESS_PROOF_TAG: Final = "proof"
 """Gossip tag with which a server shows that it knows the cluster id, and that its address is not forged."""

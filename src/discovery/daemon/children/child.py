@@ -37,7 +37,7 @@ def run_child(serve: Callable[[Channel, Sequence[socket.socket]], Awaitable[None
     `serve` must return when the channel closes.
     """
     # A signal to all processes of the program is meant for the agent, which ends its children itself.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     # A child that does not run cannot notice that its channel has closed, and would keep the ports from the next agent.
     end_with_parent()

@@ -13,7 +13,7 @@ from discovery.model import methods
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import join_host_port
 from discovery.model.requests import DCSpecificRequest
-from discovery.model.server_members import FAILED, RESTART_TAG, find_servers
+from discovery.model.server_members import FAILED, find_servers
 from discovery.server.context import ServerContext
 from discovery.server.leader.reconcile import has_ttl_session
 from discovery.tasks import runtime
@@ -28,7 +28,6 @@ _REQUEST_SECONDS: Final = 1.0
 _ABSENCE_SECONDS: Final = 60.0
 _JOIN_SECONDS: Final = 30.0
 """Time after its start in which a server deregisters no unknown node. With a new address, it may lead before it has joined."""
-_ANNOUNCEMENT_ROUNDS: Final = 3
 _RESPONSE: Final = b"HTTP/1.1 %b\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 
 
@@ -79,12 +78,6 @@ async def _explain_unready_client(agent: AgentContext) -> str:
     return "" if leader else "the servers have no leader"
 
 
-async def _announce_restart(agent: AgentContext) -> None:
-    """Ask the leader to keep the services and sessions of this node. Gossip may report a failure before the next pod runs."""
-    agent.gossip.lan.set_tag(RESTART_TAG, "1")
-    await asyncio.sleep(_ANNOUNCEMENT_ROUNDS * agent.options.gossip_lan.gossip_interval)
-
-
 async def _remove_absent_servers(agent: AgentContext, server: ServerContext) -> None:
     """Mark failed servers as left a minute or two after their removal from Raft. That deregisters their nodes."""
     previous: set[str] = set()
@@ -104,7 +97,7 @@ async def _remove_absent_servers(agent: AgentContext, server: ServerContext) -> 
 async def run(agent: AgentContext) -> AsyncIterator[None]:
     if (server := agent.server) is None:
         readiness = _Readiness(partial(_explain_unready_client, agent), _READY_CLIENT_SECONDS)
-        agent.before_terminate.append(partial(_announce_restart, agent))
+        agent.before_terminate.append(agent.announce_restart)
     else:
         pod = await server.load_feature("pods")
         readiness = _Readiness(pod.explain_unready, _CHECK_SECONDS)
