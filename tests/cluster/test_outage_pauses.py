@@ -33,10 +33,14 @@ def pause(back_end: BackEnd, agents: list[Agent], seconds: float) -> None:
 
 @pytest.mark.parametrize("seconds", split_cases(short=[70], long=[12, 30, 300]))
 @pytest.mark.parametrize("servers", [1, 3])
-def test_pause_of_all_servers_keeps_services_and_locks(tmp_path: Path, back_end: BackEnd, servers: int, seconds: int) -> None:
+def test_pause_of_all_servers_keeps_services_and_locks(tmp_path: Path, servers: int, seconds: int) -> None:
     with running(Cluster(tmp_path, servers, clients=3, flags=FLAGS)) as cluster:
         applications = Applications(cluster.clients)
-        pause(back_end, cluster.servers, seconds)
+        for server in cluster.servers:
+            server.signal(signal.SIGSTOP)
+        applications.observe(seconds)
+        for server in cluster.servers:
+            server.signal(signal.SIGCONT)
         applications.observe(65)
         assert applications.has_lock()
         for server in cluster.servers:

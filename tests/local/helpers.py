@@ -6,6 +6,7 @@ import selectors
 from collections.abc import AsyncIterable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, TypeVar, TypeVarTuple
+from unittest.mock import patch
 
 import msgspec
 
@@ -32,6 +33,7 @@ from discovery.model.requests import (
     NodeSpecificRequest,
     RegisterRequest,
 )
+from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 
 T = TypeVar("T")
@@ -74,7 +76,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 def simulate(scenario: Coroutine[Any, Any, T]) -> T:
     """Run `scenario` in virtual time."""
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner, patch.object(runtime, "monotonic", runner.get_loop().time):
         return runner.run(scenario)
 
 
