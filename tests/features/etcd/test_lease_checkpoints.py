@@ -1,6 +1,7 @@
 """Checkpoints of the remaining time of leases."""
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,6 +14,7 @@ from discovery.config.options import Etcd
 from discovery.features.etcd.rpc import leader as leader_module
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
+from discovery.tasks import running_time
 from tests.cluster.virtual_time import ManualClock, in_virtual_time
 from tests.server.rig import Cluster, start_cluster, wait_until
 
@@ -76,6 +78,17 @@ async def test_checkpoint_survives_a_restart_and_ends_with_a_keep_alive(tmp_path
         await cluster.nodes[0].restart()
         backend = await find_leader(cluster)
         assert [await backend.time_to_live(each) for each in (1, 2)] == pytest.approx([TTL, TTL - CHECKPOINT], abs=1)
+
+
+@in_virtual_time
+async def test_pause_of_the_leader_extends_leases_by_its_duration(tmp_path: Path) -> None:
+    async with start_with_checkpoint(tmp_path, 1) as cluster:
+        backend = await find_leader(cluster)
+        running_time.get_clock().expect_wake_up(0)
+        await asyncio.sleep(2 * TTL)
+        running_time.get_clock().expect_wake_up(math.inf)
+        assert await backend.time_to_live(1) == pytest.approx(TTL - CHECKPOINT, abs=1)
+        await wait_until(lambda: 1 not in backend.store.leases, "the expiry", TTL - CHECKPOINT + 1)
 
 
 async def test_keep_alive_removes_a_checkpoint_that_is_still_proposed(tmp_path: Path) -> None:
