@@ -45,7 +45,7 @@ is_killed_by_restart_signal() {
 restart_with_sigterm() (
     override=/run/systemd/system/discovery.service.d/upgrade.conf
     trap 'rm -f "$override"; reload_units' EXIT
-    mkdir -p "${override%/*}"
+    mkdir -p "$(dirname "$override")"
     printf '[Service]\nRestartKillSignal=SIGTERM\n' >"$override"
     reload_units
     control_agent restart

@@ -30,20 +30,21 @@ class RunningClock:
     """Running time of one event loop, in seconds. It measures no pauses until `expect_wake_up` is called."""
 
     def __init__(self) -> None:
-        self._paused_seconds = 0.0
+        self.paused_seconds = 0.0
+        """Total duration of the pauses before the last call of `expect_wake_up`."""
         self._stops_at = math.inf
 
     def now(self) -> float:
-        return min(runtime.monotonic(), self._stops_at) - self._paused_seconds
+        return min(runtime.monotonic(), self._stops_at) - self.paused_seconds
 
     def measure_pauses(self) -> float:
         """Return the total duration of all pauses so far."""
-        return self._paused_seconds + max(0.0, runtime.monotonic() - self._stops_at)
+        return self.paused_seconds + max(0.0, runtime.monotonic() - self._stops_at)
 
     def expect_wake_up(self, seconds: float) -> None:
         """Expect the next call in `seconds`, which may be infinite, and count its delay as a pause."""
         now = runtime.monotonic()
-        self._paused_seconds += max(0.0, now - self._stops_at)
+        self.paused_seconds += max(0.0, now - self._stops_at)
         self._stops_at = now + seconds + _MAX_LAG_SECONDS
 
 
@@ -63,24 +64,24 @@ def now() -> float:
 class Timer:
     """Timer that calls `callback` after `seconds` of running time."""
 
-    __slots__ = ("_callback", "_deadline", "_handle")
+    __slots__ = ("_deadline", "_handle")
 
     def __init__(self, seconds: float, callback: Callable[[], None]) -> None:
-        self._callback = callback
         self._deadline = now() + seconds
-        self._schedule(seconds)
+        # Only the handle stores the callback, so that cancelling it breaks all reference cycles.
+        self._handle = asyncio.get_running_loop().call_later(seconds, self._on_timer, callback)
+
+    def when(self) -> float:
+        """Return the deadline in running time."""
+        return self._deadline
 
     def cancel(self) -> None:
         self._handle.cancel()
 
-    def _schedule(self, seconds: float) -> None:
-        self._handle = asyncio.get_running_loop().call_later(seconds, self._on_timer)
-
-    def _on_timer(self) -> None:
-        # The handle refers to this timer until it is cancelled, which would leave a reference cycle.
+    def _on_timer(self, callback: Callable[[], None]) -> None:
         self.cancel()
         remaining_seconds = self._deadline - now()
         if remaining_seconds > _RESOLUTION_SECONDS:
-            self._schedule(remaining_seconds)
+            self._handle = asyncio.get_running_loop().call_later(remaining_seconds, self._on_timer, callback)
         else:
-            self._callback()
+            callback()

@@ -102,6 +102,7 @@ class Periodic:
         self._waiting: list[asyncio.Future[Result]] = []
 
     def start(self) -> None:
+        self._clock = running_time.get_clock()
         self._task = self._spawn(self._run())
 
     def stop(self) -> None:
@@ -140,10 +141,9 @@ class Periodic:
         self._not_started_since = math.inf
         with Guard("check failed") as guard:
             try:
-                clock = running_time.get_clock()
-                paused_seconds = clock.measure_pauses()
+                paused_seconds = self._clock.paused_seconds
                 result = await self._probe.run()
-                if result.status == CRITICAL and clock.measure_pauses() > paused_seconds:
+                if result.status == CRITICAL and self._clock.measure_pauses() > paused_seconds:
                     # A pause of the agent may have used up the timeout. More retries could hide a real failure forever.
                     result = await self._probe.run()
                 return result
