@@ -160,7 +160,7 @@ class Group(Generic[IdentitiesT]):
     def start(self) -> None:
         self.raft_node.start()
         self.tasks.spawn(keep_running(self._duties.reap_tombstones))
-        self.tasks.spawn(keep_running(self.replica.disks.run, self.replica.transfer_leadership))
+        self.tasks.spawn(keep_running(self.replica.handover.run, self.replica.transfer_leadership))
 
     def find_no_leader_reason(self) -> str:
         """Return why this replica has no leader, or an empty text."""

@@ -31,7 +31,7 @@ async def test_low_disk_space_leaves_new_data_to_the_next_leader(tmp_path: Path)
         replica, backend = old.server.replica, await old.server.context.load_feature("etcd")
         await write(backend, o.Put(b"a"))
         replica.space._reserve = SpaceReserve(bytes=1 << 60, fraction=1.0)
-        await wait_until(lambda: bool(replica.disks.find_successor()) or not replica.is_leader, "a successor")
+        await wait_until(lambda: bool(replica.handover.find_successor()) or not replica.is_leader, "a successor")
         assert list(map(type, await write(backend, o.Put(b"b")))) == [o.PutResult]
 
 

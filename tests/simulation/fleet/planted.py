@@ -34,7 +34,7 @@ from discovery.server.leader.acl_replication import AclReplicator
 from discovery.server.leader.primary import Primary
 from discovery.server.leader.reconcile import Reconciler
 from discovery.server.leader.session_timers import SessionTimers
-from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
+from discovery.server.replication.handover import Handover, WriteTimes
 from discovery.server.replication.replica import Replica
 from discovery.server.subscriptions.publisher import Subscription
 from discovery.state.graveyard import Graveyard
@@ -178,7 +178,7 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
         (TagOverrides, "is_pending"): lambda overrides, service_id: False,
         (TagOverrides, "may_adopt"): lambda overrides, remote: remote.enable_tag_override,
     },
-    "bad-disk-keeps-leading": {(DiskWatch, "find_successor"): lambda watch: None},
+    "bad-disk-keeps-leading": {(Handover, "find_successor"): lambda watch: None},
     "slow-disk-keeps-leading": {(WriteTimes, "at_least"): 0.0},
     "former-server-stays": {(Reconciler, "_remove_former_server"): _agree},
     "history-skips-versions": {(KeyVersions, "iterate_after"): _list_last_versions},

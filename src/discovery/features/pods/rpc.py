@@ -53,7 +53,7 @@ class ServerPod:
         index, silent_seconds = replica.follower_state(server_id)
         return (
             index > 0
-            and replica.disks.find_problem(server_id) is None
+            and replica.handover.find_problem(server_id) is None
             and silent_seconds <= _REPLY_SECONDS + replica.timings.heartbeat_interval
             and replica.count_trailing_entries(server_id) <= self._server.autopilot.settings.max_trailing_logs
         )

@@ -22,7 +22,7 @@ from discovery.model.identifiers import RaftIndex, ServerId
 from discovery.model.records import AutopilotConfig
 from discovery.model.server_members import ALIVE, STATUS_NAMES, ServerMember
 from discovery.raft.messages import Server
-from discovery.server.replication.disk_watch import Problem
+from discovery.server.replication.handover import Problem
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
@@ -259,7 +259,7 @@ class Autopilot:
         trailing_logs = self._replica.count_trailing_entries(server.id)
         delay = last_contact - self._options.heartbeat_interval
         in_sync = leader or (delay <= settings.last_contact_threshold.seconds and trailing_logs <= settings.max_trailing_logs)
-        problem = self._replica.disks.find_problem(server.id) if gossip_status == ALIVE else None
+        problem = self._replica.handover.find_problem(server.id) if gossip_status == ALIVE else None
         healthy = gossip_status == ALIVE and in_sync and not problem and server.id not in self._replica.find_rebuilding_servers()
         health = self._record_health(server.id, healthy)
         meta = self._node_meta(server.id)

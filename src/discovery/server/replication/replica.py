@@ -71,7 +71,7 @@ from discovery.telemetry.delays import Delays
 from .compaction import Compaction
 from .condition import Condition, Source
 from .disk_space import DiskSpace
-from .disk_watch import DiskWatch
+from .handover import Handover
 from .log_writer import HANG_SECONDS, LogWriter
 from .metrics import ReplicationMetrics
 from .proposals import IsCommitted, Proposals, encode_proposal, fail_future, nothing_committed
@@ -237,7 +237,7 @@ class Replica:
         self._log = log
         self._loop = loop
         self.hooks = Hooks()
-        self.disks = DiskWatch(raft, space, self._find_noted_condition, lambda: self.hooks.may_lead(), log)
+        self.handover = Handover(raft, space, self._find_noted_condition, lambda: self.hooks.may_lead(), log)
         self._proposals = Proposals(loop, metrics)
         self._barriers = ReadBarriers(loop, metrics)
         self._replication_metrics = ReplicationMetrics(metrics)
@@ -589,7 +589,7 @@ class Replica:
             try:
                 self.space.check(command)
             except RequestFailed:
-                if self.disks.find_successor():
+                if self.handover.find_successor():
                     raise NoLeader from None
                 raise
         elif self._raft.configuration.voters() == {self.server_id}:
@@ -943,7 +943,7 @@ class Replica:
 
         def persisted() -> None:
             now = clock()
-            self.disks.write_times.record(sum([len(each.data) for each in entries]), started=started, written=written, now=now)
+            self.handover.write_times.record(sum([len(each.data) for each in entries]), started=started, written=written, now=now)
             self._metrics.raft_observer.record_log_write(now - started)
             if self.is_leader:
                 self._metrics.raft_leader_dispatch_log.observe(now - started)

@@ -146,7 +146,7 @@ class EtcdLeader:
         refusals: list[o.Failure | None] = []
         for each, cost in zip(decoded, estimates, strict=True):
             if is_space_low and needs_space(each.operation):
-                if self._replica.disks.find_successor():
+                if self._replica.handover.find_successor():
                     raise NoLeader
                 refusals.append(errors.NO_SPACE)
             else:

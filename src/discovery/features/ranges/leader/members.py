@@ -49,7 +49,7 @@ class Members:
             write_rate=self._measure_write_rate(),
             is_outdated=self._group.is_outdated,
             is_rebuilding=self._group.is_rebuilding,
-            unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.disks.would_keep_leadership(each)),
+            unfit_to_lead=tuple(parse_raft_id(each) for each in followers if not replica.handover.would_keep_leadership(each)),
             is_replaying=replica.condition.lacks_state or replica.condition is Condition.CANNOT_APPLY,
             problem=replica.condition.reason if replica.condition.is_frozen else "",
         )
@@ -69,7 +69,7 @@ class Members:
         replica = self._replica
         last_index, silent_seconds = replica.follower_state(server.id)
         is_current = server.id == replica.server_id or replica.count_trailing_entries(server.id) <= _MAX_TRAILING_ENTRIES
-        is_current = is_current and replica.disks.find_problem(server.id) is None
+        is_current = is_current and replica.handover.find_problem(server.id) is None
         return replica.is_leader and last_index > 0 and is_current and silent_seconds <= replica.timings.lease_timeout
 
     async def hand_over(self, request: HandOverRequest) -> Empty:

@@ -137,7 +137,7 @@ def choose_successor(followers: Sequence[Follower], *, voters: int, is_low: bool
     return best.id if best else None
 
 
-class DiskWatch:
+class Handover:
     """Reports the state of one replica's disk, and hands over the leadership if that disk is nearly full or slow.
 
     `find_condition` returns the replica's condition, and the Unix time at which it began. `may_lead` returns whether this server
