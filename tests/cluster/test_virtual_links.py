@@ -122,6 +122,19 @@ def test_silence_holds_data_new_connections_and_the_death_of_the_sender(hosts: l
     assert [far.receive(), far.receive()] == [b"held", b""]
 
 
+def test_size_limit_stalls_a_connection_at_its_first_large_write(hosts: list[Host]) -> None:
+    a, b = hosts
+    near, far = connect(a, b)
+    current_links().limit_size(a, b, 5)
+    for data in (b"small", b"too large", b"!"):
+        near.send(data)
+    assert far.receive() == b"small"
+    with pytest.raises(TimeoutError):
+        far.receive()
+    current_links().heal_all()
+    assert b.run(far.reader.readexactly(10)) == b"too large!"
+
+
 def test_silence_blocks_the_sender_of_much_data_and_loses_none(hosts: list[Host], back_end: BackEnd) -> None:
     a, b = hosts
     (near, far), data = connect(a, b), bytes(range(251)) * 50_000

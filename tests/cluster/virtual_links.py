@@ -39,6 +39,16 @@ _LIBC: Final = ctypes.CDLL(None)
 class _Link:
     state: Literal["open", "cut", "silent"] = "open"
     delay_seconds: float = 0.0
+    max_bytes: float = math.inf
+    is_accepting: bool = True
+
+    def drops(self, item: object) -> bool:
+        return self.state == "silent" or (isinstance(item, bytes | bytearray | memoryview) and len(item) > self.max_bytes)
+
+    def heal(self) -> None:
+        self.state = "open"
+        self.max_bytes = math.inf
+        self.is_accepting = True
 
 
 def _reset(connection: socket.socket) -> None:
@@ -57,8 +67,8 @@ class _Sender:
         self.has_timed_out = False
         self._duplicate: socket.socket | None = None
 
-    def is_direct(self) -> bool:
-        return not (self.queue or self.link.delay_seconds or self.link.state == "silent")
+    def is_direct(self, data: object = None) -> bool:
+        return not (self.queue or self.link.delay_seconds or self.link.drops(data))
 
     def put(self, now: float, item: memoryview | Callable[[socket.socket], object]) -> None:
         # The duplicate keeps the connection open, so that the peer learns of a `close` only through the link.
@@ -67,24 +77,24 @@ class _Sender:
         self.size += len(item) if isinstance(item, memoryview) else 0
 
     def find_due(self) -> float:
-        """Return the time at which the first item arrives. On a silent link, return the end of TCP_USER_TIMEOUT (RFC 5482)."""
+        """Return the time at which the first item arrives. If it is dropped, return the end of TCP_USER_TIMEOUT (RFC 5482)."""
         assert self._duplicate
         due, item = self.queue[0]
-        if self.link.state != "silent":
+        if not self.link.drops(item):
             return due
         milliseconds = self._duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
         return due + milliseconds / 1000 if milliseconds and isinstance(item, memoryview) else math.inf
 
     def deliver(self, now: float) -> None:
         assert self._duplicate
-        if self.link.state == "silent":
+        if self.link.drops(self.queue[0][1]):
             # The sender sees the end of the connection now, and the receiver when the link works again.
             with contextlib.suppress(OSError):
                 self._duplicate.shutdown(socket.SHUT_RD)
             self.queue, self.size, self.has_timed_out = deque([(now, _reset)]), 0, True
             return
         try:
-            while self.queue and self.queue[0][0] <= now:
+            while self.queue and self.queue[0][0] <= now and not self.link.drops(self.queue[0][1]):
                 due, item = self.queue[0]
                 if isinstance(item, memoryview):
                     sent = self._duplicate.send(item)
@@ -148,20 +158,32 @@ class Links:
         for link in self._select(sources, targets, both_ways, port):
             link.state = "silent"
 
+    def limit_size(
+        self, sources: Agents, targets: Agents, max_bytes: int, *, both_ways: bool = True, port: int | None = None
+    ) -> None:
+        """Drop larger packets, as a wrong MTU does. A connection is silent from its first larger write on."""
+        for link in self._select(sources, targets, both_ways, port):
+            link.max_bytes = max_bytes
+
+    def block_new_connections(self, sources: Agents, targets: Agents, *, port: int | None = None) -> None:
+        """Let the attempts of `sources` to connect time out, as a full conntrack table does. Open connections keep working."""
+        for link in self._select(sources, targets, False, port):
+            link.is_accepting = False
+
     def delay(self, sources: Agents, targets: Agents, seconds: float, *, both_ways: bool = True, port: int | None = None) -> None:
         """Let all that is sent from now on take `seconds` in each direction. A new connection takes one round trip."""
         for link in self._select(sources, targets, both_ways, port):
             link.delay_seconds = seconds
 
     def heal(self, sources: Agents, targets: Agents, *, both_ways: bool = True, port: int | None = None) -> None:
-        """End cuts and silence. Delays remain."""
+        """End the faults. Delays remain."""
         for link in self._select(sources, targets, both_ways, port):
-            link.state = "open"
+            link.heal()
 
     def heal_all(self) -> None:
-        """End the cuts and silence of all links. Delays remain."""
+        """End the faults of all links. Delays remain."""
         for link in self._links.values():
-            link.state = "open"
+            link.heal()
 
     def _select(self, sources: Agents, targets: Agents, both_ways: bool, port: int | None) -> Iterator[_Link]:
         for source, target in itertools.product(*([each] if isinstance(each, Agent) else each for each in (sources, targets))):
@@ -247,7 +269,7 @@ class Links:
         back = self._find_link(host, source, target[1])
         if round_trip := link.delay_seconds + back.delay_seconds:
             await asyncio.sleep(round_trip)
-        while link.state != "cut" and "silent" in (link.state, back.state):  # noqa: ASYNC110 (TCP repeats its attempt too)
+        while link.state != "cut" and ("silent" in (link.state, back.state) or not link.is_accepting):  # noqa: ASYNC110 (as TCP does)
             await asyncio.sleep(_CONNECT_RETRY_SECONDS + round_trip)
         _refuse_if_disconnected()
         if link.state == "cut":
@@ -278,7 +300,7 @@ class Links:
     def _send(self, connection: socket.socket, data: Any, *flags: int) -> int:
         _refuse_if_disconnected()
         sender = self._senders.get(connection) or self._register_passed(connection)
-        if sender is None or sender.is_direct():
+        if sender is None or sender.is_direct(data):
             return _RAW.send(connection, data, *flags)
         if sender.has_timed_out:
             raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
@@ -318,6 +340,8 @@ class Links:
         _refuse_if_disconnected()
         source = self._addresses.get(asyncio._get_running_loop())
         link = self._find_link(source, *_unmap(rest[-1])) if source and isinstance(rest[-1], tuple) else None
+        if link is not None and link.drops(data):
+            return len(data)
         if link is None or (link.state == "open" and not link.delay_seconds):
             return _RAW.sendto(sender, data, *rest)
         if link.state == "open":
