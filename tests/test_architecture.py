@@ -51,8 +51,8 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "lookups", "openapi", "request_log", "routes", "request", "response", "request_metrics", "options",
     ),
     "server": (
-        "server", "group", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",
-        "execution", "leader", "external_data", "external_files", "access", "replication", "timestamps",
+        "server", "network_watch", "group", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options",
+        "request_limits", "execution", "leader", "external_data", "external_files", "access", "replication", "timestamps",
     ),
 }  # fmt: skip
 """Modules and folders inside a package. Each may import only those to its right."""

@@ -119,6 +119,7 @@ _MIN_PUSH_PULL_NODES: Final = 10
 _RECENT_PUSH_PULLS: Final = 2
 """Number of push/pull intervals for which a change counts as recent. All recent changes are part of every push/pull."""
 _MAX_RELAYED_PINGS: Final = 1024
+_MAX_DIRECT_PINGS: Final = 128
 _ADDRESS_PINGS: Final = 3
 """Number of pings to each address of a node that may have moved."""
 _MAX_META_BYTES: Final = 512
@@ -370,6 +371,8 @@ class Swim:
         self._next_probe: Timer | None = None
         self._fast_probing_until = now
         self._relayed_pings: dict[int, Callable[[float], None]] = {}
+        self._direct_pings: BoundedMap[int, Callable[[], None]] = BoundedMap(_MAX_DIRECT_PINGS)
+        self._acked_at = -math.inf
         self._moving: set[str] = set()
         """Names of the nodes that are being pinged at their old and their new address, to find out whether they have moved."""
         self._address_pings: dict[int, bool] = {}
@@ -516,6 +519,16 @@ class Swim:
         node = self.members.get(name)
         if node is not None and not node.is_dead_or_left:
             self._send_alone(Dead(node.incarnation - 1, name, ""), node.address)
+
+    def is_healthy(self, now: float) -> bool:
+        """Return whether local health is perfect, and one of the last probes has received an ack over UDP."""
+        return not self.awareness.score and now - self._acked_at <= 2 * self._timing.probe_interval
+
+    def ping(self, destination: Address, on_ack: Callable[[], None]) -> None:
+        """Ping an address over UDP, even if it has no live member. Unlike a probe, this ping never causes a suspicion."""
+        seq_no = self._next_seq_no()
+        self._direct_pings.put(seq_no, on_ack)
+        self._send_alone(Ping(seq_no, ""), destination)
 
     def update_meta(self, meta: bytes, now: float) -> None:
         self.local_node.meta = meta
@@ -785,8 +798,11 @@ class Swim:
             return
         probe = self._probes.get(ack.seq_no)
         if probe is None:
+            if on_ack := self._direct_pings.pop(ack.seq_no):
+                on_ack()
             return
         self._finish_probe(probe, -1, now)
+        self._acked_at = now
         self.probes_without_udp = 0
         probe.node.round_trip = min(probe.node.round_trip or math.inf, now - probe.sent_at)
         if not probe.is_indirect and ack.payload:

@@ -516,6 +516,16 @@ class GossipPool:
         self._require_core().swim.report_past_failure(name)
         self._process_output()
 
+    def is_healthy(self) -> bool:
+        """Return whether probes show no sign of trouble. See `Swim.is_healthy`."""
+        return self._core is None or self._core.swim.is_healthy(runtime.monotonic())
+
+    def ping(self, host: str, port: int | None, on_ack: Callable[[], None]) -> None:
+        """Ping an address over UDP. Without a `port`, use the same port as this node's."""
+        swim = self._require_core().swim
+        swim.ping((host, port or swim.local_node.address[1]), on_ack)
+        self._process_output()
+
     def force_leave(self, name: str, prune: bool = False, *, allow_unknown: bool = False) -> None:
         """Force a failed member into the left state. `prune` also removes it. Raises `UnknownMember` without `allow_unknown`."""
         self._require_core().force_leave(name, prune, runtime.monotonic(), allow_unknown=allow_unknown)

@@ -98,6 +98,18 @@ class Empty(Record, frozen=True, kw_only=True):
     """Request or reply without fields."""
 
 
+class PingRequest(Record, frozen=True, kw_only=True):
+    """Request of `Status.Ping`."""
+
+    padding: bytes = b""
+
+
+class PingReply(Record, frozen=True, kw_only=True):
+    """Reply to `Status.Ping`. A server returns the padding, unless it runs Consul or release 0.5.0."""
+
+    padding: bytes = b""
+
+
 class TxnError(Record, frozen=True):
     """Error of the operation with the position `op_index` (from 0) in a transaction or bulk registration."""
 

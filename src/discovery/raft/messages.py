@@ -94,11 +94,13 @@ class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Report of a follower to the leader about its disk and its state. The Raft core only delivers it.
 
     - `can_lead` is true if the follower has ample disk space, and no other reason to refuse the leadership.
-    - `is_resting` is true if the follower has recently given up the leadership because of its disk.
+    - `is_resting` is true if the follower has recently given up the leadership because of its disk or network.
     - Almost all recent writes to its log took between `min_write_seconds` and `max_write_seconds`. The maximum is None if it is
       unknown.
     - If the follower's state is out of date, `condition` names the reason, and `since` is the Unix time when this began.
       Otherwise `condition` is empty.
+    - `has_gossip` tells whether the follower's gossip works. It is None if that is unknown or has just changed.
+    - If the follower cannot call the leader, `better_leaders` lists the voters that it can call.
     """
 
     can_lead: bool = False
@@ -107,6 +109,8 @@ class DiskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     min_write_seconds: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     condition: str = ""
     since: Annotated[int, msgspec.Meta(ge=0, le=1 << 36)] = 0
+    has_gossip: bool | None = None
+    better_leaders: tuple[ServerId, ...] = ()
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True):

@@ -95,6 +95,10 @@ class Gossip(msgspec.Struct, frozen=True):
     """Returns whether a node that is not in `members` was recently reported as left, for example by `force-leave`."""
     report_past_failure: Callable[[str], None] = lambda name: None
     """Tells a live member of the LAN pool that it had been declared failed, so that its agent syncs."""
+    is_healthy: Callable[[], bool] = lambda: True
+    """Returns whether this server's probes in the LAN pool show no sign of trouble."""
+    ping: Callable[[str, int | None, Callable[[], None]], None] = lambda host, port, on_ack: None
+    """Pings a LAN gossip port over UDP. None stands for the same port as this server's."""
     set_tag: Callable[[str, str], None] = lambda name, value: None
     """Sets a tag of this server in the LAN pool. An empty value removes it."""
     set_cluster_id: Callable[[str, Mapping[str, str]], None] = lambda cluster_id, tags: None

@@ -23,8 +23,8 @@ from discovery.model.release import UPGRADE_ADVICE
 from discovery.model.requests import (
     BootstrapReply,
     BootstrapRequest,
-    Empty,
     OwnMember,
+    PingRequest,
     RaftRemovePeerRequest,
     TransferLeaderRequest,
     TransferLeaderResponse,
@@ -84,6 +84,7 @@ from .leader.duties import LeaderDuties
 from .leader.primary import Primary
 from .leader.reconcile import Reconciler
 from .leader.restores import Restores
+from .network_watch import NetworkWatch
 from .options import Gossip, ServerOptions
 from .replication.address_proofs import AddressProofs
 from .replication.bootstrap import Bootstrap
@@ -183,6 +184,7 @@ class Server:
             has_clients=lambda: self._listener.has_clients(),
             log=log,
         )
+        self._network = NetworkWatch(self.replica, gossip, self._leader_link, self._dialer, book.find)
         self.autopilot = self._create_autopilot()
         self.duties = self._create_leader_duties()
         self._restores = Restores(
@@ -379,7 +381,7 @@ class Server:
 
     async def _ping(self, address: Address) -> None:
         """Check that there is a server at `address`. Raises `NoReply` and `RpcError`."""
-        await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT + self.connect_seconds)
+        await self._pool.call(address, methods.STATUS_PING, PingRequest(), timeout=_PING_TIMEOUT + self.connect_seconds)
 
     async def _ask_for_member(self, address: Address) -> OwnMember | None:
         """Return what the server at `address` announces about itself in gossip, or None if it refuses to say.
@@ -565,6 +567,8 @@ class Server:
         self._tasks.spawn(keep_running(self._features.run))
         self._tasks.spawn(keep_running(self._catch_up.run))
         self._tasks.spawn(keep_running(self._stalls.run))
+        self._tasks.spawn(keep_running(self._network.watch_gossip))
+        self._tasks.spawn(keep_running(self._network.watch_calls))
         self._tasks.spawn(keep_running(self._rebalance_datacenters))
         self._tasks.spawn(keep_running(self.identities.uses.save_regularly, lambda: self.store.acl.tokens.rows))
 

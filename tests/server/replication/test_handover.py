@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from discovery.model.identifiers import ServerId
 from discovery.raft.messages import DiskReport
-from discovery.server.replication.handover import Follower, WriteTimes, choose_successor
+from discovery.server.replication.handover import Follower, WriteTimes, choose_connected_successor, choose_successor
 
 SECONDS = st.sampled_from([0.001, 0.02, 0.09, 0.11, 0.5, 3.0]) | st.floats(0.0001, 5)
 SPACES = st.sampled_from(["low", "sufficient", "ample"])
@@ -69,3 +69,10 @@ def test_slow_writes_are_forgotten_after_a_long_pause() -> None:
     assert times.at_least == 0.5
     times.expire(2000)
     assert times.at_least == 0
+
+
+def test_follower_without_a_network_report_causes_no_transfer() -> None:
+    """A 0.5.0 follower sends no such report."""
+    followers = [Follower(ServerId("old"), DiskReport(can_lead=True), 0.0)]
+    assert choose_connected_successor(followers, has_lost_gossip=True) is None
+    assert choose_connected_successor(followers, has_lost_gossip=False) is None

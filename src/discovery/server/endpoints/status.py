@@ -9,6 +9,8 @@ from discovery.model.requests import (
     DCSpecificRequest,
     DelaysReply,
     Empty,
+    PingReply,
+    PingRequest,
     RaftRemovePeerRequest,
     RaftStatsReply,
     ReadIndexRequest,
@@ -19,13 +21,17 @@ from discovery.server.context import ServerContext, answer
 
 def install(server: ServerContext) -> None:
     replica = server.replica
-    server.add_endpoint(methods.STATUS_PING, answer(Empty), rule=OPEN, any_server=True)
+    server.add_endpoint(methods.STATUS_PING, _echo, rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_LEADER, answer(lambda: replica.leader_address), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_PEERS, partial(_list_peers, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_RAFT_STATS, partial(_get_raft_stats, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_DELAYS, partial(_get_delays, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_READ_INDEX, partial(_confirm_read_index, server), rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(methods.STATUS_LEAVE, partial(remove_leaving, server), rule=SERVERS_ONLY, any_server=True)
+
+
+async def _echo(request: PingRequest) -> PingReply:
+    return PingReply(padding=request.padding)
 
 
 async def _get_delays(server: ServerContext, request: Empty) -> DelaysReply:

@@ -30,6 +30,8 @@ TOMBSTONE_GRANULARITY: Final = 30.0
 SESSION_PAUSE: Final = 0.2
 """Seconds for which changes of sessions are collected before the timers are updated."""
 RETRY_PAUSE: Final = 1.0
+_HANDOVER_SECONDS: Final = 3.0
+"""Time for a server that was elected without gossip to hand over, before it acts on its wrong list of members."""
 
 
 class LeaderTasks:
@@ -161,6 +163,8 @@ class LeaderDuties(LeaderTasks):
 
     async def _reconcile(self) -> None:
         """Reconcile all members periodically, and changed members soon."""
+        if self._replica.handover.has_gossip is False:
+            await asyncio.sleep(_HANDOVER_SECONDS)
         clock = asyncio.get_running_loop().time
         while True:
             wait_seconds = await self._reconciler.reconcile_all()

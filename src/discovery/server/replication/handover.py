@@ -1,6 +1,6 @@
-"""Transfer of leadership away from a server whose disk is nearly full, or much slower than the disks of the other voters.
+"""Transfer of leadership away from a server with a nearly full or slow disk, or with a network fault (`network_watch.py`).
 
-Followers describe their disks in their replies to heartbeats, and the leader compares them with its own disk. Leadership does not
+Followers describe their state in their replies to heartbeats, and the leader compares it with its own. Leadership does not
 move back and forth, because a successor must meet stricter limits than those at which a leader steps down.
 
 The same report has the follower's condition (`condition.py`), from which the leader judges the follower's health.
@@ -12,6 +12,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
+from enum import Enum
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -53,8 +54,27 @@ _CATCH_UP_SECONDS: Final = 5.0
 
 Without the delay, every restart would make the follower unhealthy for a moment.
 """
+_BUSY_SECONDS: Final = 0.1
+"""Lag of the event loop from which a leader's load may explain why its pings time out. The load would follow the leadership."""
+_CALM_CHECKS: Final = 3
+"""Number of consecutive checks without such a lag, after which the network is blamed."""
 _MIN_REST_SECONDS: Final = 60.0
 _MAX_REST_SECONDS: Final = 3600.0
+
+
+class Cause(Enum):
+    """Reason for a transfer. The value is its log message."""
+
+    FULL_DISK = "transferring leadership, the disk is nearly full; free disk space"
+    SLOW_DISK = "transferring leadership, the disk is much slower than those of the other servers; check it and its other users"
+    NO_GOSSIP = (
+        "transferring leadership, gossip does not reach the other servers; "
+        "check this server's gossip key, and its firewall for the LAN gossip port (UDP and TCP)"
+    )
+    NO_CALLS = (
+        "transferring leadership, a follower can call other servers but not this one; "
+        "check this server's MTU, and its firewall for the server port"
+    )
 
 
 class WriteTimes:
@@ -137,8 +157,19 @@ def choose_successor(followers: Sequence[Follower], *, voters: int, is_low: bool
     return best.id if best else None
 
 
+def choose_connected_successor(followers: Sequence[Follower], *, has_lost_gossip: bool) -> ServerId | None:
+    """Return the follower that should take over because of a fault in the leader's network, or None."""
+    if has_lost_gossip:
+        better = {each.id for each in followers if each.disk.has_gossip}
+    else:
+        better = {server_id for each in followers for server_id in each.disk.better_leaders}
+    able = [each for each in followers if each.id in better and each.disk.can_lead and not each.disk.is_resting]
+    best = min(able, key=lambda each: each.write_seconds + each.round_trip, default=None)
+    return best.id if best else None
+
+
 class Handover:
-    """Reports the state of one replica's disk, and hands over the leadership if that disk is nearly full or slow.
+    """Reports the state of one replica, and hands over its leadership if another voter has a better disk or network.
 
     `find_condition` returns the replica's condition, and the Unix time at which it began. `may_lead` returns whether this server
     meets all other requirements for a leader.
@@ -159,6 +190,10 @@ class Handover:
         self._log = log
         self._contact_seconds = raft.options.timings().lease_timeout
         self.write_times = WriteTimes()
+        self.has_gossip: bool | None = None
+        self.better_leaders: tuple[ServerId, ...] = ()
+        """Results of `NetworkWatch`, as described in `DiskReport`."""
+        self._calm_checks = 0
         self._earlier_commit = self._checked_commit = 0
         """Commit indexes at the last two checks.
 
@@ -171,22 +206,34 @@ class Handover:
         raft.disk = DiskReport()
 
     async def run(self, transfer: Callable[[ServerId], Awaitable[None]]) -> None:
-        """Check the disk until the task is cancelled. `transfer` is `Replica.transfer_leadership`."""
+        """Report and compare until the task is cancelled. `transfer` is `Replica.transfer_leadership`."""
         times = self.write_times
         while True:
+            due = runtime.monotonic() + _CHECK_SECONDS
             await asyncio.sleep(_CHECK_SECONDS)
+            now = runtime.monotonic()
+            # A new leader starts at zero, because the first reports that it gets are about its predecessor.
+            is_calm = self._raft.leader_id == self._raft.server_id and now - due < _BUSY_SECONDS
+            self._calm_checks = self._calm_checks + 1 if is_calm else 0
             self._earlier_commit, self._checked_commit = self._checked_commit, self._raft.commit_index
-            times.expire(runtime.monotonic())
+            times.expire(now)
             if successor := self.find_successor():
-                # The successor must not receive the earlier report.
-                self._raft.disk = DiskReport()
-                await self._leave(successor, transfer)
+                await self._leave(successor, Cause.FULL_DISK if self._space.is_low else Cause.SLOW_DISK, transfer)
+            elif successor := self._find_connected_successor():
+                await self._leave(successor, Cause.NO_GOSSIP if self.has_gossip is False else Cause.NO_CALLS, transfer)
             self._raft.disk = self._build_report()
 
     def _build_report(self) -> DiskReport:
         (condition, since), times = self._find_condition(), self.write_times
         can_lead = condition is Condition.CURRENT and self._space.is_ample and self._may_lead()
-        report = DiskReport(can_lead, runtime.monotonic() < self._rest_end, times.at_most, times.at_least)
+        report = DiskReport(
+            can_lead,
+            runtime.monotonic() < self._rest_end,
+            times.at_most,
+            times.at_least,
+            has_gossip=self.has_gossip,
+            better_leaders=self.better_leaders,
+        )
         if condition.is_frozen or (condition is Condition.CATCHING_UP and runtime.time() - since >= _CATCH_UP_SECONDS):
             return replace(report, condition=condition.name, since=int(since))
         return report
@@ -201,20 +248,33 @@ class Handover:
         return Problem(condition.reason if condition else "its log has the reason", datetime.fromtimestamp(disk.since, UTC))
 
     def find_successor(self) -> ServerId | None:
-        """Return the voter to which this leader is about to transfer its leadership, or None."""
+        """Return the voter to which this leader is about to transfer its leadership because of its disk, or None."""
+        if not (followers := self._list_candidates()):
+            return None
+        voters = len(self._raft.configuration.voters())
+        return choose_successor(followers, voters=voters, is_low=self._space.is_low, write_seconds=self.write_times.at_least)
+
+    def _find_connected_successor(self) -> ServerId | None:
+        has_lost_gossip = self.has_gossip is False
+        if not has_lost_gossip and self._calm_checks < _CALM_CHECKS:
+            return None
+        return choose_connected_successor(self._list_candidates(), has_lost_gossip=has_lost_gossip)
+
+    def _list_candidates(self) -> list[Follower]:
         raft, now = self._raft, runtime.monotonic()
         # With a full disk, the replica has begun a transfer already.
         if not raft.has_committed_in_term() or self._space.is_full:
-            return None
+            return []
         voters = raft.configuration.voters()
-        followers = [
+        return [
             Follower(peer, progress.disk or DiskReport(), progress.window.round_trip)
             for peer, progress in raft.progress.items()
             if peer in voters and progress.acked_round and now - progress.last_contact <= self._contact_seconds
             if progress.counted_match >= max(1, self._earlier_commit)
             if now - self._failed_at.get(peer, -math.inf) >= _RETRY_SECONDS
+            # A successor without gossip would do more harm than any other fault of this leader.
+            if self.has_gossip is False or progress.disk is None or progress.disk.has_gossip is not False
         ]
-        return choose_successor(followers, voters=len(voters), is_low=self._space.is_low, write_seconds=self.write_times.at_least)
 
     def would_keep_leadership(self, server_id: ServerId) -> bool:
         """Return whether a follower's disk is good enough that the follower would not give the leadership away again.
@@ -226,14 +286,11 @@ class Handover:
             return False
         return disk.min_write_seconds < max(_SLOW_SECONDS / 2, 2 * (self.write_times.at_most or 0.0))
 
-    async def _leave(self, successor: ServerId, transfer: Callable[[ServerId], Awaitable[None]]) -> None:
-        if self._space.is_low:
-            self._log.warning("transferring leadership, the disk is nearly full; free disk space", extra=fields(to=successor))
-        else:
-            self._log.warning(
-                "transferring leadership, the disk is much slower than those of the other servers; check it and its other users",
-                extra=fields(to=successor, write_ms=round(self.write_times.at_least * 1000)),
-            )
+    async def _leave(self, successor: ServerId, cause: Cause, transfer: Callable[[ServerId], Awaitable[None]]) -> None:
+        # The successor must not receive the earlier report.
+        self._raft.disk = DiskReport()
+        details = {"write_ms": round(self.write_times.at_least * 1000)} if cause is Cause.SLOW_DISK else {}
+        self._log.warning(cause.value, extra=fields(to=successor, **details))
         try:
             await transfer(successor)
         except (NoLeader, RequestFailed) as error:
@@ -241,7 +298,7 @@ class Handover:
             values = fields(to=successor, error=error, retry_seconds=_RETRY_SECONDS)
             self._log.warning("failed to transfer leadership, will retry", extra=values)
             return
-        # A disk may be slow only while its server leads. Then each round through the servers takes twice as long as the last.
+        # A fault may follow the leadership. Then each round through the servers takes twice as long as the last.
         is_repeated = runtime.monotonic() < self._rest_end + _MAX_REST_SECONDS
         self._rest_seconds = min(2 * self._rest_seconds, _MAX_REST_SECONDS) if is_repeated else _MIN_REST_SECONDS
         self._rest_end = runtime.monotonic() + self._rest_seconds
