@@ -48,5 +48,5 @@ leave_on_terminate = false
 
 dns_config {
   # While no server responds, return the last known instances, up to this age. By default, DNS returns an error (SERVFAIL).
-  serve_stale_for = "1h"
+  serve_stale_for = "72h"
 }

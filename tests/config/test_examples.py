@@ -66,7 +66,7 @@ def test_client_and_web_examples_load_without_warnings() -> None:
     loaded = load(FEATURES, Sources(paths=paths, flags={"node_name": ("client-1",), "encrypt": KEY}), lambda: MACHINE)
     options = loaded.options
     assert (options.server, options.leave_on_terminate, len(options.retry_join)) == (False, False, 3)
-    assert options.dns_config.serve_stale_for == 3600.0
+    assert options.dns_config.serve_stale_for == 72 * 3600.0
     (web,) = options.services
     assert (web["Name"], web["Port"]) == ("web", 8080)
     assert isinstance(web["Check"], dict)

@@ -102,7 +102,7 @@ def test_servers_and_clients_have_the_recommended_settings() -> None:
     assert (server.ui, server.ports.https, server.tls.https.verify_incoming) == (True, 8501, True)
     assert server.http_config.allowed_origins == ("https://db.example.com:8501",)
     assert (server.backup.directory, server.telemetry.prometheus_retention_time) == ("/var/lib/discovery/backups", 60)
-    assert (client.ports.https, client.leave_on_terminate, client.dns_config.serve_stale_for) == (-1, False, 3600)
+    assert (client.ports.https, client.leave_on_terminate, client.dns_config.serve_stale_for) == (-1, False, 72 * 3600)
     assert "0.0.0.0" not in Path("client/client.hcl").read_text()
 
 
