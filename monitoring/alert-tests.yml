@@ -637,6 +637,19 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryServicesOmitted",datacenter="dc1"}'
       value: 1
+- name: DiscoveryDnsTokenDenied
+  interval: 1m
+  input_series:
+  - series: consul_dns_denied_queries{job="discovery",instance="bad"}
+    values: 0+5x30
+  - series: consul_dns_denied_queries{job="discovery",instance="good"}
+    values: 0x18 1x11
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryDnsTokenDenied",instance="bad"}'
+      value: 1
 # The token may read services only in dc2.
 - name: DiscoveryServicesHidden
   interval: 1m

@@ -31,7 +31,7 @@ PACKAGES: dict[str, set[str]] = {
     "transport": {"model", "tasks", "telemetry", "wire"},
     "server": {"acl", "config", "model", "raft", "state", "storage", "tasks", "telemetry", "transport", "wire"},
     "local": {"acl", "model", "storage", "tasks", "telemetry"},
-    "dns": {"acl", "model", "tasks", "telemetry"},
+    "dns": {"acl", "model", "storage", "tasks", "telemetry"},
     "http": {"acl", "model", "tasks", "telemetry", "transport"},
     "daemon": {
         "acl", "config", "dns", "gossip", "http", "local", "membership", "model", "raft", "server", "state", "storage", "tasks",

@@ -101,14 +101,14 @@ def test_dns_uses_default_token_and_reports_its_deletion(cluster: Cluster) -> No
     def rcode() -> int:
         return int(client.dns(name).header.rcode)
 
-    assert rcode() == RCODE.NXDOMAIN
+    assert rcode() == RCODE.SERVFAIL
     manage(client, "PUT", "/v1/agent/token/default", {"Token": secret})
     assert rcode() == RCODE.NOERROR
     assert rcode() == RCODE.NOERROR
     manage(server, "DELETE", f"/v1/acl/token/{accessor}")
     until(lambda: rcode() == RCODE.SERVFAIL, "SERVFAIL after the deletion of the token")
     manage(client, "PUT", "/v1/agent/token/default", {"Token": ""})
-    assert rcode() == RCODE.NXDOMAIN
+    assert rcode() == RCODE.SERVFAIL
 
 
 def test_failing_instance_is_withdrawn_after_its_token_is_deleted(cluster: Cluster) -> None:

@@ -76,7 +76,7 @@ from .garbage_collection import collect_when_grown
 from .gossip import GossipPools
 from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
 from .keyring import KeyringError
-from .lookups import LookupDelegate
+from .lookups import LookupDelegate, describe_agent
 from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor, warn_of_low_memory
 from .mode import AgentMode
@@ -309,7 +309,9 @@ class Agent:
             datacenter=options.datacenter,
             metrics=self.metrics,
             identities=self.mode.identities,
+            agent=describe_agent(options, self.mode, self.local, data_dir),
         )
+        await self.dns.load_answers()
         self.metrics.rpc_queries_blocking.read = lambda: float(self.http.blocking_queries + self.mode.blocking_queries)
         responses = get_response_memory()
         self.metrics.responses_bytes.read = lambda: float(responses.used_bytes)

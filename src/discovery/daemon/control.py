@@ -77,6 +77,8 @@ class Control:
             sections["tls_failures"] = failures
         if slots := agent.list_tokens_from_api():
             sections["acl_tokens"] = dict.fromkeys(slots, "set over the API")
+        if problems := agent.dns.describe_problems():
+            sections["dns"] = problems
         return sections
 
     async def set_token(self, slot: str, secret: str) -> None:

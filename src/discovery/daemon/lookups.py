@@ -7,13 +7,25 @@ SERVFAIL, but most wait only 5 s for it.
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
+from msgspec.structs import replace
+
+from discovery.config.options import Options
+from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.dns.interfaces import QueryT
 from discovery.dns.refresh_cache import MAX_SILENCE_SECONDS
+from discovery.dns.stale_cache import LocalAgent
+from discovery.local.services import LocalState
+from discovery.model import methods
 from discovery.model.delegate import NotifyingWatch, WatchedReply
 from discovery.model.errors import RequestFailed
+from discovery.model.identifiers import fold
 from discovery.model.methods import Method, Reply
+from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
+from discovery.model.requests import Empty, RaftStatsReply
 from discovery.tasks import runtime
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
 
@@ -98,3 +110,37 @@ class LookupDelegate:
 
     def holds_lease(self) -> bool:
         return self._mode.delegate.holds_lease()
+
+
+def describe_agent(options: Options, mode: AgentMode, local: LocalState, data_dir: Path | None) -> LocalAgent:
+    async def fetch_stats() -> RaftStatsReply:
+        async with as_timely_reply(mode):
+            return (await mode.look_up(methods.STATUS_RAFT_STATS, Empty())).reply
+
+    return LocalAgent(
+        datacenter=options.datacenter,
+        data_dir=data_dir,
+        cluster=ClusterTracker(fetch_stats, lambda: mode.connection_count),
+        correct=partial(_correct_instance, local, fold(options.node_name)),
+        has_acls=options.acl.enabled,
+        denies_unchecked_tokens=options.acl.down_policy == "deny",
+    )
+
+
+def _correct_instance(local: LocalState, node: str, instance: CheckServiceNode) -> CheckServiceNode | None:
+    """Return an instance with its current definition and checks if it is on `node`, or None if it was deregistered there."""
+    if fold(instance.node.node) != node or instance.service.service == CONSUL_SERVICE:
+        return instance
+    registered = local.service_entries.get(instance.service.id)
+    if registered is None or fold(registered.service.service) != fold(instance.service.service):
+        return None
+    service = registered.service
+    if service.enable_tag_override:
+        service = replace(service, tags=instance.service.tags)
+    stored = {check.check_id: check for check in instance.checks}
+    checks = []
+    for check_id in (*local.check_ids_of(""), *local.check_ids_of(service.id)):
+        entry = local.check_entries[check_id]
+        # After a restart, a check can be critical only because it has not run yet.
+        checks.append(entry.check if entry.has_result or entry.is_result_restored else stored.get(check_id, entry.check))
+    return CheckServiceNode(instance.node, service, checks)

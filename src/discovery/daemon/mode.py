@@ -36,6 +36,10 @@ class AgentMode(Protocol):
         """Execute a read like `delegate`, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
 
     @property
+    def connection_count(self) -> int:
+        """Number of connections that a client agent has opened to servers. It is 0 on a server, whose cluster never changes."""
+
+    @property
     def connect_seconds(self) -> float:
         """Time that it takes to connect to the most distant server of the datacenter."""
 

@@ -123,6 +123,10 @@ class ServerMode:
         return await self._server.call_watched(method, request)
 
     @property
+    def connection_count(self) -> int:
+        return 0
+
+    @property
     def connect_seconds(self) -> float:
         return self._server.connect_seconds
 

@@ -92,6 +92,7 @@ from .answers import (
     soa_record,
 )
 from .budget import Budget, BudgetExhausted
+from .cluster_tracker import UnknownToNewCluster
 from .interfaces import Catalog, QueryT
 from .names import (
     AddressLookup,
@@ -351,7 +352,11 @@ class Resolver:
             # Any `_<tag>` may have names of the form `_<service>._<tag>` below it.
             exists = lookup.service.startswith("_") and not lookup.tag
             if lookup.tag or lookup.port_name:
-                matching, other_watch, _ = await self._read_instances(replace(lookup, tag=""), search)
+                try:
+                    matching, other_watch, _ = await self._read_instances(replace(lookup, tag=""), search)
+                except UnknownToNewCluster:
+                    # The queried name is known to be empty, but names below it may exist.
+                    return LookupResult(NO_DATA)
                 exists, watch = await _has_name_below(matching, lookup), _join_watches(watch, other_watch)
                 if matching and search.budget.uses is not None:
                     search.budget.uses.add_instances(lookup)

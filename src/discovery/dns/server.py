@@ -24,6 +24,8 @@ from .answers import LOOKUP_FAILED, REJECTED, UNRESOLVED, UNSUPPORTED, RecordGro
 from .budget import Budget, BudgetExhausted
 from .cache import MAX_AGE_SECONDS, CachedResponse, ResponseCache
 from .cache_key import NormalizedQuery, normalize_query, restore_case
+from .cluster_tracker import UnknownToNewCluster
+from .denials import DenialDetector, can_read_instances
 from .interfaces import Catalog, DnsDelegate, Send
 from .lookups import LookupResult, Resolver
 from .names import (
@@ -45,7 +47,7 @@ from .refresh_cache import RefreshCache
 from .response_builder import build_response, response_limits
 from .shuffled_response import shuffle_response
 from .sockets import Sockets
-from .stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, MAX_REPLIES, StaleCache
+from .stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, MAX_REPLIES, LocalAgent, StaleCache
 from .tcp import Connections, TcpConnection
 from .udp import UdpListener, create_listener
 from .uses import Uses
@@ -87,6 +89,8 @@ _CACHEABLE: Final = (NodeLookup, ServiceLookup, VirtualLookup, ZoneApex, NoData)
 _ID_BYTES: Final = 2
 MAX_IN_FLIGHT: Final = 4096
 """Maximum number of lookups in progress. Further queries get SERVFAIL at once."""
+_TOKEN_WATCH_SECONDS: Final = 300.0
+"""Time after the last lookup for which a revocation is applied at once. An idle agent must not keep querying the servers."""
 
 
 class ServeStaleResolver:
@@ -121,7 +125,9 @@ class ServeStaleResolver:
             stale_result = await self._resolve_stale(query, lookup, budget)
             if stale_result is None:
                 return await fresh
-            self._recheck_at.put(source, self._clock() + FAILURE_RECHECK_SECONDS)
+            # A new cluster that does not know this name may have current data for others.
+            if not (done and isinstance(fresh.result().error, UnknownToNewCluster)):
+                self._recheck_at.put(source, self._clock() + FAILURE_RECHECK_SECONDS)
             _limited_log.warning("catalog cannot be read, DNS response contains stale data", name=format_name(query.name))
             return stale_result
         finally:
@@ -189,7 +195,11 @@ class DnsServer:
         datacenter: str,
         metrics: Metrics,
         identities: Identities = UNRESTRICTED,
+        agent: LocalAgent | None = None,
     ) -> None:
+        self._agent = agent or LocalAgent()
+        self._token_watch: asyncio.Task[None] | None = None
+        self._watch_token_until = 0.0
         self._delegate = delegate
         self._identities = identities
         self._permissions = ""
@@ -198,7 +208,7 @@ class DnsServer:
         """That of the DNS token, if ACLs are enabled and the token is valid."""
         self._clock = runtime.current().clock
         self._refresh_cache = RefreshCache(delegate, self._clock.monotonic, datacenter)
-        self._stale_cache = StaleCache(self._refresh_cache, self._clock.monotonic)
+        self._stale_cache = StaleCache(self._refresh_cache, self._clock.monotonic, self._agent)
         self._rng = rng
         self._node_name = node_name
         self._datacenter = datacenter
@@ -217,6 +227,18 @@ class DnsServer:
         self.hits = 0
         self._config = self._configure(options)
 
+    def describe_problems(self) -> dict[str, str]:
+        """Return what lookups have found to be wrong, as a section of the agent's statistics for `doctor`."""
+        problems = {
+            "new_cluster": self._agent.cluster.is_new,
+            "token_denied": self._identity is not None and not can_read_instances(self._identity),
+        }
+        return {name: "true" for name, is_present in problems.items() if is_present}
+
+    async def load_answers(self) -> None:
+        """Read the last known answers from the data directory. Call this before `start`."""
+        await self._stale_cache.load()
+
     async def start(self, sockets: Sequence[Sockets]) -> None:
         """Serve the queries that arrive on the sockets, and set `self.addresses` to their addresses. `stop` closes them."""
         self.addresses += [udp.getsockname()[:2] for udp, _ in sockets]
@@ -234,14 +256,17 @@ class DnsServer:
         self._connections.close()
         self._config.recursors.close()
         self._refresh_cache.close()
-        self._stale_cache.clear()
+        cancel_task(self._token_watch)
         self._listeners.clear()
         self._servers.clear()
         self.addresses.clear()
         await self._tasks.cancel_all()
+        await self._stale_cache.close()
 
     def reconfigure(self, options: DnsOptions) -> None:
         """Apply new options and clear the response caches. Raises `ValueError` for an invalid recursor."""
+        if options.token != self._config.options.token:
+            cancel_task(self._token_watch)
         self._config = self._configure(options)
         self._config.recursors.exclude(self.addresses)
 
@@ -249,7 +274,8 @@ class DnsServer:
         zones = Zones(options.zone(), options.alt_zone())
         recursors = Recursors(options, self._rng, self._metrics.dns_recursor_exceeded)
         self._stale_cache.configure(options)
-        catalog_resolver = self._create_resolver(self._stale_cache, options, zones, recursors)
+        catalog = DenialDetector(self._stale_cache, lambda: self._identity, self._metrics)
+        catalog_resolver = self._create_resolver(catalog, options, zones, recursors)
         resolver: Resolver | ServeStaleResolver = catalog_resolver
         if options.survives_outages:
             stale_resolver = self._create_resolver(self._stale_cache.cached_replies, options, zones, recursors)
@@ -284,6 +310,9 @@ class DnsServer:
         if token is None:
             if self._identities.enabled:
                 await self._update_permissions()
+                self._watch_token_until = self._clock.monotonic() + _TOKEN_WATCH_SECONDS
+                if self._config.options.serve_stale_for and (self._token_watch is None or self._token_watch.done()):
+                    self._token_watch = start_task(self._watch_token())
             return self._config
         config = self._config
         options = msgspec.structs.replace(config.options, token=token)
@@ -401,21 +430,43 @@ class DnsServer:
         except DiscoveryError:
             return False
 
+    async def _watch_token(self) -> None:
+        """Apply a revocation without waiting for a lookup, because a restarted agent would serve the answers from its file."""
+        while (seconds := self._watch_token_until - self._clock.monotonic()) > 0:
+            changed = asyncio.Event()
+            cancel = self._identities.on_change(self._config.options.token, changed.set)
+            try:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(changed.wait(), seconds)
+            finally:
+                cancel()
+            if changed.is_set():
+                await self._update_permissions()
+
     async def _update_permissions(self) -> None:
         """Clear all caches if the permissions of the DNS token have changed.
 
         The servers, not this method, enforce the permissions.
         """
+        # After a restart, the token is merely unchecked. But the agent forgets a known token when a server rejects it.
+        was_known = bool(self._identity and self._identity.accessor_id)
         try:
             self._identity = await self._identities.resolve(self._config.options.token)
-            permissions = self._identity.sharing_key
-        except DiscoveryError:
-            self._identity, permissions = None, ""
+        except DiscoveryError as error:
+            self._identity = None
+            if was_known or is_lasting_refusal(error) or self._agent.denies_unchecked_tokens:
+                await self._stale_cache.apply_permissions(None)
+        else:
+            # An identity without an accessor comes from `acl.down_policy`, and not from a server.
+            if self._identity.accessor_id:
+                await self._stale_cache.apply_permissions(self._identity)
+            elif was_known:
+                await self._stale_cache.apply_permissions(None)
+        permissions = self._identity.sharing_key if self._identity else ""
         if permissions == self._permissions:
             return
         self._permissions = permissions
         self._refresh_cache.clear()
-        self._stale_cache.clear()
         options = self._config.options
         self._config = msgspec.structs.replace(
             self._config,

@@ -5,31 +5,53 @@
   old the last lookup is. Prepared queries cannot block, so `cache_max_age` limits their age. Source: Consul's observed responses.
 
 Only replies with an instance or a node are used, because an outdated "not found" would hide services that exist.
+
+A new cluster (`cluster_tracker.py`) replies, but its catalog is incomplete. So it *inherits* the stored instances: each stays in
+the answers until the new cluster knows something about it, a backup is restored, or it is too old. For example:
+
+1. The stored reply for `web` has instances on the nodes `a` and `b`. The servers lose their data.
+2. The new cluster returns no instance. The answer has `a` and `b`.
+3. `a` registers again. The answer has the new record of `a`, and the inherited record of `b`.
+4. `a` deregisters, and the new cluster marks the node `b` as failed. The answer is empty.
+
+Ignoring only empty replies would not work: step 3 would send all traffic to `a`, and step 4 would never take effect.
 """
 
 import asyncio
-from collections.abc import Callable
+import hashlib
+import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import compress
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from discovery.acl.identity import is_refusal
+from discovery.acl.identity import Identity, is_refusal
+from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.model import methods
 from discovery.model.bounded_map import BoundedMap
-from discovery.model.errors import DiscoveryError, NotFound
+from discovery.model.errors import DiscoveryError, NotFound, lacks_path
+from discovery.model.identifiers import fold
 from discovery.model.methods import Method, Reply
+from discovery.model.records import CONSUL_SERVICE, CRITICAL, CheckServiceNode
 from discovery.model.requests import (
-    IndexedCheckServiceNodes,
     IndexedNodeServices,
+    NodeSpecificRequest,
     PreparedQueryExecuteRequest,
     PreparedQueryExecuteResponse,
     QueryOptions,
     QuerySource,
+    ServiceSpecificRequest,
 )
-from discovery.tasks import Pacing, cancel_task, follow, start_task
+from discovery.tasks import Pacing, cancel_task, follow, in_batches, runtime, start_task
 
+from .answer_file import Answer, AnswerFile, Contents, Grant
+from .answers import filter_healthy
+from .cluster_tracker import DEFAULT_DISTRUST_SECONDS, ClusterTracker, UnknownToNewCluster
+from .denials import can_read_instances, has_content
 from .interfaces import Catalog, CatalogReply, QueryT
 from .options import DnsOptions
 from .refresh_cache import lookup_key
@@ -43,6 +65,26 @@ KEEP_SECONDS: Final = 3 * 86400.0
 """Maximum time for which `use_cache` refreshes an unused reply, or serves a reply during an outage, as in Consul."""
 _PACING: Final = Pacing(max_retry_seconds=30.0, first_retry_seconds=2.0)
 """Pauses before a failed refresh is retried. They are long, because during an outage every cached reply retries separately."""
+_STORED_METHODS: Final = frozenset({methods.HEALTH_SERVICE_NODES, methods.CATALOG_NODE_SERVICES, methods.PREPARED_QUERY_EXECUTE})
+_MAX_AGE_ERROR: Final = 0.01
+"""Fraction of `serve_stale_for` by which the file may overstate an age. It saves writes while a reply does not change."""
+_REVIEW_SECONDS: Final = 2.0
+_REVIEWED_INSTANCES: Final = 8
+"""Maximum number of a reply's inherited instances whose nodes are looked up in the new cluster per `_REVIEW_SECONDS`."""
+_SYNC_SECONDS: Final = 0.5
+"""Time for an agent to register its services after its node, and for this agent's subscriptions to receive them."""
+
+
+class LocalAgent(msgspec.Struct, frozen=True):
+    """What the stale cache needs from its agent. The defaults describe an agent without a data directory or services."""
+
+    datacenter: str = ""
+    data_dir: Path | None = None
+    cluster: ClusterTracker = msgspec.field(default_factory=lambda: ClusterTracker(None, int))
+    correct: Callable[[CheckServiceNode], CheckServiceNode | None] = lambda instance: instance
+    """Function that updates an instance if it is on the agent's node. It returns None for one that was deregistered."""
+    has_acls: bool = False
+    denies_unchecked_tokens: bool = False
 
 
 class NotCached(DiscoveryError):
@@ -63,13 +105,23 @@ class _Entry(msgspec.Struct):
     read_at: float
     used_at: float
     task: asyncio.Task[None] | None = None
+    cluster_hash: str = ""
+    """Cluster that has last replied."""
+    inherited: frozenset[tuple[str, str]] = frozenset()
+    """Nodes and IDs of the instances that come from an earlier cluster. While there are any, `read_at` is their time."""
+    reviewed_at: float = -math.inf
+    saved_at: float = -math.inf
 
 
 class StaleCache:
     """Wrapper of `catalog` that stores its replies. During an outage, lookups read them through `cached_replies`."""
 
-    def __init__(self, catalog: Catalog, clock: Callable[[], float]) -> None:
+    def __init__(self, catalog: Catalog, clock: Callable[[], float], agent: LocalAgent | None = None) -> None:
         self._catalog = catalog
+        self._agent = agent or LocalAgent()
+        self._cluster = self._agent.cluster
+        self._grant = Grant()
+        self._file: AnswerFile | None = None
         self._options = DnsOptions()
         self._clock = clock
         self._entries: BoundedMap[bytes, _Entry] = BoundedMap(MAX_REPLIES)
@@ -78,69 +130,230 @@ class StaleCache:
     def configure(self, options: DnsOptions) -> None:
         """Apply new options. Drop the stored replies if neither `use_cache` nor `serve_stale_for` is set any longer."""
         self._options = options
+        self._cluster.distrust_seconds = options.serve_stale_for or DEFAULT_DISTRUST_SECONDS
         if not options.survives_outages:
             self.clear()
+        self._save()
 
     def clear(self) -> None:
         """Drop all replies, and cancel their blocking queries."""
         for entry in self._entries.values():
             cancel_task(entry.task)
+        if self._entries and self._file is not None:
+            self._file.save_now()
         self._entries.clear()
+
+    # --- File --------------------------------------------------------------------------------------------------------
+
+    async def load(self) -> None:
+        """Read the replies of the agent's previous run, and keep the file up to date from now on."""
+        if self._agent.data_dir is None:
+            return
+        self._file = AnswerFile(self._agent.data_dir, self._capture)
+        contents = await self._file.load()
+        if contents is None:
+            return
+        now = self._clock()
+        for answer in reversed(contents.answers):
+            # The clock may have been set back. A small step must not discard the answers, and a large one must not renew them.
+            age = abs(runtime.time() - answer.read_at)
+            if age < self._options.serve_stale_for:
+                entry = _Entry(answer.reply, now - age, now, cluster_hash=answer.cluster_hash, inherited=answer.inherited)
+                self._entries.put(answer.key, entry)
+        if self._entries:
+            self._cluster.known = contents.cluster
+            self._grant = contents.grant
+        else:
+            self._save()
+
+    async def close(self) -> None:
+        file = self._file
+        self._file = None
+        try:
+            if file is not None:
+                await file.close()
+        finally:
+            self.clear()
+
+    def _save(self) -> None:
+        if self._file is not None:
+            self._file.save_soon()
+
+    def _capture(self) -> Contents:
+        now = self._clock()
+        offset = runtime.time() - now
+        answers = [
+            Answer(key, entry.reply, entry.read_at + offset, entry.cluster_hash, entry.inherited)
+            for key, entry in reversed(self._entries.items())
+            if now - entry.read_at < self._options.serve_stale_for
+        ]
+        return Contents(self._cluster.known, self._grant, answers)
+
+    # --- Permissions -------------------------------------------------------------------------------------------------
+
+    async def apply_permissions(self, identity: Identity | None) -> None:
+        """Drop the replies if the DNS token has other permissions than when they were read. None means that it was rejected."""
+        if identity is not None and identity.sharing_key == self._grant.sharing_key:
+            return
+        is_foreign = await self._is_token_foreign()
+        # Every cluster has an anonymous token, so its existence does not show that an operator has created it again.
+        if is_foreign and (identity is None or (identity.is_anonymous and not can_read_instances(identity))):
+            return
+        if identity is None:
+            self.clear()
+            return
+        grant = Grant(identity.sharing_key, identity.authorizer.key, self._cluster.current_hash)
+        if self._cluster.is_new or grant.cluster_hash != self._grant.cluster_hash:
+            # A sharing key contains an index, which has no meaning in another cluster.
+            reads_all = all(identity.authorizer.allows_all(resource, Access.READ) for resource in (SERVICE, NODE))
+            is_allowed = reads_all or grant.rules_key == self._grant.rules_key
+        else:
+            is_allowed = grant.sharing_key == self._grant.sharing_key
+        if not is_allowed:
+            self.clear()
+        # The identity may still come from the previous cluster. Only a successful read shows that the new one has the token.
+        self._set_grant(replace(grant, cluster_hash=self._grant.cluster_hash) if is_foreign else grant)
+
+    def _set_grant(self, grant: Grant) -> None:
+        if grant != self._grant:
+            self._grant = grant
+            self._save()
+
+    async def _is_token_foreign(self) -> bool:
+        """Return whether the servers are a new cluster that has never accepted the DNS token, and so cannot have revoked it."""
+        was_new = self._cluster.is_new
+        # If no server replies, the last known cluster decides.
+        with suppress(DiscoveryError):
+            await self._check_cluster()
+        return (was_new or self._cluster.is_new) and self._grant.cluster_hash != self._cluster.current_hash
+
+    async def _check_cluster(self) -> None:
+        known = self._cluster.known
+        await self._cluster.check()
+        if self._cluster.known != known:
+            self._save()
+
+    # --- Reads -------------------------------------------------------------------------------------------------------
 
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
         """Call the catalog, and store its reply for use during an outage. Raise `DiscoveryError`.
 
         If the servers refuse the token or report that the object does not exist, drop the stored reply.
         """
+        if method not in _STORED_METHODS:
+            return await self._catalog.call_watched(method, request)
+        key = _key(method, request)
+        result = await self._read(key, method, request)
+        if (entry := self._entries.get(key)) is None:
+            return result
+        entry.used_at = self._clock()
+        self._entries.touch(key)
+        if self._options.use_cache and entry.task is None and method != methods.PREPARED_QUERY_EXECUTE:
+            entry.task = start_task(self._follow(entry, method, request))
+        if entry.inherited and self._is_local(request, entry.reply) and await self._review(entry, request):
+            result = await self._read(key, method, request)
+        return StaleReply(await self._correct(request, entry.reply)) if entry.inherited else result
+
+    async def _read(self, key: bytes, method: Method[Any, Any], request: QueryOptions) -> CatalogReply[Any]:
+        # A restore may happen between the reply and the check of the cluster.
+        was_new = self._cluster.is_new
         try:
             result = await self._catalog.call_watched(method, request)
         except DiscoveryError as error:
-            if is_refusal(error) or isinstance(error, NotFound):
-                self._drop(_key(method, request))
+            if is_refusal(error):
+                if not await self._is_token_foreign():
+                    self._drop(key)
+            elif isinstance(error, NotFound) or lacks_path(error):
+                await self._check_cluster()
+                if (was_new or self._cluster.is_new) and not self._is_confirmed(key):
+                    raise UnknownToNewCluster from error
+                if isinstance(error, NotFound):
+                    self._drop(key)
             raise
-        if self._options.survives_outages:
-            self._store(method, request, result.reply)
+        await self._check_cluster()
+        if was_new and not self._cluster.is_new:
+            return await self._read(key, method, request)
+        if self._grant.cluster_hash != self._cluster.current_hash and (request.token or has_content(result.reply)):
+            self._set_grant(replace(self._grant, cluster_hash=self._cluster.current_hash))
+        self._store(key, method, request, result.reply)
         return result
 
     def _drop(self, key: bytes) -> None:
         if (entry := self._entries.pop(key)) is not None:
             cancel_task(entry.task)
+            if self._file is not None:
+                self._file.save_now()
 
-    def _store(self, method: Method[Any, Any], request: QueryOptions, reply: Any) -> None:
-        key, now = _key(method, request), self._clock()
+    def _store(self, key: bytes, method: Method[Any, Any], request: QueryOptions, reply: Any) -> None:
+        """Store a reply, with the instances that it inherits. Raise `UnknownToNewCluster` if it may be falsely empty."""
+        now = self._clock()
         entry = self._entries.get(key)
+        inherited = []
+        if self._cluster.is_new and request.datacenter == self._agent.datacenter:
+            if entry is not None and now - entry.read_at <= self._find_max_age(method):
+                inherited = self._list_inherited(entry, reply)
+            if not (inherited or has_content(reply) or self._is_confirmed(key)):
+                raise UnknownToNewCluster
         if entry is None:
-            if not _has_content(reply):
+            if not (has_content(reply) and (self._options.survives_outages or self._cluster.is_new)):
                 return
             entry = _Entry(reply, now, now)
-        entry.reply, entry.read_at, entry.used_at = reply, now, now
-        for evicted in self._entries.put(key, entry):
-            cancel_task(evicted.task)
-        if self._options.use_cache and entry.task is None and method != methods.PREPARED_QUERY_EXECUTE:
-            entry.task = start_task(self._follow(entry, method, request))
+            for evicted in self._entries.put(key, entry):
+                cancel_task(evicted.task)
+        version = _compute_version(entry)
+        entry.cluster_hash = self._cluster.current_hash
+        entry.inherited = frozenset(map(_identify, inherited))
+        if inherited:
+            entry.reply = replace(reply, nodes=[*(reply.nodes or ()), *inherited])
+        else:
+            entry.reply = reply
+            entry.read_at = now
+        if version != _compute_version(entry) or entry.read_at - entry.saved_at > self._options.serve_stale_for * _MAX_AGE_ERROR:
+            entry.saved_at = now
+            self._save()
 
     async def _follow(self, entry: _Entry, method: Method[Any, Any], request: QueryOptions) -> None:
-        """Keep a reply up to date while it is in use and the servers accept the token. Then drop it."""
+        """Keep a reply up to date while it is in use and the servers accept the token."""
+        key = _key(method, request)
 
         async def read(index: int) -> int | None:
             if not self._options.use_cache or self._clock() - entry.used_at > KEEP_SECONDS:
                 return None
             # After an error the index is 0, but the read must not count as a lookup, which has a short time limit.
-            result = await self._catalog.call_watched(method, replace(request, allow_stale=True, min_query_index=index or 1))
-            entry.reply, entry.read_at = result.reply, self._clock()
+            result = await self._read(key, method, replace(request, allow_stale=True, min_query_index=index or 1))
             return int(result.reply.index)
 
         # The lookups report these errors.
         with suppress(DiscoveryError):
             await follow(read, _PACING, lambda *_: None, index=entry.reply.index, is_fatal=is_refusal)
-        self._entries.pop(_key(method, request))
+        entry.task = None
 
-    def _get(self, method: Method[Any, Any], request: QueryOptions) -> Any:
+    async def _get(self, method: Method[Any, Any], request: QueryOptions) -> Any:
         entry, now = self._entries.get(_key(method, request)), self._clock()
-        if entry is None or not _has_content(entry.reply) or now - entry.read_at > self._find_max_age(method):
+        if entry is None or not has_content(entry.reply) or now - entry.read_at > self._find_max_age(method):
             raise NotCached(f"no recent reply to {method} is cached")
         entry.used_at = now
-        return entry.reply
+        return await self._correct(request, entry.reply)
+
+    def _is_local(self, request: QueryOptions, reply: Any) -> bool:
+        """Return whether a reply has instances of this cluster. Nodes of other clusters can have the same names."""
+        source = reply if isinstance(reply, PreparedQueryExecuteResponse) else request
+        return not isinstance(reply, IndexedNodeServices) and source.datacenter == self._agent.datacenter and not source.peer_name
+
+    async def _correct(self, request: QueryOptions, reply: Any) -> Any:
+        """Return a stored reply with the current state of this agent's own instances."""
+        if not self._is_local(request, reply):
+            return reply
+        tag = fold(request.service_tag) if isinstance(request, ServiceSpecificRequest) else ""
+        # The resolver expects that the servers have removed the unhealthy instances of a prepared query.
+        needs_filter = isinstance(reply, PreparedQueryExecuteResponse) and not reply.is_panic
+        instances: list[CheckServiceNode] = []
+        async for batch in in_batches(reply.nodes):
+            found = [
+                each for each in map(self._agent.correct, batch) if each and (not tag or tag in map(fold, each.service.tags))
+            ]
+            instances += filter_healthy(found, only_passing=False) if needs_filter else found
+        return replace(reply, nodes=instances)
 
     def _find_max_age(self, method: Method[Any, Any]) -> float:
         options = self._options
@@ -149,14 +362,56 @@ class StaleCache:
         limit = options.cache_max_age if method == methods.PREPARED_QUERY_EXECUTE else 0.0
         return max(options.serve_stale_for, limit or KEEP_SECONDS)
 
+    # --- New cluster -------------------------------------------------------------------------------------------------
+
+    def _is_confirmed(self, key: bytes) -> bool:
+        """Return whether the current cluster has known everything in the stored reply, so that its empty reply counts."""
+        entry = self._entries.get(key)
+        return entry is not None and entry.cluster_hash == self._cluster.current_hash and not entry.inherited
+
+    def _list_inherited(self, entry: _Entry, reply: Any) -> list[CheckServiceNode]:
+        if isinstance(reply, IndexedNodeServices):
+            return []
+        stored = {_identify(each): each for each in entry.reply.nodes or () if each.service.service != CONSUL_SERVICE}
+        candidates = entry.inherited if entry.cluster_hash == self._cluster.current_hash else frozenset(stored)
+        missing = candidates.difference(map(_identify, reply.nodes or ()))
+        return [instance for name, instance in stored.items() if name in missing]
+
+    async def _review(self, entry: _Entry, request: QueryOptions) -> bool:
+        """Stop inheriting instances that the new cluster omits for a good reason. Return whether there were any."""
+        if self._clock() - entry.reviewed_at < _REVIEW_SECONDS:
+            return False
+        entry.reviewed_at = self._clock()
+        sample = runtime.current().rng.sample(sorted(entry.inherited), min(len(entry.inherited), _REVIEWED_INSTANCES))
+        results = await asyncio.gather(*(self._is_superseded(node, service_id, request) for node, service_id in sample))
+        if not any(results):
+            return False
+        await asyncio.sleep(_SYNC_SECONDS)
+        entry.inherited -= set(compress(sample, results))
+        self._save()
+        return True
+
+    async def _is_superseded(self, node: str, service_id: str, request: QueryOptions) -> bool:
+        """Return whether the new cluster has the instance (with other tags, say), or knows that it is down or deregistered."""
+        question = NodeSpecificRequest(node=node, datacenter=request.datacenter, token=request.token, allow_stale=True)
+        result = await self._catalog.call_watched(methods.INTERNAL_NODE_INFO, question)
+        if not result.reply.dump:
+            return False
+        info = result.reply.dump[0]
+        is_registered = any(fold(service.id) == service_id for service in info.services or ())
+        is_down = any(check.status == CRITICAL and not check.service_id for check in info.checks or ())
+        # Only the node's agent sets tagged addresses. With ACLs, it may have its own token back, but not the service's token.
+        has_synced = bool(info.tagged_addresses) and not self._agent.has_acls
+        return is_registered or is_down or has_synced
+
 
 class _CachedReplies:
-    def __init__(self, get: Callable[[Method[Any, Any], QueryOptions], Any]) -> None:
+    def __init__(self, get: Callable[[Method[Any, Any], QueryOptions], Awaitable[Any]]) -> None:
         self._get = get
 
     async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
         """Return a stored reply. Raises `NotCached`."""
-        return StaleReply(self._get(method, request))
+        return StaleReply(await self._get(method, request))
 
 
 def _key(method: Method[Any, Any], request: QueryOptions) -> bytes:
@@ -166,10 +421,15 @@ def _key(method: Method[Any, Any], request: QueryOptions) -> bytes:
     """
     if isinstance(request, PreparedQueryExecuteRequest):
         request = replace(request, source=QuerySource())
-    return lookup_key(method, replace(request, allow_stale=True))
+    return hashlib.sha256(lookup_key(method, replace(request, allow_stale=True))).digest()
 
 
-def _has_content(reply: Any) -> bool:
-    if isinstance(reply, IndexedCheckServiceNodes | PreparedQueryExecuteResponse):
-        return bool(reply.nodes)
-    return isinstance(reply, IndexedNodeServices) and reply.node_services is not None and reply.node_services.node is not None
+def _identify(instance: CheckServiceNode) -> tuple[str, str]:
+    return fold(instance.node.node), fold(instance.service.id)
+
+
+def _compute_version(entry: _Entry) -> object:
+    """Return a value that changes if the entry must be saved again. Prepared queries have no useful index or stable order."""
+    if isinstance(entry.reply, PreparedQueryExecuteResponse):
+        return {(each.node.address, each.service.address, each.service.port) for each in entry.reply.nodes or ()}
+    return entry.reply.index, entry.cluster_hash

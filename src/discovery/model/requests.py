@@ -806,6 +806,12 @@ class RaftStatsReply(Record, frozen=True, kw_only=True):
     last_contact: str = always(str)
     last_term: int = always(int)
     last_index: int = always(int)
+    cluster_hash: str | None = None
+    """Hash of the cluster ID, or empty if there is no ID yet. Consul and 0.5.0 send neither this field nor the next ones."""
+    acl_hash: str = ""
+    """Hash that identifies the cluster that first set up the ACLs, if this is the primary datacenter. Backups preserve it."""
+    is_restored: bool = False
+    """Whether the server has applied a full restore since its start."""
 
 
 class ServiceUsage(Record, frozen=True, kw_only=True):

@@ -206,6 +206,8 @@ class StateStore:
 
         A server's hook reads the chunks in a thread, and may yield empty chunks in between.
         """
+        self.is_restored = False
+        """Whether this object has applied a full restore. Snapshots do not record it."""
         self._restore: _PendingRestore | None = None
         self._set_database(Database(schema, self._changes))
 
@@ -630,6 +632,7 @@ class StateStore:
         for kind in {**self._database.features, **database.features}:
             yield from database.feature(kind).take_over(self.feature(kind), unix_seconds)
         yield from self._replace_database(database, Restore(unix_seconds, is_partial=False))
+        self.is_restored = True
 
     def _restore_partially(self, loader: SnapshotLoader, unix_seconds: float) -> Steps[None]:
         self._changes.index = self.index

@@ -373,6 +373,9 @@ class Metrics:
         self.dns_recursor_exceeded = self._counter(
             "dns.recursor.exceeded", "Queries not sent to recursors because too many were waiting"
         )
+        self.dns_denied_queries = self._counter(
+            "dns.denied_queries", "Lookups that failed because the DNS token may read nothing"
+        )
         self.dns_stale_queries = self._counter("dns.stale_queries", "Queries answered with data older than 5 s")
         self.client_api: dict[str, ClientApi] = {}
         """Counters by endpoint, such as `catalog_register`."""

@@ -61,6 +61,8 @@ class Dialer:
         self._timeout = timeout
         self._datacenter = datacenter
         self._fastest_seconds: BoundedMap[str, float] = BoundedMap(_MAX_MEASURED_SERVERS)
+        self.connection_count = 0
+        """Number of connections that were opened so far."""
         self._back_off = back_off
         self._busy: BoundedMap[str, tuple[float, float]] = BoundedMap(_MAX_MEASURED_SERVERS)
         """For each busy server, by address: the time at which the latest pause ends, and that pause's maximum length."""
@@ -86,6 +88,7 @@ class Dialer:
         await self._pause_if_busy(address)
         started = runtime.monotonic()
         await self._open(address, TLS, connection, self._timeout if timeout is None else timeout)
+        self.connection_count += 1
         self._fastest_seconds.put(address, min(runtime.monotonic() - started, self._fastest_seconds.get(address, math.inf)))
         connection.transport.write(bytes([type_byte]))
         return connection

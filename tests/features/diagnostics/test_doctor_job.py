@@ -1,7 +1,9 @@
 """`doctor` tries the job of a client agent: its tokens, a lookup, and its node in the catalog."""
 
 import json
+import shutil
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -73,8 +75,19 @@ def test_agent_token_that_was_never_created_is_named(client: Agent) -> None:
 def test_missing_dns_token_is_named(client: Agent) -> None:
     report = diagnose(client, {"dns": ""})
     assert list_errors(report) == ["dns"]
-    assert "consul.service.consul does not exist: acl.tokens.dns is not set" in report["error dns"]
+    assert "fails to look up consul.service.consul: acl.tokens.dns is not set" in report["error dns"]
     assert "acl.tokens.dns" in doctor(f"-http-addr={client.address}:{HTTP_PORT}", f"-token={ROOT}")["error dns"]
+
+
+def test_new_cluster_is_reported_with_the_restore(tmp_path: Path) -> None:
+    with running(Cluster(tmp_path, 1, clients=1)) as cluster:
+        server, client = cluster.agents
+        until(lambda: "cluster id created" in server.log() and client.dns("s1.node.consul").rr, "the first answer")
+        server.kill()
+        shutil.rmtree(server.data_dir)
+        server.start().ready()
+        until(lambda: client.dns("web.service.consul") and "a new cluster without" in client.log(), "the warning", 120)
+        assert "discovery snapshot restore" in examine(client)["error agent"]
 
 
 def test_each_token_is_tried_for_its_purpose(client: Agent) -> None:

@@ -262,6 +262,14 @@ groups:
     annotations:
       summary: A range uses more than 90% of its size limit
       description: Delete keys, or raise the limit with "discovery range update".
+  - alert: DiscoveryDnsTokenDenied
+    expr: increase(consul_dns_denied_queries{job="discovery"}[2m]) > 0
+    for: 3m
+    labels:
+      severity: critical
+    annotations:
+      summary: DNS lookups fail because the DNS token may read no service or no node
+      description: Give acl.tokens.dns read access to services and nodes. Verify it with "discovery doctor".
   # Only the leader reports peers. The alert omits its labels, so that it continues with the next leader.
   - alert: DiscoveryPeerSilent
     expr: max by (job, datacenter, peer_name) (consul_peering_silence_seconds{job="discovery"}) > 60

@@ -111,6 +111,10 @@ class ClientMode:
         """Servers that gossip has just reported as failed or left, by name. They are still used until the timer ends."""
 
     @property
+    def connection_count(self) -> int:
+        return self.dialer.connection_count
+
+    @property
     def connect_seconds(self) -> float:
         return self.dialer.connect_seconds
 

@@ -1,5 +1,6 @@
 """Status endpoints, which every server executes itself."""
 
+import hashlib
 from functools import partial
 
 from discovery.model import methods
@@ -15,6 +16,7 @@ from discovery.model.requests import (
 )
 from discovery.server.access.call import OPEN, SERVERS_ONLY
 from discovery.server.context import ServerContext, answer
+from discovery.server.leader.primary import list_token_marks
 
 
 def install(server: ServerContext) -> None:
@@ -47,8 +49,18 @@ async def _list_peers(server: ServerContext, _request: DCSpecificRequest) -> lis
 async def _get_raft_stats(server: ServerContext, _request: Empty) -> RaftStatsReply:
     stats = server.replica.stats()
     return RaftStatsReply(
-        last_contact=stats["last_contact"], last_term=int(stats["last_log_term"]), last_index=int(stats["last_log_index"])
+        last_contact=stats["last_contact"],
+        last_term=int(stats["last_log_term"]),
+        last_index=int(stats["last_log_index"]),
+        cluster_hash=_hash(server.replica.configuration.cluster_id),
+        # A secondary datacenter gets the same tokens back by replication, without its catalog.
+        acl_hash="" if server.primary is not None else _hash("".join(list_token_marks(server.store))),
+        is_restored=server.store.is_restored,
     )
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16] if text else ""
 
 
 async def _confirm_read_index(server: ServerContext, request: ReadIndexRequest) -> int:

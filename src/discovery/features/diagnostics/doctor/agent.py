@@ -67,6 +67,12 @@ def check_agent(target: Target) -> Findings:
         release = target.description["Member"].get("Tags", {}).get(RELEASE_TAG)
         program = f" It runs discovery {release}." if release else ""
         yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.{program}")
+        if target.has_new_cluster:
+            action = (
+                'Restore a backup with "discovery snapshot restore". If you rebuilt the cluster on purpose, stop this agent, '
+                "delete the file dns-answers in its data directory, and start it."
+            )
+            yield Finding(Level.ERROR, "The servers are a new cluster without the previous data and tokens.", action)
         if refusal := target.token_error:
             text = f"Only the recovery token of the configuration works, so some checks are skipped: {refusal.text}"
             action = refusal.advice or "Correct the other problems first. Then pass a token with agent:read in -token-file."

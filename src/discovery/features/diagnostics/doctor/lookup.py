@@ -63,12 +63,12 @@ def _look_up_servers(target: Target, address: tuple[str, int], *, is_local: bool
         return Finding(Level.ERROR, text, f"Allow UDP port {address[1]} in the firewall, and read the log.", is_symptom=True)
     if code == NOERROR:
         return Finding(Level.OK, f"{dns} resolves {name}.")
-    if code != NXDOMAIN:
+    if code != NXDOMAIN and not (target.has_acls and target.is_dns_token_denied()):
         action = 'The log of the agent has the reason, after "DNS lookup failed".'
         return Finding(Level.ERROR, f"{dns} fails to look up {name}.", action, is_symptom=True)
     if other:
         return Finding(Level.OK, f"{dns} resolves {other}, but not {name}.")
-    text = f"{dns} says that {name} does not exist"
+    text = f"{dns} says that {name} does not exist" if code == NXDOMAIN else f"{dns} fails to look up {name}"
     if not target.has_acls or _are_servers_unhealthy(target):
         return Finding(Level.WARNING, f"{text}: no server is healthy in the catalog.", '"discovery status" shows their checks.')
     if target.options and not target.options.acl.tokens.dns and not target.is_set_over_api("dns"):

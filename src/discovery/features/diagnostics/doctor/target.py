@@ -100,6 +100,14 @@ class Target:
     def has_acls(self) -> bool:
         return bool(self.description["Stats"]["consul"]["acl"] != "disabled")
 
+    @property
+    def has_new_cluster(self) -> bool:
+        return "new_cluster" in self.description.get("Stats", {}).get("dns", {})
+
+    def is_dns_token_denied(self) -> bool:
+        """Ask the agent again, because it only learns the permissions of its DNS token from a lookup."""
+        return "token_denied" in self._agent_client.get("/v1/agent/self").json()["Stats"].get("dns", {})
+
     def is_set_over_api(self, slot: str) -> bool:
         """Return whether the agent uses a token from the API instead of this key of `acl.tokens`."""
         return slot in self.description["Stats"].get("acl_tokens", {})

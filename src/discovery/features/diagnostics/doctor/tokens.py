@@ -157,7 +157,8 @@ def _try_token(target: Target, options: Options, use: _Use, tried: dict[str, str
     except StatusError as error:
         if error.kind is not ErrorKind.TOKEN_UNKNOWN:
             raise
-        return Finding(Level.ERROR, f"The servers do not know {name}: it was never created, is deleted, or has expired.", _CREATE)
+        text = f"The servers do not know {name}: it was never created, is deleted, or has expired."
+        return Finding(Level.ERROR, text, _CREATE, is_symptom=target.has_new_cluster)
     tried[name] = secret
     if not missing:
         return Finding(Level.OK, f"Usable: {SUBJECTS}.", subject=name)

@@ -1,0 +1,167 @@
+"""File with the last known DNS answers, so that they survive a restart during an outage.
+
+It holds only the fields from which DNS records are built, because check output, service metadata and proxy configuration can
+contain secrets. Lookups are identified by a hash, because they contain the token. The format is a CRC-32, then MessagePack.
+"""
+
+import asyncio
+import logging
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.model.panic_threshold import META_KEY
+from discovery.model.records import CheckServiceNode, HealthCheck, NodeService
+from discovery.model.requests import IndexedCheckServiceNodes, IndexedNodeServices, NodeServices, PreparedQueryExecuteResponse
+from discovery.storage.pending_files import PendingFiles
+from discovery.tasks import DATA_THREADS, cancel_task, start_task
+from discovery.telemetry import fields
+
+from .cluster_tracker import KnownCluster
+
+_log = logging.getLogger(__name__)
+
+FILE_NAME: Final = "dns-answers"
+MAX_BYTES: Final = 16 * 1024 * 1024
+_MAX_HEADER_BYTES: Final = 1024
+_CHECKSUM_BYTES: Final = 4
+_MIN_PAUSE_SECONDS: Final = 1.0
+_BYTES_PER_SECOND: Final = 100_000
+"""Maximum average write rate. A larger file is written less often."""
+_REPLY_TYPES: Final = (IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse)
+"""Types of stored replies. The file refers to them by position."""
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """Stored reply, with the Unix time at which it was read. `stale_cache.py` explains the other fields."""
+
+    key: bytes
+    reply: Any
+    read_at: float
+    cluster_hash: str
+    inherited: frozenset[tuple[str, str]]
+
+
+class Grant(msgspec.Struct, frozen=True):
+    """Hashes of the permissions with which the answers were read, and of the cluster that granted them."""
+
+    sharing_key: str = ""
+    rules_key: str = ""
+    cluster_hash: str = ""
+
+
+class Contents(msgspec.Struct, frozen=True):
+    """Contents of the file. The most recently used answer comes first."""
+
+    cluster: KnownCluster
+    grant: Grant
+    answers: list[Answer]
+
+
+class AnswerFile:
+    """Reader and background writer of the file in `data_dir`. `capture` returns the contents to write."""
+
+    def __init__(self, data_dir: Path, capture: Callable[[], Contents]) -> None:
+        self._path = data_dir / FILE_NAME
+        self._capture = capture
+        self._files = PendingFiles("the last known DNS answers")
+        self._is_outdated = False
+        self._writer: asyncio.Task[None] | None = None
+
+    async def load(self) -> Contents | None:
+        """Return the contents, or None if the file is missing or corrupt."""
+        try:
+            contents = await DATA_THREADS.run(_read, self._path)
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, IndexError, msgspec.DecodeError) as error:
+            _log.warning(
+                "file with the last known DNS answers is unreadable, ignored", extra=fields(path=self._path, error=error)
+            )
+            contents = None
+        self._files.add_existing([self._path])
+        return contents
+
+    def save_soon(self) -> None:
+        self._is_outdated = True
+        if self._writer is None or self._writer.done():
+            self._writer = start_task(self._write_changes())
+
+    def save_now(self) -> None:
+        """Start a write without the usual pause, so that a crash does not bring back revoked answers."""
+        cancel_task(self._writer)
+        self._writer = None
+        self.save_soon()
+
+    async def close(self) -> None:
+        cancel_task(self._writer)
+        await self._write()
+        await self._files.close()
+
+    async def _write_changes(self) -> None:
+        while self._is_outdated:
+            self._is_outdated = False
+            size = await self._write()
+            await asyncio.sleep(_MIN_PAUSE_SECONDS + size / _BYTES_PER_SECOND)
+
+    async def _write(self) -> int:
+        contents = self._capture()
+        if not contents.answers:
+            self._files.remove(self._path)
+            return 0
+        data = await asyncio.to_thread(_encode, contents)
+        self._files.write(self._path, data)
+        return len(data)
+
+
+def _encode(contents: Contents) -> bytes:
+    """Encode the answers that fit into `MAX_BYTES`. Each takes a separate call, because the encoder holds the GIL."""
+    encoder = msgspec.msgpack.Encoder()
+    rows = []
+    free_bytes = MAX_BYTES - _MAX_HEADER_BYTES
+    for answer in contents.answers:
+        kind = next(position for position, each in enumerate(_REPLY_TYPES) if isinstance(answer.reply, each))
+        row = encoder.encode((kind, replace(answer, reply=None), _strip_reply(answer.reply)))
+        if len(row) <= free_bytes:
+            free_bytes -= len(row)
+            rows.append(msgspec.Raw(row))
+    body = encoder.encode((contents.cluster, contents.grant, rows))
+    return zlib.crc32(body).to_bytes(_CHECKSUM_BYTES) + body
+
+
+def _read(path: Path) -> Contents:
+    with path.open("rb") as file:
+        checksum = int.from_bytes(file.read(_CHECKSUM_BYTES))
+        body = file.read(MAX_BYTES)
+    if zlib.crc32(body) != checksum:
+        raise ValueError("the checksum does not match")
+    cluster, grant, rows = msgspec.msgpack.decode(body, type=tuple[KnownCluster, Grant, list[tuple[int, Answer, msgspec.Raw]]])
+    answers = [replace(answer, reply=msgspec.msgpack.decode(reply, type=_REPLY_TYPES[kind])) for kind, answer, reply in rows]
+    return Contents(cluster, grant, answers)
+
+
+def _strip_reply(reply: Any) -> object:
+    if isinstance(reply, IndexedNodeServices):
+        return replace(reply, node_services=NodeServices(node=reply.node_services.node) if reply.node_services else None)
+    return replace(reply, nodes=[_strip_instance(each) for each in reply.nodes or ()])
+
+
+def _strip_instance(instance: CheckServiceNode) -> CheckServiceNode:
+    service = instance.service
+    stripped = NodeService(
+        id=service.id,
+        service=service.service,
+        tags=service.tags,
+        address=service.address,
+        tagged_addresses=service.tagged_addresses,
+        meta={key: value for key, value in (service.meta or {}).items() if key == META_KEY},
+        port=service.port,
+        ports=service.ports,
+        weights=service.weights,
+    )
+    checks = [HealthCheck(check_id=each.check_id, status=each.status, service_id=each.service_id) for each in instance.checks]
+    return CheckServiceNode(replace(instance.node, meta=None), stripped, checks)

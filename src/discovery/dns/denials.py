@@ -1,0 +1,56 @@
+"""Errors for a DNS token that may read no service or no node. Servers filter its replies, so every name would be NXDOMAIN."""
+
+from collections.abc import Callable
+from typing import Any
+
+from discovery.acl.identity import Identity, PermissionDenied
+from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.model.methods import Method, Reply
+from discovery.model.requests import IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse
+from discovery.telemetry import Metrics
+
+from .interfaces import Catalog, CatalogReply, QueryT
+
+
+class NothingReadable(PermissionDenied):
+    def __init__(self) -> None:
+        super().__init__(
+            'the DNS token may read no service or no node; set acl.tokens.dns to a token that may read service_prefix "" and '
+            'node_prefix ""'
+        )
+
+
+class DenialDetector:
+    """Wrapper of `catalog` that raises `NothingReadable` for an empty reply if the DNS token could not have seen anything.
+
+    It still makes each call, because a prepared query can have its own token, and other datacenters can grant other permissions.
+    """
+
+    def __init__(self, catalog: Catalog, get_identity: Callable[[], Identity | None], metrics: Metrics) -> None:
+        self._catalog = catalog
+        self._get_identity = get_identity
+        self._metrics = metrics
+
+    async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> CatalogReply[Reply]:
+        result = await self._catalog.call_watched(method, request)
+        identity = self._get_identity()
+        if identity is not None and not has_content(result.reply) and _is_hidden(result.reply, identity):
+            self._metrics.dns_denied_queries.inc()
+            raise NothingReadable
+        return result
+
+
+def _is_hidden(reply: object, identity: Identity) -> bool:
+    if isinstance(reply, IndexedNodeServices):
+        return not identity.authorizer.allows_any(Access.READ, [NODE])
+    return isinstance(reply, IndexedCheckServiceNodes | PreparedQueryExecuteResponse) and not can_read_instances(identity)
+
+
+def can_read_instances(identity: Identity) -> bool:
+    return all(identity.authorizer.allows_any(Access.READ, [resource]) for resource in (SERVICE, NODE))
+
+
+def has_content(reply: Any) -> bool:
+    if isinstance(reply, IndexedCheckServiceNodes | PreparedQueryExecuteResponse):
+        return bool(reply.nodes)
+    return isinstance(reply, IndexedNodeServices) and reply.node_services is not None and reply.node_services.node is not None
