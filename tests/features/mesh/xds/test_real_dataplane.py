@@ -168,7 +168,7 @@ def test_dns_answers_by_the_token_of_the_dataplane(pods: Pods, tcp: bool) -> Non
     with pods.on(HOSTS["web"]):
         reply = DNSRecord.question("api.service.consul").send("127.0.0.1", DNS_PORT, tcp=tcp, timeout=10)
     assert [str(record.rdata) for record in DNSRecord.parse(reply).rr] == [pods.hosts.addresses[HOSTS["api"]]]
-    assert pods.find_server("web").dns("api.service.consul").header.rcode == RCODE.NXDOMAIN
+    assert pods.find_server("web").dns("api.service.consul").header.rcode == RCODE.SERVFAIL
 
 
 @pytest.mark.parametrize("victim", ["server of api", "leader"])
