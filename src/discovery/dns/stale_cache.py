@@ -338,7 +338,9 @@ class StaleCache:
     def _is_local(self, request: QueryOptions, reply: Any) -> bool:
         """Return whether a reply has instances of this cluster. Nodes of other clusters can have the same names."""
         source = reply if isinstance(reply, PreparedQueryExecuteResponse) else request
-        return not isinstance(reply, IndexedNodeServices) and source.datacenter == self._agent.datacenter and not source.peer_name
+        if not isinstance(source, PreparedQueryExecuteResponse | ServiceSpecificRequest):
+            return False
+        return source.datacenter == self._agent.datacenter and not source.peer_name
 
     async def _correct(self, request: QueryOptions, reply: Any) -> Any:
         """Return a stored reply with the current state of this agent's own instances."""
