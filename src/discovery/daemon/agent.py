@@ -38,7 +38,7 @@ from discovery.model.limits import ClientQuota
 from discovery.model.lookups import LookupCounter
 from discovery.model.redaction import Redactor
 from discovery.model.release import COMPATIBLE_VERSION
-from discovery.model.requests import CoordinateUpdateRequest
+from discovery.model.requests import CoordinateUpdateRequest, LivenessReport
 from discovery.model.server_members import SYNCED_TAG
 from discovery.server.external_files import load_local_files
 from discovery.server.replication.raft_node import Storage, open_storage
@@ -72,6 +72,7 @@ from .errors import StartFailed, opening
 from .events import UserEvents
 from .features import EnabledFeatures
 from .forwarding.client import ClientMode
+from .forwarding.server_contact import ContactHooks
 from .garbage_collection import collect_when_grown
 from .gossip import GossipPools
 from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
@@ -403,6 +404,11 @@ class Agent:
             metrics=metrics,
             rng=rng,
             on_new_server=lambda: self.syncer.request_full_sync(),
+            contact_hooks=ContactHooks(
+                is_suspect=self.gossip.lan.is_suspect,
+                create_report=self._create_liveness_report,
+                request_sync=lambda: self.syncer.request_full_sync(),
+            ),
             features=self._schema.features,
         )
 
@@ -449,6 +455,15 @@ class Agent:
         tags = self.gossip.lan.local_member().tags
         if tags.get(SYNCED_TAG) != str(failed_at):
             self.gossip.lan.update_tags(tags | {SYNCED_TAG: str(failed_at)})
+
+    def _create_liveness_report(self, server_id: str) -> LivenessReport:
+        return LivenessReport(
+            server_id=server_id,
+            node=self.options.node_name,
+            node_id=self.node_id,
+            token=self.tokens.node_token,
+            synced=int(self.gossip.lan.local_member().tags.get(SYNCED_TAG, 0)),
+        )
 
     def _when_listening(self, callback: Callable[[], None]) -> None:
         async def call_later() -> None:

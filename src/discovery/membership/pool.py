@@ -446,6 +446,11 @@ class GossipPool:
     def member(self, name: str) -> Member | None:
         return self._require_core().member(name)
 
+    def is_suspect(self, name: str) -> bool:
+        """Return whether a member has missed a probe, and has not refuted the suspicion yet."""
+        node = self._core.swim.members.get(name) if self._core is not None else None
+        return node is not None and node.suspicion is not None
+
     def local_member(self) -> Member:
         return self._require_core().local_member()
 

@@ -61,7 +61,7 @@ class Method(str, Generic[Request, Reply]):
         return method
 
 
-STATUS_PING: Final = Method("Status.Ping", r.Empty, r.Empty)
+STATUS_PING: Final = Method("Status.Ping", r.PingRequest, r.PingReply)
 STATUS_LEADER: Final = Method("Status.Leader", r.DCSpecificRequest, str)
 STATUS_PEERS: Final = Method("Status.Peers", r.DCSpecificRequest, list[str])
 STATUS_RAFT_STATS: Final = Method("Status.RaftStats", r.Empty, r.RaftStatsReply)

@@ -98,6 +98,32 @@ class Empty(Record, frozen=True, kw_only=True):
     """Request or reply without fields."""
 
 
+class LivenessReport(Record, frozen=True, kw_only=True):
+    """Statement of a client agent to the server `server_id` that it is alive. `synced` has the meaning of `SYNCED_TAG`."""
+
+    server_id: str = ""
+    node: str = ""
+    node_id: str = ""
+    token: str = ""
+    synced: int = 0
+
+
+class PingRequest(Record, frozen=True, kw_only=True):
+    """Request of `Status.Ping`. Consul and 0.5.0 ignore the report."""
+
+    report: LivenessReport | None = None
+
+
+class PingReply(Record, frozen=True, kw_only=True):
+    """Reply to `Status.Ping`, which is empty unless the server has accepted a report."""
+
+    is_accepted: bool = False
+    needs_reports: bool = False
+    """Whether the server's gossip has lost the agent."""
+    needs_sync: bool = False
+    """Whether the node was marked as failed, and the agent has not synced since."""
+
+
 class TxnError(Record, frozen=True):
     """Error of the operation with the position `op_index` (from 0) in a transaction or bulk registration."""
 

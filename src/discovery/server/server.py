@@ -23,8 +23,8 @@ from discovery.model.release import UPGRADE_ADVICE
 from discovery.model.requests import (
     BootstrapReply,
     BootstrapRequest,
-    Empty,
     OwnMember,
+    PingRequest,
     RaftRemovePeerRequest,
     TransferLeaderRequest,
     TransferLeaderResponse,
@@ -379,7 +379,7 @@ class Server:
 
     async def _ping(self, address: Address) -> None:
         """Check that there is a server at `address`. Raises `NoReply` and `RpcError`."""
-        await self._pool.call(address, methods.STATUS_PING, Empty(), timeout=_PING_TIMEOUT + self.connect_seconds)
+        await self._pool.call(address, methods.STATUS_PING, PingRequest(), timeout=_PING_TIMEOUT + self.connect_seconds)
 
     async def _ask_for_member(self, address: Address) -> OwnMember | None:
         """Return what the server at `address` announces about itself in gossip, or None if it refuses to say.
@@ -450,7 +450,7 @@ class Server:
         """Add the methods of the core."""
         context, options = self.context, self._options
         context.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, rule=SERVERS_ONLY, any_server=True)
-        status.install(context)
+        status.install(context, self.duties.liveness)
         catalog.install(context)
         kv.install(context)
         session.install(context, self.duties.sessions)
@@ -699,6 +699,7 @@ class Server:
 
     def member_changed(self, member: Member) -> None:
         """Report that a member of the LAN pool joined, failed, left or changed its tags."""
+        self.duties.liveness.on_member_changed(member)
         self.raft_node.addresses.update_from_gossip([member])
         server = parse_server(member) if self._servers.check(member) else None
         if server is not None and server.status == FAILED and not self.raft_node.has_contact(server.id):
@@ -717,6 +718,7 @@ class Server:
 
     def member_reaped(self, member: Member) -> None:
         """Report that a member was deleted from the LAN pool."""
+        self.duties.liveness.on_member_changed(member)
         if self.replica.leader_ready:
             self.duties.member_reaped(member)
 

@@ -16,7 +16,7 @@ from discovery.__main__ import load_schema
 from discovery.features.etcd.schema import ETCD_GOSSIP_KEY, ETCD_WRITE, EtcdWriteRequest, GossipKey
 from discovery.features.etcd.state import operations as o
 from discovery.model import methods
-from discovery.model.requests import Empty, QueryOptions, RaftRemovePeerRequest
+from discovery.model.requests import PingRequest, QueryOptions, RaftRemovePeerRequest
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.snapshots import save_snapshot
@@ -80,7 +80,7 @@ async def attack_server_port(member: Agent, tls: Tls | None) -> None:
     dialer, address = Dialer(tls, bind_address=member.address), f"{member.address}:2380"
     pool = RpcPool(dialer)
     try:
-        await pool.call(address, methods.STATUS_PING, Empty())
+        await pool.call(address, methods.STATUS_PING, PingRequest())
         write = EtcdWriteRequest(requests=[o.encode(o.Request(o.Put(b"key", b"changed")))])
         with pytest.raises(RpcError, match="cluster id"):
             await pool.call(address, ETCD_WRITE, write)

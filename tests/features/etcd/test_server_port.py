@@ -160,7 +160,7 @@ async def test_only_members_get_the_cluster_id(servers: Cluster) -> None:
     await waiting.start()
     with mock.patch.object(msgpack_rpc, "encode_request", wraps=msgpack_rpc.encode_request) as encode:
         for node in (waiting, (await servers.followers())[0]):
-            await leader.server.context.leader_link.call(Address(node.address), methods.STATUS_PING, r.Empty())
+            await leader.server.context.leader_link.call(Address(node.address), methods.STATUS_PING, r.PingRequest())
     sent = [call.args[3] for call in encode.call_args_list if call.args[1] == methods.STATUS_PING]
     assert sent == ["", leader.server.replica.configuration.cluster_id]
 

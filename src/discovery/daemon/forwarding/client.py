@@ -42,11 +42,14 @@ from discovery.transport.tls import Tls
 from . import consul_permissions
 from .client_features import ClientFeatures
 from .client_identities import ClientIdentityResolver
+from .recovery import Recovery
+from .server_contact import ContactHooks, ServerContact
 from .shared_queries import SharedQueries
 from .views import Views
 
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
 """Minimum and maximum time until the agent switches to another server, to spread the load. The time is random."""
+_LOOKUPS: Final = (methods.HEALTH_SERVICE_NODES, methods.PREPARED_QUERY_EXECUTE)
 
 
 class ClientMode:
@@ -68,6 +71,7 @@ class ClientMode:
         metrics: Metrics,
         rng: random.Random,
         on_new_server: Callable[[], object],
+        contact_hooks: ContactHooks | None = None,
         features: Iterable[Feature] = (),
     ) -> None:
         self.delegate: Delegate = self
@@ -104,9 +108,13 @@ class ClientMode:
             clock=runtime.monotonic,
         )
         self._views = Views(options, self._forwarder.subscribe, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
+        self._recovery = Recovery(options.datacenter, partial(self._forwarder.look_up, methods.HEALTH_SERVICE_NODES))
+        self._contact = ServerContact(
+            self._pool, contact_hooks or ContactHooks(), self._disconnect_if_unusable, self._recovery.set_cut_off
+        )
         self._rebalancing: asyncio.Task[None] | None = None
         self._known_servers: dict[str, ServerMember] = {}
-        """Servers that can be used, by name."""
+        """Servers that are alive in gossip, by name."""
         self._unconfirmed: dict[str, asyncio.TimerHandle] = {}
         """Servers that gossip has just reported as failed or left, by name. They are still used until the timer ends."""
 
@@ -125,6 +133,7 @@ class ClientMode:
 
     async def start(self) -> None:
         self._rebalancing = start_task(keep_running(self._rebalance_forever))
+        self._contact.tasks.spawn(keep_running(self._contact.run))
 
     async def _rebalance_forever(self) -> None:
         while True:
@@ -136,6 +145,7 @@ class ClientMode:
             self._rebalancing.cancel()
         for timer in self._unconfirmed.values():
             timer.cancel()
+        await self._contact.tasks.cancel_all()
         await self._features.close()
         await self._views.close()
         await self.identities.close()
@@ -168,6 +178,7 @@ class ClientMode:
         if server is None or server.datacenter != self._datacenter:
             return
         self._features.on_server_changed(member)
+        self._contact.update(server)
         timer = self._unconfirmed.pop(server.name, None)
         if timer is not None:
             timer.cancel()
@@ -188,15 +199,21 @@ class ClientMode:
     def _on_server_gone(self, server: ServerMember) -> None:
         del self._unconfirmed[server.name]
         self._known_servers.pop(server.name, None)
-        if server.status == FAILED:
+        self._disconnect_if_unusable(server)
+
+    def _disconnect_if_unusable(self, server: ServerMember) -> None:
+        """Update the list of servers, and fail the calls to `server` if neither gossip nor RPC reaches it."""
+        is_failed = server.status == FAILED and server.name not in self._known_servers
+        if is_failed and server.rpc_address not in self._contact.list_reachable():
             self._forwarder.on_server_failed(server.rpc_address)
         self._update_servers()
 
     def _update_servers(self) -> None:
-        self._servers.update([server.rpc_address for server in self._known_servers.values()])
+        self._servers.update([server.rpc_address for server in self._known_servers.values()] or self._contact.list_reachable())
 
     def on_member_reaped(self, member: Member) -> None:
         self.on_member_changed(member)
+        self._contact.forget_unless_reachable(member.name)
 
     def on_wan_changed(self) -> None:
         """Do nothing: clients are not in the WAN pool."""
@@ -213,8 +230,12 @@ class ClientMode:
         self, forward: Callable[[Method[Any, Any], Any], Awaitable[Any]], method: Method[Any, Any], request: Any
     ) -> WatchedReply[Any]:
         if method == methods.HEALTH_SERVICE_NODES:
-            return await self._views.read(request, partial(forward, method))
-        return WatchedReply(await forward(method, request))
+            watched = await self._views.read(request, partial(forward, method))
+        else:
+            watched = WatchedReply(await forward(method, request))
+        if method in _LOOKUPS:
+            await self._recovery.check(request, watched.reply)
+        return watched
 
     async def _forward(self, method: Method[Request, Reply], request: Request) -> Reply:
         if isinstance(request, QueryOptions) and request.min_query_index and not method.write:
@@ -246,7 +267,11 @@ class ClientMode:
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         forward = partial(self._execute, self._forwarder.look_up)
-        return limit_silence(await self._use_views(forward, method, request)) or WatchedReply(await forward(method, request))
+        watched = limit_silence(await self._use_views(forward, method, request))
+        if watched is None:
+            watched = WatchedReply(await forward(method, request))
+            await self._recovery.check(request, watched.reply)
+        return watched
 
     async def _read_permissions(self, request: PermissionsRequest) -> Permissions:
         """Fetch a token's permissions from a server. Fail soon if no server can be reached, because a caller is waiting."""

@@ -9,23 +9,33 @@ from discovery.model.requests import (
     DCSpecificRequest,
     DelaysReply,
     Empty,
+    PingReply,
+    PingRequest,
     RaftRemovePeerRequest,
     RaftStatsReply,
     ReadIndexRequest,
 )
 from discovery.server.access.call import OPEN, SERVERS_ONLY
 from discovery.server.context import ServerContext, answer
+from discovery.server.leader.liveness import LivenessReports
 
 
-def install(server: ServerContext) -> None:
+def install(server: ServerContext, liveness: LivenessReports) -> None:
     replica = server.replica
-    server.add_endpoint(methods.STATUS_PING, answer(Empty), rule=OPEN, any_server=True)
+    server.add_endpoint(methods.STATUS_PING, partial(_ping, server, liveness), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_LEADER, answer(lambda: replica.leader_address), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_PEERS, partial(_list_peers, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_RAFT_STATS, partial(_get_raft_stats, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_DELAYS, partial(_get_delays, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_READ_INDEX, partial(_confirm_read_index, server), rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(methods.STATUS_LEAVE, partial(remove_leaving, server), rule=SERVERS_ONLY, any_server=True)
+
+
+async def _ping(server: ServerContext, liveness: LivenessReports, request: PingRequest) -> PingReply:
+    # A restricted port lets any caller ping, but not write to the catalog.
+    if request.report is None or any(each.find_restriction() for each in server.protections):
+        return PingReply()
+    return await liveness.record(server.identities, request.report)
 
 
 async def _get_delays(server: ServerContext, request: Empty) -> DelaysReply:

@@ -122,6 +122,7 @@ class LeaderDuties(LeaderTasks):
     ) -> None:
         super().__init__(replica=replica, store=store, metrics=metrics, log=log)
         self._reconciler = reconciler
+        self.liveness = reconciler.liveness
         self.sessions = SessionTimers(store, self._destroy_session, log)
         metrics.session_ttl_active.read = lambda: float(self.sessions.active)
         self._duties += [

@@ -58,6 +58,12 @@ class MemberQueue:
             self._reaped.setdefault(member.name, member)
         self._set_due(member.name, seconds)
 
+    def recheck(self, name: str) -> None:
+        """Queue a node, which need not be a member, for the next whole second. Thousands of nodes can then share one pass."""
+        if name not in self._due:
+            self._due[name] = math.floor(asyncio.get_running_loop().time()) + RECHECK_INTERVAL
+            self._changed.set()
+
     def _set_due(self, name: str, seconds: float) -> None:
         self._due[name] = asyncio.get_running_loop().time() + seconds
         self._changed.set()

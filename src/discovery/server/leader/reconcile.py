@@ -2,6 +2,7 @@
 
 - Alive members are registered with a passing check `serfHealth`. The check of failed members becomes critical, after a
   wait if they have announced a restart.
+- Gossip alone does not fail a server that replies in Raft, or a client that sends liveness reports (`liveness.py`).
 - If a failed member returns, the check stays critical until its agent has synced: its services may not have survived.
   An agent that has not noticed its failure is told of it.
 - A node that stays without a member counts as failed, unless it replies in Raft: a server after a restart of the others, or a
@@ -77,6 +78,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from . import propose
 from .admission import Admission
+from .liveness import LivenessReports, find_failure_index
 from .member_queue import DRAIN_TIME, MemberQueue
 from .node_claims import NodeClaims
 
@@ -156,6 +158,9 @@ class Reconciler:
         """Time at which each node that gossip does not list is deregistered, in seconds since the epoch, by name."""
         self.queue = MemberQueue()
         """Members that have changed since the last pass."""
+        self.liveness = LivenessReports(replica, store, self.queue.recheck)
+        self._replying_since: dict[str, tuple[int, float]] = {}
+        """Like `_returned`, for failed servers that have returned only in Raft."""
         self._has_contact = has_contact
         self._address_of = address_of
         self._servers = servers
@@ -241,6 +246,9 @@ class Reconciler:
         A node stays while it has a session with a TTL, because its programs may still run and rely on that session.
         `known_deadline` is the node's entry of `_unknown` from the previous pass.
         """
+        if await self._keep_if_reachable(node.node):
+            self._unknown[node.node] = runtime.time() + self._reconnect_timeout
+            return
         now, reads = runtime.time(), self._store.catalog_reads
         (check,) = reads.add_status_times(each for each in reads.node_checks(node.node).value if each.check_id == SERF_CHECK_ID)
         # Another output shows that a program has registered the check, for a node that never was a member.
@@ -303,6 +311,8 @@ class Reconciler:
                 if self._find_node(name) is not None:
                     # Its time is up, which may be shorter than `reconnect_timeout`.
                     self._unknown[name] = 0.0
+            elif name in self._unknown and (node := self._find_node(name)) is not None and self._serf_status(name) is not None:
+                await self._log_refusal(name, self._reconcile_unknown_node(node, self._unknown.pop(name)))
 
     async def reconcile_member(self, member: Member) -> None:
         """Reconcile one member. If a change is refused, log the error: the next full reconciliation tries again."""
@@ -463,7 +473,7 @@ class Reconciler:
     def _awaits_sync(self, member: Member) -> bool:
         """Return whether a member that has returned must stay critical, because its check results are from before its failure."""
         checks = self._store.catalog_reads.node_checks(member.name).value
-        failed_at = next((each.modify_index for each in checks if each.check_id == SERF_CHECK_ID and each.status == CRITICAL), 0)
+        failed_at = find_failure_index(self._store, member.name)
         is_stale = any(check.status != CRITICAL and check.modify_index < failed_at for check in checks)
         if not is_stale or member.tags.get(SYNCED_TAG) == str(failed_at):
             self._returned.pop(member.name, None)
@@ -535,8 +545,33 @@ class Reconciler:
                 return False
         return self._serf_status(request.node) == PASSING
 
+    async def _keep_if_reachable(self, name: str) -> bool:
+        """Return whether a node that gossip has lost is reachable by Raft or RPC. If so, undo its failure once it has synced."""
+        node = self._find_node(name)
+        replying = self._replying_since.pop(name, None)
+        if node is None or self._store.acl.find_policy(name_retirement_policy(node.id.lower())) is not None:
+            return False
+        failed_at = find_failure_index(self._store, name)
+        if (report := self.liveness.find(node)) is not None:
+            has_synced = report.synced == failed_at
+        # A new leader counts its election as contact with all servers. Only a matched index shows that one has replied.
+        elif self._find_replying(ServerId(node.id)) is not None and self._replica.follower_state(ServerId(node.id))[0]:
+            since = replying[1] if replying is not None and replying[0] == failed_at else runtime.monotonic()
+            self._replying_since[name] = (failed_at, since)
+            has_synced = runtime.monotonic() >= since + _MAX_SYNC_WAIT
+        else:
+            return False
+        self.queue.recheck(name)
+        self._limited_log.warning("gossip has lost a member that is still reachable, check the gossip ports", member=name)
+        if failed_at and has_synced:
+            self._log.info("member is reachable, marking health alive", extra=fields(member=name))
+            await self._register_check(node.id, node.address, _serf_check(node.node, PASSING, _ALIVE_OUTPUT))
+        return True
+
     async def _mark_failed(self, member: Member) -> None:
         self._returned.pop(member.name, None)
+        if member.status == FAILED and await self._keep_if_reachable(member.name):
+            return
         if not self._owns_node(member) or self._serf_status(member.name) == CRITICAL:
             return
         now = runtime.monotonic()
@@ -548,15 +583,18 @@ class Reconciler:
 
     async def _register_failure(self, name: str, node_id: str, address: str) -> None:
         self._log.info("member failed, marking health critical", extra=fields(member=name))
+        await self._register_check(node_id, address, _serf_check(name, CRITICAL, _DEAD_OUTPUT))
+
+    async def _register_check(self, node_id: str, address: str, check: HealthCheck) -> None:
         await self._propose(
             c.Register(
                 r.RegisterRequest(
                     datacenter=self._datacenter,
-                    node=name,
+                    node=check.node,
                     id=node_id,
                     address=address,
                     skip_node_update=True,
-                    checks=[_serf_check(name, CRITICAL, _DEAD_OUTPUT)],
+                    checks=[check],
                 ),
                 current_time(),
                 is_admitted=True,
@@ -577,6 +615,8 @@ class Reconciler:
         await self._replica.finish_entry()
         if self._owns_node(member) and self._find_replying(ServerId(member.tags.get("id", ""))) is not None:
             self.queue.postpone(member)
+        elif member.status == FAILED and await self._keep_if_reachable(member.name):
+            return
         elif self._claims.find_refused(member) or (member.status == FAILED and has_ttl_session(self._store, member.name)):
             # `reconcile_all` deregisters the node when gossip has forgotten the member, and these sessions have ended.
             await self._mark_failed(member)

@@ -24,7 +24,7 @@ from contextvars import Context
 from typing import Final
 
 from discovery.model.methods import STATUS_PING
-from discovery.model.requests import Empty
+from discovery.model.requests import PingRequest
 from discovery.tasks import cancel_task, start_task
 from discovery.telemetry import fields
 
@@ -94,7 +94,7 @@ class SilentServers:
         await asyncio.sleep(_CHECK_SECONDS)
         if not is_silent():
             return ""
-        ping = start_task(pool.call(address, STATUS_PING, Empty()), expected=(RpcError, NoReply))
+        ping = start_task(pool.call(address, STATUS_PING, PingRequest()), expected=(RpcError, NoReply))
         # The clock would also count a pause of this process, during which the reply may have arrived.
         waited_seconds = 0.0
         try:
