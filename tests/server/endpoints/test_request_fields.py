@@ -13,7 +13,7 @@ from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
 from discovery.model.errors import DiscoveryError
 from discovery.model.methods import PREPARED_QUERY_EXECUTE
 from discovery.model.records import Record
-from discovery.model.requests import ConfigEntryRequest, PreparedQueryExecuteRequest, QuerySource, Request
+from discovery.model.requests import ConfigEntryRequest, PingRequest, PreparedQueryExecuteRequest, QuerySource, Request
 from tests.peers.test_rpc_methods import OWN_NAMES
 from tests.server.access.test_methods import CASES, Server
 from tests.server.access.test_methods import server as server
@@ -66,7 +66,8 @@ async def test_servers_read_every_decoded_field(server: Server, monkeypatch: pyt
     cases: list[Any] = [*MORE_CASES, *((case.method, case.request) for case in CASES if case.method in CONSUL_METHODS)]
     cases += [(method, method.request_type()) for method in CONSUL_METHODS]
     calls = [(method, variant) for method, request in cases for variant in list_variants(request)]
-    monkeypatch.setattr(Request, "__getattribute__", record)
+    for base in (Request, PingRequest):
+        monkeypatch.setattr(base, "__getattribute__", record)
     for method, request in calls:
         # To refuse a request because of a field is to read it.
         with contextlib.suppress(DiscoveryError):

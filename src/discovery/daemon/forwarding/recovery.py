@@ -40,7 +40,7 @@ class Recovery:
 
     async def check(self, request: Any, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> None:
         """Raise `RequestFailed` if the reply may omit live instances, or list them as failed."""
-        if request.datacenter not in ("", self._datacenter) or getattr(request, "peer_name", ""):
+        if request.datacenter not in ("", self._datacenter) or getattr(request, "peer_name", None):
             return
         now = runtime.monotonic()
         if now >= self._until:
