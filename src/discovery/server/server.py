@@ -452,7 +452,7 @@ class Server:
         """Add the methods of the core."""
         context, options = self.context, self._options
         context.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, rule=SERVERS_ONLY, any_server=True)
-        status.install(context)
+        status.install(context, self.duties.liveness)
         catalog.install(context)
         kv.install(context)
         session.install(context, self.duties.sessions)
@@ -703,6 +703,7 @@ class Server:
 
     def member_changed(self, member: Member) -> None:
         """Report that a member of the LAN pool joined, failed, left or changed its tags."""
+        self.duties.liveness.on_member_changed(member)
         self.raft_node.addresses.update_from_gossip([member])
         server = parse_server(member) if self._servers.check(member) else None
         if server is not None and server.status == FAILED and not self.raft_node.has_contact(server.id):
@@ -721,6 +722,7 @@ class Server:
 
     def member_reaped(self, member: Member) -> None:
         """Report that a member was deleted from the LAN pool."""
+        self.duties.liveness.on_member_changed(member)
         if self.replica.leader_ready:
             self.duties.member_reaped(member)
 

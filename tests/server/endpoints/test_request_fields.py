@@ -66,8 +66,8 @@ async def test_servers_read_every_decoded_field(server: Server, monkeypatch: pyt
     cases: list[Any] = [*MORE_CASES, *((case.method, case.request) for case in CASES if case.method in CONSUL_METHODS)]
     cases += [(method, method.request_type()) for method in CONSUL_METHODS]
     calls = [(method, variant) for method, request in cases for variant in list_variants(request)]
-    monkeypatch.setattr(Request, "__getattribute__", record)
-    monkeypatch.setattr(PingRequest, "__getattribute__", record)
+    for base in (Request, PingRequest):
+        monkeypatch.setattr(base, "__getattribute__", record)
     for method, request in calls:
         # To refuse a request because of a field is to read it.
         with contextlib.suppress(DiscoveryError):
