@@ -1,10 +1,11 @@
 """The main job with its deadlines: when an instance fails or recovers, lookups follow in time.
 
-Each machine has one instance of a service, whose port opens and closes beside all steps. Clients ask DNS and `?passing` at each
-agent, and keep a blocking query open there. An answer is judged if `Fleet.list_connected` has its agent:
+Each machine has one instance of a service, which fails and recovers beside all steps. With a TCP check, its port closes. With
+a TTL check, its heartbeats stop. Clients ask DNS and `?passing` at each agent, and keep a blocking query open there.
+An answer is judged if `Fleet.list_connected` has its agent:
 
-- It has the instance of a connected machine if its port has been open for `DEADLINE_SECONDS`, and lacks it if the port has been
-  closed for as long.
+- It has the instance of a connected machine if that has been up for `DEADLINE_SECONDS`, and lacks it if it has been
+  down for as long.
 - It lacks the instance of a dead machine.
 
 docs/checks.md states the same promise.
@@ -31,6 +32,8 @@ from .watchers import Watcher
 _SERVICE: Final = "vital"
 _PATH: Final = f"health/service/{_SERVICE}?passing"
 _INTERVAL_SECONDS: Final = 2
+"""Interval of a TCP check, and also the TTL, so that both kinds have the same deadline."""
+_HEARTBEAT_SECONDS: Final = 1.5
 _TICK_SECONDS: Final = 0.1
 """Time by which a check may run late (`local/checks/periodic.py`)."""
 DEADLINE_SECONDS: Final = _INTERVAL_SECONDS + _TICK_SECONDS + ANSWER_SECONDS
@@ -50,6 +53,7 @@ JUDGED_SECONDS: Final = "second with deadlines"
 class _Instance:
     port: int
     """Number by which the answers identify it."""
+    has_ttl: bool
     target: Target = field(default_factory=Target, repr=False)
     is_up: bool = True
     changed_at: float = -math.inf
@@ -62,6 +66,7 @@ class Deadlines(Background):
         *JUDGED_LOOKUPS,
         JUDGED_SECONDS,
         "failed check at its deadline",
+        "expired TTL check at its deadline",
         "recovered check at its deadline",
         "dead machine at its deadline",
         "deadline after a fault without settle",
@@ -76,9 +81,13 @@ class Deadlines(Background):
         """Datacenters whose servers have all lost their data since the last `rest`."""
 
     def configure(self, machine: Machine) -> None:
-        instance = self._instances[machine] = _Instance(len(self._instances) + 1)
+        has_ttl = random.Random(f"check {machine.config['node_id']}").random() < 0.35
+        instance = self._instances[machine] = _Instance(len(self._instances) + 1, has_ttl)
         self.fleet.run(instance.target.set_up(True))
         check = {"tcp": instance.target.address, "interval": f"{_INTERVAL_SECONDS}s"}
+        if has_ttl:
+            check = {"ttl": f"{_INTERVAL_SECONDS}s"}
+            self.fleet.spawn(self._send_heartbeats(machine))
         # Other parts replace the key `services`.
         machine.config["service"] = {"name": _SERVICE, "port": instance.port, "token": ROOT_TOKEN, "check": check}
 
@@ -177,6 +186,13 @@ class Deadlines(Background):
             await asyncio.sleep(1)
             self.count(JUDGED_SECONDS, not self.is_resting and bool(self.fleet.list_connected()))
 
+    async def _send_heartbeats(self, machine: Machine) -> None:
+        while machine in self.fleet.machines:
+            next_at = self.fleet.now() + _HEARTBEAT_SECONDS
+            if self._instances[machine].is_up and machine in self.fleet.list_running():
+                await machine.send("PUT", f"/v1/agent/check/pass/service:{_SERVICE}", timeout=ANSWER_SECONDS)
+            await asyncio.sleep(next_at - self.fleet.now())
+
     async def act(self) -> None:
         """Fill the caches of an agent, change an instance, and ask again at the deadline."""
         fleet = self.fleet
@@ -195,7 +211,8 @@ class Deadlines(Background):
         connected = fleet.list_connected()
         for each in connected:
             self._judge("blocking query", each, fleet.now(), self._read_watcher(each))
-        self.count(f"{'recovered' if instance.is_up else 'failed'} check at its deadline", {machine, owner} <= set(connected))
+        change = "recovered" if instance.is_up else "expired TTL" if instance.has_ttl else "failed"
+        self.count(f"{change} check at its deadline", {machine, owner} <= set(connected))
 
     async def _ask(self, machine: Machine) -> None:
         for kind, look_up in zip(_KINDS, (self._resolve, self._list_passing), strict=False):

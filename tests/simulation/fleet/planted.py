@@ -18,6 +18,7 @@ from discovery.features.ranges.logic.freshness import Freshness
 from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.request import read_cache
 from discovery.local import services
+from discovery.local.checks.ttl import TtlCheck
 from discovery.local.entries import Change
 from discovery.local.sync import Syncer
 from discovery.local.tag_overrides import TagOverrides
@@ -60,6 +61,7 @@ _READ_ROWS: Final = Snapshot.rows
 _ON_CHANGE: Final = Syncer._on_change
 _WAIT_FOR_UPDATE: Final = Subscription.wait
 _MARK_FAILED: Final = Reconciler._mark_failed
+_CREATE_TTL_CHECK: Final = TtlCheck.__init__
 _LIST_EXPORTS: Final = PeeringState.list_exports
 
 
@@ -158,10 +160,15 @@ async def _mark_failed_late(reconciler: Reconciler, member: Member) -> None:
         await _MARK_FAILED(reconciler, member)
 
 
+def _double_ttl(check: TtlCheck, ttl: float, *arguments: Any, **keywords: Any) -> None:
+    _CREATE_TTL_CHECK(check, 2 * ttl, *arguments, **keywords)
+
+
 LATE_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "failed-check-reported-late": {(Syncer, "_on_change"): _report_failure_late},
     "dns-cache-waits-for-expiry": {(dns_cache.ResponseCache, "get"): _keep_response_until_it_expires},
     "subscribers-informed-late": {(Subscription, "wait"): _publish_late},
+    "ttl-check-expires-late": {(TtlCheck, "__init__"): _double_ttl},
     "dead-machine-marked-late": {(Reconciler, "_mark_failed"): _mark_failed_late},
 }
 """Those of `BUGS` that only make an answer late. The seeds of CI must find them."""
