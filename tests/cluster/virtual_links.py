@@ -185,6 +185,11 @@ class Links:
         for link in self._links.values():
             link.heal()
 
+    def find_round_trip(self, source: Agent, target: Agent, port: int) -> float:
+        """Return the seconds from one agent to another and back, or infinity if either direction is cut or silent."""
+        links = self._select(source, target, True, port)
+        return sum(link.delay_seconds if link.state == "open" else math.inf for link in links)
+
     def _select(self, sources: Agents, targets: Agents, both_ways: bool, port: int | None) -> Iterator[_Link]:
         for source, target in itertools.product(*([each] if isinstance(each, Agent) else each for each in (sources, targets))):
             if source.address != target.address:

@@ -15,6 +15,7 @@ from .history import (
     FIRST_HALF_APPLIED_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
+    FIRST_OUTAGE_SEED,
     FIRST_PEERING_SEED,
     FIRST_RECOVERY_SEED,
     FIRST_REVOCATION_SEED,
@@ -39,6 +40,7 @@ def main() -> int:
     profiles += f"; from {FIRST_DISK_SEED} on, only faults of disks"
     profiles += f"; from {FIRST_HALF_APPLIED_SEED} on, reads of a half-applied state"
     profiles += f"; from {FIRST_PEERING_SEED} on, two peered clusters"
+    profiles += f"; from {FIRST_OUTAGE_SEED} on, long outages"
     parser.add_argument("--seed", type=int, default=0, help=f"first seed; {profiles}")
     parser.add_argument("--seeds", type=int, default=1, help="number of seeds")
     parser.add_argument("--jobs", type=int, default=1, help="number of processes")

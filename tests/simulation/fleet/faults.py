@@ -73,8 +73,8 @@ class Faults(Part):
 
     def _add_link_fault(self, new: Fault, apply: Callable[..., object]) -> None:
         self._link_faults[new] = lambda: apply(new.machine, new.peers or self.fleet.machines)
+        self._link_faults[new]()
         self.fleet.add_fault(new)
-        self._apply_links()
 
     def _apply_links(self) -> None:
         """Set all links anew, because faults overlap."""

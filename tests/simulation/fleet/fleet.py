@@ -161,6 +161,9 @@ class Part:
     def on_data_lost(self, machine: Machine) -> None:
         """Note that a stopped agent has lost its whole data directory."""
 
+    def on_fault(self) -> None:
+        """Note that a fault has begun."""
+
     def after_step(self) -> None:
         """Note the state after a step, before time passes."""
 
@@ -170,6 +173,9 @@ class Part:
 
     def describe_state(self, machine: Machine) -> object:
         """Return what a backup would contain now. A backup is used only if this is equal before and after it."""
+
+    def before_restore(self) -> None:
+        """Note that a backup is about to be restored."""
 
     def on_restore(self, state: Any, called: int, is_certain: bool) -> None:
         """Reset the model to a result of `describe_state`. `called` is the `tick` before the request."""
@@ -424,6 +430,8 @@ class Fleet:
             # Autopilot may remove it, and then the others have no spare vote.
             self.damaged.add(fault.machine)
         self.note(f"{fault.machine}: {fault.kind} {fault.peers or ''}")
+        for part in self.parts:
+            part.on_fault()
 
     def end_fault(self, fault: Fault) -> None:
         if fault not in self.faults:

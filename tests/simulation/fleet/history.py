@@ -32,10 +32,12 @@ from .fleet import Fleet, Part, draw_size
 from .half_applied import HalfApplied
 from .hostile import Hostile
 from .keys import Keys
+from .live_instances import LiveInstances
 from .long_work import LongWork
 from .management import Management
 from .operators import Operators
 from .options import Options
+from .outages import Outages
 from .peers import PeeredFleet, PeerOperators, Peers
 from .power import Power
 from .ranges import Ranges
@@ -84,7 +86,10 @@ FIRST_HALF_APPLIED_SEED: Final = 8_000_000
 """The fleets from this seed to `FIRST_PEERING_SEED` have all `PARTS`, and pause after every step of a log entry."""
 PEERING_PARTS: Final = (PeerOperators, Faults, Peers)
 FIRST_PEERING_SEED: Final = 9_000_000
-"""The fleets of this seed and all later ones are two peered clusters."""
+"""The fleets from this seed to `FIRST_OUTAGE_SEED` are two peered clusters."""
+OUTAGE_PARTS: Final = (Operators, Faults, Outages)
+FIRST_OUTAGE_SEED: Final = 10_000_000
+"""The fleets of this seed and all later ones have one datacenter, and long outages of discovery itself."""
 CI_SEEDS: Final = (8814, 15428, 17282, 4798)
 """Seeds that each run of the suite has. `test_answers.py` adds short histories for the `situations` that these miss."""
 _CALM_OPERATIONS: Final = 6
@@ -164,6 +169,8 @@ def is_short(seed: int) -> bool:
 
 
 def find_length(seed: int) -> Length:
+    if seed >= FIRST_OUTAGE_SEED:
+        return Length(6, 10)
     if seed >= FIRST_PEERING_SEED:
         return Length(40, 8)
     if not is_short(seed):
@@ -173,10 +180,14 @@ def find_length(seed: int) -> Length:
 
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
-    return (*_choose_parts(seed), Deadlines)
+    parts = (*_choose_parts(seed), Deadlines)
+    # `LiveInstances` models one cluster whose members are honest.
+    return parts if {Datacenters, Peers, Hostile} & set(parts) else (*parts, LiveInstances)
 
 
 def _choose_parts(seed: int) -> tuple[type[Part], ...]:
+    if seed >= FIRST_OUTAGE_SEED:
+        return (*OUTAGE_PARTS, Sessions) if seed % 4 == 3 else OUTAGE_PARTS
     if seed >= FIRST_PEERING_SEED:
         return PEERING_PARTS
     if seed >= FIRST_HALF_APPLIED_SEED:
@@ -218,7 +229,7 @@ def _generate(seed: int, counts: Counter[str]) -> Iterator[Step]:
     without them at its start, often another at its end, and a few operations follow each `settle`.
     """
     rng, length = random.Random(f"steps {seed}"), find_length(seed)
-    of_parts = {part.__name__: rng.choice([0.3, 1, 3]) for part in list_parts(seed)}
+    of_parts = {part.__name__: rng.choice([0.3, 1, 3]) for part in list_parts(seed) if part is not LiveInstances}
     kinds = {name: kind for name, kind in list_kinds(seed).items() if kind.weight}
     weights = {name: kind.weight * of_parts.get(kind.part, 1) * rng.choice([0.1, 1, 1, 3]) for name, kind in kinds.items()}
     weights["settle"] = sum(weights.values()) * rng.choice([0.003, 0.01, 0.03] if is_short(seed) else [0.01, 0.03, 0.1])

@@ -135,6 +135,8 @@ class Operators(Part):
         fleet, machine, (archive, states) = self.fleet, self.fleet.pick(rng), rng.choice(self._backups)
         was_disturbed = fleet.is_disturbed
         fleet.excuse()
+        for part in fleet.parts:
+            part.before_restore()
         called, response = fleet.tick(), fleet.request(machine, "PUT", "/v1/snapshot", archive)
         fleet.note(f"restore through {machine}: {response}")
         assert response.status == 200 or was_disturbed, f"restore through {machine}: {response}"

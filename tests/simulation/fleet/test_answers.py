@@ -9,6 +9,7 @@ import pytest
 from .deadlines import JUDGED_SECONDS, Deadlines
 from .fleet import Part
 from .history import CI_SEEDS, PARTS, Result, Step, count_faults, find_length, list_parts, rank_seeds, simulate
+from .live_instances import LiveInstances
 from .steps import KINDS
 
 pytestmark = pytest.mark.timeout(2400)  # The seeds need minutes of processor time, and get a fraction of a core.
@@ -31,6 +32,8 @@ _NEEDS: Final = {
     "session ended with its failed node": "cut_off_holder",
     "lock in a range taken after a lock-delay": "Ranges",
     "lock-delay across a change of leader": "change_leader_in_lock_delay",
+    "expired TTL check at its deadline": "wait_for_deadlines",
+    "live instance beside a fault of its agent": "slow_links",
     "dead machine at its deadline": "lose_machine",
     "deadline after a fault without settle": "restart wait_for_deadlines",
 }
@@ -62,7 +65,9 @@ def test_deadlines_apply_in_a_quarter_of_the_time() -> None:
     assert sum(each.checked[JUDGED_SECONDS] for each in results) >= sum(each.seconds for each in results) / 4
 
 
-@pytest.mark.parametrize("part", [part for part in (*PARTS, Deadlines) if part.situations], ids=lambda part: part.__name__)
+@pytest.mark.parametrize(
+    "part", [part for part in (*PARTS, Deadlines, LiveInstances) if part.situations], ids=lambda part: part.__name__
+)
 def test_seeds_together_meet_each_situation(part: type[Part]) -> None:
     """Each change of the agent shifts the timing of the seeds. If they then miss a situation, further histories lead to it."""
     checked = sum((_check_seed(seed).checked for seed in CI_SEEDS), Counter[str]())

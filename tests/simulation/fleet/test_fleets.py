@@ -13,6 +13,7 @@ from .history import (
     FIRST_HALF_APPLIED_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
+    FIRST_OUTAGE_SEED,
     FIRST_PEERING_SEED,
     FIRST_RECOVERY_SEED,
     FIRST_REVOCATION_SEED,
@@ -45,6 +46,7 @@ def list_seeds(first: int, count: int) -> range:
         *list_seeds(FIRST_DISK_SEED, 2),
         *list_seeds(FIRST_HALF_APPLIED_SEED + 1, 1),
         *list_seeds(FIRST_PEERING_SEED, 6),
+        *list_seeds(FIRST_OUTAGE_SEED, 8),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
