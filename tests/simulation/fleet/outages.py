@@ -111,7 +111,7 @@ class Outages(Part):
         assert backup.status == 200, f"backup through {first}: {backup}"
         for server in fleet.servers:
             fleet.find_part(Faults).delete_data(server, keeps_id=True)
-        fleet.sleep(rng.choice([0, 20]))
+        fleet.sleep(rng.choice([5, 20]))
         fleet.excuse(math.inf)
         self._end_outage()
         fleet.retry(lambda: fleet.create_tokens(first), FAILOVER_SECONDS)

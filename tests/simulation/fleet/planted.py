@@ -8,7 +8,9 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from discovery.daemon.agent import Agent
 from discovery.dns import cache as dns_cache
+from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state.keyspace import Keyspace
 from discovery.features.etcd.state.pairs import Pair
@@ -216,7 +218,12 @@ PEERING_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "exports-ignore-consumer": {(PeeringState, "list_exports"): _export_as_to_first_peer},
 }
 """The same for peered clusters."""
-ALL_BUGS: Final = BUGS | FEDERATION_BUGS | PEERING_BUGS
+OUTAGE_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
+    "restart-not-announced": {(Agent, "announce_restart"): _agree},
+    "new-cluster-replaces-answers": {(ClusterTracker, "check"): _agree},
+}
+"""The same for bugs that drop a live instance during an outage."""
+ALL_BUGS: Final = BUGS | FEDERATION_BUGS | PEERING_BUGS | OUTAGE_BUGS
 DISK_BUGS: Final = ("bad-disk-keeps-leading", "slow-disk-keeps-leading")
 """Names in `BUGS` that show only while a bad disk is the only fault."""
 NEEDS: Final = {
@@ -248,6 +255,8 @@ NEEDS: Final = {
     "empty-primary-copied": "rebuild_datacenter",
     "removed-export-stays": "change_exports",
     "exports-ignore-consumer": "attack_as_peer",
+    "restart-not-announced": "announce_restart",
+    "new-cluster-replaces-answers": "return_servers_empty",
 }
 """Parts and steps without which a bug hardly shows, for `rank_seeds`. Any seed can find the other bugs.
 
