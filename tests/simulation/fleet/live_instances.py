@@ -42,7 +42,7 @@ class Exemption(Enum):
 
     AGENT_DOWN = "its agent is stopped or paused, which looks like a dead machine. An announced restart is not exempt"
     NO_QUORUM = "the network keeps its agent from a quorum, which looks like a lost zone. Stopped servers alone are not exempt"
-    NO_GOSSIP = "its client agent cannot gossip with a quorum, and clients send no other heartbeat"
+    NO_GOSSIP = "its client agent has lost all gossip, and clients send no steady heartbeat"
     NODE_CHECK = "its node has another check, which may be failing"
     RESTORE = "a restore has brought back an older catalog"
     NEW_CLUSTER = "all servers have lost their data. DNS at a client with `serve_stale_for` is not exempt"
@@ -93,19 +93,27 @@ class LiveInstances(Background):
         fleet = self.fleet
         if fleet.has_fault(owner, "stopped", "paused", "leaving") and owner not in self.restarting:
             return Exemption.AGENT_DOWN
-        if self._is_cut_off(owner, SERVER_PORT):
+        if self._is_cut_off(owner):
             return Exemption.NO_QUORUM
-        if not owner.is_server and self._is_cut_off(owner, SERF_PORT):
+        if not owner.is_server and self._has_lost_gossip(owner):
             return Exemption.NO_GOSSIP
         if self._has_node_check(owner):
             return Exemption.NODE_CHECK
         return None
 
-    def _is_cut_off(self, owner: Machine, port: int) -> bool:
+    def _find_blocked(self, owner: Machine, port: int) -> set[Machine]:
+        """Return the agents with which a link is cut, silent, or too slow for a probe."""
+        links = self.fleet.back_end.links
+        return {each for each in self.fleet.machines if links.find_round_trip(owner, each, port) > LAN.probe_timeout}
+
+    def _has_lost_gossip(self, owner: Machine) -> bool:
+        blocked = self._find_blocked(owner, SERF_PORT)
+        return bool(blocked) and set(self.fleet.list_running()) <= {owner, *blocked}
+
+    def _is_cut_off(self, owner: Machine) -> bool:
         """Return whether an agent has a broken link to a server, and the working servers that it reaches are not a quorum."""
         fleet = self.fleet
-        links = fleet.back_end.links
-        blocked = {server for server in fleet.servers if links.find_round_trip(owner, server, port) > LAN.probe_timeout}
+        blocked = self._find_blocked(owner, SERVER_PORT).intersection(fleet.servers)
         reached = set(fleet.servers).intersection(fleet.list_running()) - blocked - (fleet.damaged - {owner})
         return bool(blocked) and 2 * len(reached) <= len(fleet.servers)
 

@@ -47,19 +47,24 @@ class Outages(Part):
     @fault(6)
     def block_gossip_of_leader(self, rng: random.Random) -> None:
         self._settle()
-        self._block(rng, self.fleet.find_leader(), SERF_PORT, "both ways")
+        self._block(rng, [self.fleet.find_leader()], SERF_PORT, "both ways")
+
+    @fault(4)
+    def block_gossip_of_servers(self, rng: random.Random) -> None:
+        self._settle()
+        self._block(rng, self.fleet.servers, SERF_PORT, rng.choice(_WAYS))
 
     @fault(12)
     def block_port(self, rng: random.Random) -> None:
         self._settle()
-        self._block(rng, self.fleet.pick_victim(rng), rng.choice([SERF_PORT, SERVER_PORT]), rng.choice(_WAYS))
+        self._block(rng, [self.fleet.pick_victim(rng)], rng.choice([SERF_PORT, SERVER_PORT]), rng.choice(_WAYS))
 
     @fault(6)
     def block_direction(self, rng: random.Random) -> None:
         self._settle()
-        self._block(rng, self.fleet.pick_victim(rng), None, rng.choice(["outgoing", "incoming"]))
+        self._block(rng, [self.fleet.pick_victim(rng)], None, rng.choice(["outgoing", "incoming"]))
 
-    def _block(self, rng: random.Random, machine: Machine, port: int | None, way: str) -> None:
+    def _block(self, rng: random.Random, machines: list[Machine], port: int | None, way: str) -> None:
         fleet = self.fleet
         drop = rng.choice([fleet.back_end.links.cut, fleet.back_end.links.silence])
 
@@ -69,8 +74,9 @@ class Outages(Part):
             if way != "outgoing":
                 drop(others, own, both_ways=False, port=port)
 
-        fleet.note(f"{machine}: {drop.__name__} {port or 'all ports'}, {way}")
-        fleet.find_part(Faults).separate(machine, [], apply)
+        fleet.note(f"{machines}: {drop.__name__} {port or 'all ports'}, {way}")
+        for machine in machines:
+            fleet.find_part(Faults).separate(machine, [], apply)
         fleet.sleep(_OUTAGE_SECONDS)
 
     # --- Processes ---------------------------------------------------------------------------------------------------

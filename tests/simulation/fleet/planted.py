@@ -117,6 +117,10 @@ async def _agree(*arguments: object) -> bool:
     return True
 
 
+async def _disagree(*arguments: object) -> bool:
+    return False
+
+
 async def _skip_restored_policies(replicator: AclReplicator, listed: Any) -> None:
     """Take a policy for copied if it was once listed with the same index, although it was deleted since."""
     seen, copies = vars(replicator).setdefault("seen", set()), replicator._store.acl.policies.rows
@@ -219,6 +223,10 @@ PEERING_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
 }
 """The same for peered clusters."""
 OUTAGE_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
+    "leader-trusts-own-gossip": {
+        (Handover, "_find_connected_successor"): lambda handover: None,
+        (Reconciler, "_keep_if_reachable"): _disagree,
+    },
     "restart-not-announced": {(Agent, "announce_restart"): _agree},
     "new-cluster-replaces-answers": {(ClusterTracker, "check"): _agree},
 }
@@ -255,6 +263,7 @@ NEEDS: Final = {
     "empty-primary-copied": "rebuild_datacenter",
     "removed-export-stays": "change_exports",
     "exports-ignore-consumer": "attack_as_peer",
+    "leader-trusts-own-gossip": "block_gossip_of_leader",
     "restart-not-announced": "announce_restart",
     "new-cluster-replaces-answers": "return_servers_empty",
 }
