@@ -31,7 +31,7 @@ PACKAGES: dict[str, set[str]] = {
     "transport": {"model", "tasks", "telemetry", "wire"},
     "server": {"acl", "config", "model", "raft", "state", "storage", "tasks", "telemetry", "transport", "wire"},
     "local": {"acl", "model", "storage", "tasks", "telemetry"},
-    "dns": {"acl", "model", "tasks", "telemetry"},
+    "dns": {"acl", "model", "storage", "tasks", "telemetry"},
     "http": {"acl", "model", "tasks", "telemetry", "transport"},
     "daemon": {
         "acl", "config", "dns", "gossip", "http", "local", "membership", "model", "raft", "server", "state", "storage", "tasks",
@@ -51,8 +51,8 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "lookups", "openapi", "request_log", "routes", "request", "response", "request_metrics", "options",
     ),
     "server": (
-        "server", "group", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options", "request_limits",
-        "execution", "leader", "external_data", "external_files", "access", "replication", "timestamps",
+        "server", "network_watch", "group", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options",
+        "request_limits", "execution", "leader", "external_data", "external_files", "access", "replication", "timestamps",
     ),
 }  # fmt: skip
 """Modules and folders inside a package. Each may import only those to its right."""

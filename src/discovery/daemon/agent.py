@@ -38,8 +38,8 @@ from discovery.model.limits import ClientQuota
 from discovery.model.lookups import LookupCounter
 from discovery.model.redaction import Redactor
 from discovery.model.release import COMPATIBLE_VERSION
-from discovery.model.requests import CoordinateUpdateRequest
-from discovery.model.server_members import SYNCED_TAG
+from discovery.model.requests import CoordinateUpdateRequest, LivenessReport
+from discovery.model.server_members import RESTART_TAG, SYNCED_TAG
 from discovery.server.external_files import load_local_files
 from discovery.server.replication.raft_node import Storage, open_storage
 from discovery.storage.errors import DataDirectoryOwnerMismatch, StorageError
@@ -72,11 +72,12 @@ from .errors import StartFailed, opening
 from .events import UserEvents
 from .features import EnabledFeatures
 from .forwarding.client import ClientMode
+from .forwarding.server_contact import ContactHooks
 from .garbage_collection import collect_when_grown
 from .gossip import GossipPools
 from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
 from .keyring import KeyringError
-from .lookups import LookupDelegate
+from .lookups import LookupDelegate, describe_agent
 from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor, warn_of_low_memory
 from .mode import AgentMode
@@ -87,6 +88,8 @@ from .slow_requests import SlowRequestLog
 _log = logging.getLogger(__name__)
 
 _LEAVE_TIMEOUT_SECONDS: Final = 15.0
+_ANNOUNCEMENT_ROUNDS: Final = 3
+"""Gossip rounds in which an agent spreads the announcement of its restart before it stops."""
 _KEYS_OF_THE_START: Final = (
     "node_name", "datacenter", "advertise_addr", "tagged_addresses", "locality", "translate_wan_addrs", "disable_coordinates",
 )  # fmt: skip
@@ -309,7 +312,9 @@ class Agent:
             datacenter=options.datacenter,
             metrics=self.metrics,
             identities=self.mode.identities,
+            agent=describe_agent(options, self.mode, self.local, data_dir),
         )
+        await self.dns.load_answers()
         self.metrics.rpc_queries_blocking.read = lambda: float(self.http.blocking_queries + self.mode.blocking_queries)
         responses = get_response_memory()
         self.metrics.responses_bytes.read = lambda: float(responses.used_bytes)
@@ -403,6 +408,11 @@ class Agent:
             metrics=metrics,
             rng=rng,
             on_new_server=lambda: self.syncer.request_full_sync(),
+            contact_hooks=ContactHooks(
+                is_suspect=self.gossip.lan.is_suspect,
+                create_report=self._create_liveness_report,
+                request_sync=lambda: self.syncer.request_full_sync(),
+            ),
             features=self._schema.features,
         )
 
@@ -447,8 +457,17 @@ class Agent:
         The leader may then mark the node as alive again.
         """
         tags = self.gossip.lan.local_member().tags
-        if tags.get(SYNCED_TAG) != str(failed_at):
+        if tags.get(SYNCED_TAG) != str(failed_at) and RESTART_TAG not in tags:
             self.gossip.lan.update_tags(tags | {SYNCED_TAG: str(failed_at)})
+
+    def _create_liveness_report(self, server_id: str) -> LivenessReport:
+        return LivenessReport(
+            server_id=server_id,
+            node=self.options.node_name,
+            node_id=self.node_id,
+            token=self.tokens.node_token,
+            synced=int(self.gossip.lan.local_member().tags.get(SYNCED_TAG, 0)),
+        )
 
     def _when_listening(self, callback: Callable[[], None]) -> None:
         async def call_later() -> None:
@@ -548,6 +567,14 @@ class Agent:
         self.tasks.spawn(stop_agent_on_failure(self.leave))
 
     # --- Leave and stop ----------------------------------------------------------------------------------------------
+
+    async def announce_restart(self) -> None:
+        _log.info("announcing a restart")
+        self.local.prepare_restart()
+        # The tags of a server may have no space for both.
+        self.gossip.lan.set_tag(SYNCED_TAG, "")
+        self.gossip.lan.set_tag(RESTART_TAG, "1")
+        await asyncio.sleep(_ANNOUNCEMENT_ROUNDS * self.options.gossip_lan.gossip_interval)
 
     async def leave(self) -> None:
         """Leave the cluster gracefully, then set `finished`.

@@ -446,6 +446,11 @@ class GossipPool:
     def member(self, name: str) -> Member | None:
         return self._require_core().member(name)
 
+    def is_suspect(self, name: str) -> bool:
+        """Return whether a member has missed a probe, and has not refuted the suspicion yet."""
+        node = self._core.swim.members.get(name) if self._core is not None else None
+        return node is not None and node.suspicion is not None
+
     def local_member(self) -> Member:
         return self._require_core().local_member()
 
@@ -514,6 +519,16 @@ class GossipPool:
     def report_past_failure(self, name: str) -> None:
         """Tell a live member that it had been declared failed. See `Swim.report_past_failure`."""
         self._require_core().swim.report_past_failure(name)
+        self._process_output()
+
+    def is_healthy(self) -> bool:
+        """Return whether probes show no sign of trouble. See `Swim.is_healthy`."""
+        return self._core is None or self._core.swim.is_healthy(runtime.monotonic())
+
+    def ping(self, host: str, port: int | None, on_ack: Callable[[], None]) -> None:
+        """Ping an address over UDP. Without a `port`, use the same port as this node's."""
+        swim = self._require_core().swim
+        swim.ping((host, port or swim.local_node.address[1]), on_ack)
         self._process_output()
 
     def force_leave(self, name: str, prune: bool = False, *, allow_unknown: bool = False) -> None:

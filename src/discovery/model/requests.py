@@ -98,6 +98,34 @@ class Empty(Record, frozen=True, kw_only=True):
     """Request or reply without fields."""
 
 
+class LivenessReport(Record, frozen=True, kw_only=True):
+    """Statement of a client agent to the server `server_id` that it is alive. `synced` has the meaning of `SYNCED_TAG`."""
+
+    server_id: str = ""
+    node: str = ""
+    node_id: str = ""
+    token: str = ""
+    synced: int = 0
+
+
+class PingRequest(Record, frozen=True, kw_only=True):
+    """Request of `Status.Ping`. Consul and 0.5.0 ignore the report."""
+
+    report: LivenessReport | None = None
+    padding: bytes = b""
+
+
+class PingReply(Record, frozen=True, kw_only=True):
+    """Reply to `Status.Ping`. A server returns the padding, unless it runs Consul or release 0.5.0."""
+
+    padding: bytes = b""
+    is_accepted: bool = False
+    needs_reports: bool = False
+    """Whether the server's gossip has lost the agent."""
+    needs_sync: bool = False
+    """Whether the node was marked as failed, and the agent has not synced since."""
+
+
 class TxnError(Record, frozen=True):
     """Error of the operation with the position `op_index` (from 0) in a transaction or bulk registration."""
 
@@ -806,6 +834,12 @@ class RaftStatsReply(Record, frozen=True, kw_only=True):
     last_contact: str = always(str)
     last_term: int = always(int)
     last_index: int = always(int)
+    cluster_hash: str | None = None
+    """Hash of the cluster ID, or empty if there is no ID yet. Consul and 0.5.0 send neither this field nor the next ones."""
+    acl_hash: str = ""
+    """Hash that identifies the cluster that first set up the ACLs, if this is the primary datacenter. Backups preserve it."""
+    is_restored: bool = False
+    """Whether the server has applied a full restore since its start."""
 
 
 class ServiceUsage(Record, frozen=True, kw_only=True):

@@ -8,7 +8,9 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from discovery.daemon.agent import Agent
 from discovery.dns import cache as dns_cache
+from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state.keyspace import Keyspace
 from discovery.features.etcd.state.pairs import Pair
@@ -18,6 +20,7 @@ from discovery.features.ranges.logic.freshness import Freshness
 from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.request import read_cache
 from discovery.local import services
+from discovery.local.checks.ttl import TtlCheck
 from discovery.local.entries import Change
 from discovery.local.sync import Syncer
 from discovery.local.tag_overrides import TagOverrides
@@ -34,7 +37,7 @@ from discovery.server.leader.acl_replication import AclReplicator
 from discovery.server.leader.primary import Primary
 from discovery.server.leader.reconcile import Reconciler
 from discovery.server.leader.session_timers import SessionTimers
-from discovery.server.replication.disk_watch import DiskWatch, WriteTimes
+from discovery.server.replication.handover import Handover, WriteTimes
 from discovery.server.replication.replica import Replica
 from discovery.server.subscriptions.publisher import Subscription
 from discovery.state.graveyard import Graveyard
@@ -60,6 +63,7 @@ _READ_ROWS: Final = Snapshot.rows
 _ON_CHANGE: Final = Syncer._on_change
 _WAIT_FOR_UPDATE: Final = Subscription.wait
 _MARK_FAILED: Final = Reconciler._mark_failed
+_CREATE_TTL_CHECK: Final = TtlCheck.__init__
 _LIST_EXPORTS: Final = PeeringState.list_exports
 
 
@@ -113,6 +117,10 @@ async def _agree(*arguments: object) -> bool:
     return True
 
 
+async def _disagree(*arguments: object) -> bool:
+    return False
+
+
 async def _skip_restored_policies(replicator: AclReplicator, listed: Any) -> None:
     """Take a policy for copied if it was once listed with the same index, although it was deleted since."""
     seen, copies = vars(replicator).setdefault("seen", set()), replicator._store.acl.policies.rows
@@ -158,10 +166,15 @@ async def _mark_failed_late(reconciler: Reconciler, member: Member) -> None:
         await _MARK_FAILED(reconciler, member)
 
 
+def _double_ttl(check: TtlCheck, ttl: float, *arguments: Any, **keywords: Any) -> None:
+    _CREATE_TTL_CHECK(check, 2 * ttl, *arguments, **keywords)
+
+
 LATE_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "failed-check-reported-late": {(Syncer, "_on_change"): _report_failure_late},
     "dns-cache-waits-for-expiry": {(dns_cache.ResponseCache, "get"): _keep_response_until_it_expires},
     "subscribers-informed-late": {(Subscription, "wait"): _publish_late},
+    "ttl-check-expires-late": {(TtlCheck, "__init__"): _double_ttl},
     "dead-machine-marked-late": {(Reconciler, "_mark_failed"): _mark_failed_late},
 }
 """Those of `BUGS` that only make an answer late. The seeds of CI must find them."""
@@ -178,7 +191,7 @@ BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
         (TagOverrides, "is_pending"): lambda overrides, service_id: False,
         (TagOverrides, "may_adopt"): lambda overrides, remote: remote.enable_tag_override,
     },
-    "bad-disk-keeps-leading": {(DiskWatch, "find_successor"): lambda watch: None},
+    "bad-disk-keeps-leading": {(Handover, "find_successor"): lambda watch: None},
     "slow-disk-keeps-leading": {(WriteTimes, "at_least"): 0.0},
     "former-server-stays": {(Reconciler, "_remove_former_server"): _agree},
     "history-skips-versions": {(KeyVersions, "iterate_after"): _list_last_versions},
@@ -209,7 +222,16 @@ PEERING_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
     "exports-ignore-consumer": {(PeeringState, "list_exports"): _export_as_to_first_peer},
 }
 """The same for peered clusters."""
-ALL_BUGS: Final = BUGS | FEDERATION_BUGS | PEERING_BUGS
+OUTAGE_BUGS: Final[dict[str, dict[tuple[object, str], object]]] = {
+    "leader-trusts-own-gossip": {
+        (Handover, "_find_connected_successor"): lambda handover: None,
+        (Reconciler, "_keep_if_reachable"): _disagree,
+    },
+    "restart-not-announced": {(Agent, "announce_restart"): _agree},
+    "new-cluster-replaces-answers": {(ClusterTracker, "check"): _agree},
+}
+"""The same for bugs that drop a live instance during an outage."""
+ALL_BUGS: Final = BUGS | FEDERATION_BUGS | PEERING_BUGS | OUTAGE_BUGS
 DISK_BUGS: Final = ("bad-disk-keeps-leading", "slow-disk-keeps-leading")
 """Names in `BUGS` that show only while a bad disk is the only fault."""
 NEEDS: Final = {
@@ -241,6 +263,9 @@ NEEDS: Final = {
     "empty-primary-copied": "rebuild_datacenter",
     "removed-export-stays": "change_exports",
     "exports-ignore-consumer": "attack_as_peer",
+    "leader-trusts-own-gossip": "block_gossip_of_leader",
+    "restart-not-announced": "announce_restart",
+    "new-cluster-replaces-answers": "return_servers_empty",
 }
 """Parts and steps without which a bug hardly shows, for `rank_seeds`. Any seed can find the other bugs.
 

@@ -13,6 +13,7 @@ from .history import (
     FIRST_HALF_APPLIED_SEED,
     FIRST_HOSTILE_SEED,
     FIRST_MESH_SEED,
+    FIRST_OUTAGE_SEED,
     FIRST_PEERING_SEED,
     FIRST_RECOVERY_SEED,
     FIRST_REVOCATION_SEED,
@@ -24,7 +25,7 @@ from .history import (
     simulate,
 )
 from .peers import Peers
-from .planted import ALL_BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, PEERING_BUGS, plant
+from .planted import ALL_BUGS, DISK_BUGS, FEDERATION_BUGS, LATE_BUGS, NEEDS, OUTAGE_BUGS, PEERING_BUGS, plant
 
 
 def list_seeds(first: int, count: int) -> range:
@@ -45,6 +46,7 @@ def list_seeds(first: int, count: int) -> range:
         *list_seeds(FIRST_DISK_SEED, 2),
         *list_seeds(FIRST_HALF_APPLIED_SEED + 1, 1),
         *list_seeds(FIRST_PEERING_SEED, 6),
+        *list_seeds(FIRST_OUTAGE_SEED, 8),
     ],
 )
 def test_fleet_keeps_its_promises_through_faults(seed: int) -> None:
@@ -127,7 +129,7 @@ def test_seeds_of_ci_find_the_planted_delay(bug: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("bug", [bug for bug in ALL_BUGS if bug not in LATE_BUGS])
+@pytest.mark.parametrize("bug", [bug for bug in ALL_BUGS if bug not in LATE_BUGS | OUTAGE_BUGS])
 def test_generated_histories_find_the_planted_bug(bug: str) -> None:
     first = FIRST_FEDERATION_SEED if bug in FEDERATION_BUGS else FIRST_DISK_SEED if bug in DISK_BUGS else 0
     first = FIRST_PEERING_SEED if bug in PEERING_BUGS else first

@@ -26,7 +26,7 @@ import msgspec
 from discovery.model.definitions import MIN_INTERVAL_SECONDS
 from discovery.model.errors import RequestFailed
 from discovery.model.records import CRITICAL, PASSING
-from discovery.tasks import Guard, cancel_task
+from discovery.tasks import Guard, cancel_task, running_time
 from discovery.tasks.ticks import round_up_to_tick
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
@@ -102,6 +102,7 @@ class Periodic:
         self._waiting: list[asyncio.Future[Result]] = []
 
     def start(self) -> None:
+        self._clock = running_time.get_clock()
         self._task = self._spawn(self._run())
 
     def stop(self) -> None:
@@ -140,7 +141,12 @@ class Periodic:
         self._not_started_since = math.inf
         with Guard("check failed") as guard:
             try:
-                return await self._probe.run()
+                paused_seconds = self._clock.paused_seconds
+                result = await self._probe.run()
+                if result.status == CRITICAL and self._clock.measure_pauses() > paused_seconds:
+                    # A pause of the agent may have used up the timeout. More retries could hide a real failure forever.
+                    result = await self._probe.run()
+                return result
             except (NotStarted, MemoryError) as error:
                 self._not_started_since = since
                 cause = str(error) or "out of memory"

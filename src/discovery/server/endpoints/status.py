@@ -1,5 +1,6 @@
 """Status endpoints, which every server executes itself."""
 
+import hashlib
 from functools import partial
 
 from discovery.model import methods
@@ -9,23 +10,34 @@ from discovery.model.requests import (
     DCSpecificRequest,
     DelaysReply,
     Empty,
+    PingReply,
+    PingRequest,
     RaftRemovePeerRequest,
     RaftStatsReply,
     ReadIndexRequest,
 )
 from discovery.server.access.call import OPEN, SERVERS_ONLY
 from discovery.server.context import ServerContext, answer
+from discovery.server.leader.liveness import LivenessReports
+from discovery.server.leader.primary import list_token_marks
 
 
-def install(server: ServerContext) -> None:
+def install(server: ServerContext, liveness: LivenessReports) -> None:
     replica = server.replica
-    server.add_endpoint(methods.STATUS_PING, answer(Empty), rule=OPEN, any_server=True)
+    server.add_endpoint(methods.STATUS_PING, partial(_ping, server, liveness), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_LEADER, answer(lambda: replica.leader_address), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_PEERS, partial(_list_peers, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_RAFT_STATS, partial(_get_raft_stats, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_DELAYS, partial(_get_delays, server), rule=OPEN, any_server=True)
     server.add_endpoint(methods.STATUS_READ_INDEX, partial(_confirm_read_index, server), rule=SERVERS_ONLY, any_server=True)
     server.add_endpoint(methods.STATUS_LEAVE, partial(remove_leaving, server), rule=SERVERS_ONLY, any_server=True)
+
+
+async def _ping(server: ServerContext, liveness: LivenessReports, request: PingRequest) -> PingReply:
+    # A restricted port lets any caller ping, but not write to the catalog.
+    if request.report is None or any(each.find_restriction() for each in server.protections):
+        return PingReply(padding=request.padding)
+    return await liveness.record(server.identities, request.report)
 
 
 async def _get_delays(server: ServerContext, request: Empty) -> DelaysReply:
@@ -47,8 +59,18 @@ async def _list_peers(server: ServerContext, _request: DCSpecificRequest) -> lis
 async def _get_raft_stats(server: ServerContext, _request: Empty) -> RaftStatsReply:
     stats = server.replica.stats()
     return RaftStatsReply(
-        last_contact=stats["last_contact"], last_term=int(stats["last_log_term"]), last_index=int(stats["last_log_index"])
+        last_contact=stats["last_contact"],
+        last_term=int(stats["last_log_term"]),
+        last_index=int(stats["last_log_index"]),
+        cluster_hash=_hash(server.replica.configuration.cluster_id),
+        # A secondary datacenter gets the same tokens back by replication, without its catalog.
+        acl_hash="" if server.primary is not None else _hash("".join(list_token_marks(server.store))),
+        is_restored=server.store.is_restored,
     )
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:16] if text else ""
 
 
 async def _confirm_read_index(server: ServerContext, request: ReadIndexRequest) -> int:

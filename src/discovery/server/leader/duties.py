@@ -30,6 +30,8 @@ TOMBSTONE_GRANULARITY: Final = 30.0
 SESSION_PAUSE: Final = 0.2
 """Seconds for which changes of sessions are collected before the timers are updated."""
 RETRY_PAUSE: Final = 1.0
+_HANDOVER_SECONDS: Final = 3.0
+"""Time for a server that was elected without gossip to hand over, before it acts on its wrong list of members."""
 
 
 class LeaderTasks:
@@ -122,6 +124,7 @@ class LeaderDuties(LeaderTasks):
     ) -> None:
         super().__init__(replica=replica, store=store, metrics=metrics, log=log)
         self._reconciler = reconciler
+        self.liveness = reconciler.liveness
         self.sessions = SessionTimers(store, self._destroy_session, log)
         metrics.session_ttl_active.read = lambda: float(self.sessions.active)
         self._duties += [
@@ -161,6 +164,8 @@ class LeaderDuties(LeaderTasks):
 
     async def _reconcile(self) -> None:
         """Reconcile all members periodically, and changed members soon."""
+        if self._replica.handover.has_gossip is False:
+            await asyncio.sleep(_HANDOVER_SECONDS)
         clock = asyncio.get_running_loop().time
         while True:
             wait_seconds = await self._reconciler.reconcile_all()
