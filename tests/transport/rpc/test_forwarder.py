@@ -168,6 +168,18 @@ async def test_interrupted_write_is_not_retried(cluster: Cluster) -> None:
     assert running.requests == []
 
 
+async def test_write_after_a_lost_connection_uses_the_next_server(cluster: Cluster) -> None:
+    hanging = await cluster.server(never_reply)
+    client = cluster.client(hanging, await cluster.server())
+    writing = asyncio.ensure_future(client.call(methods.KVS_APPLY, WRITE))
+    async with asyncio.timeout(10):
+        await hanging.arrivals.get()
+        client._pool.disconnect(hanging.address)
+        with pytest.raises(OutcomeUnknown):
+            await writing
+        assert await client.call(methods.KVS_APPLY, WRITE) is True
+
+
 async def test_blocking_query_continues_on_another_server_with_remaining_wait(cluster: Cluster) -> None:
     hanging, running = await cluster.server(never_reply), await cluster.server()
     client = cluster.client(hanging, running, hold_time=0.0)

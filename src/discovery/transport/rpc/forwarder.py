@@ -375,9 +375,8 @@ class Forwarder(_Sender):
                     error = own_error.with_traceback(None)
             failure, remaining = _convert_failure(error, method), deadline - runtime.monotonic()
             if isinstance(failure, _Retry | OutcomeUnknown):
-                self._leader.forget(address)
+                self._avoid(address)
             if isinstance(failure, _Retry):
-                self._servers.demote(address)
                 if remaining > 0 or not failure.pause:
                     return await self._call_within(remaining, method, request)
                 failure = failure.error
@@ -398,6 +397,9 @@ class Forwarder(_Sender):
             started = loop.time()
             try:
                 return await self._call(address, method, request)
+            except OutcomeUnknown:
+                self._avoid(address)
+                raise
             except _Retry as retry:
                 self._servers.demote(address)
                 tried.add(address)
