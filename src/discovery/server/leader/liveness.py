@@ -14,7 +14,7 @@ from discovery.model.requests import LivenessReport, PingReply
 from discovery.model.server_members import ALIVE, Member
 from discovery.server.replication.replica import Replica
 from discovery.state.store import StateStore
-from discovery.tasks import runtime
+from discovery.tasks import running_time
 
 _VALID_SECONDS: Final = 3.0
 """Lifetime of a report. Gossip needs longer to declare a failure, so a dead machine's last report delays nothing."""
@@ -50,7 +50,7 @@ class LivenessReports:
         return self._reports[node.node][0] if node.node in self._reports else None
 
     def _drop_if_expired(self, name: str) -> None:
-        if name in self._reports and runtime.monotonic() >= self._reports[name][1]:
+        if name in self._reports and running_time.now() >= self._reports[name][1]:
             del self._reports[name]
 
     async def record(self, identities: Identities, report: LivenessReport) -> PingReply:
@@ -62,7 +62,7 @@ class LivenessReports:
         node = self._store.catalog.find_node(report.node)
         if node is None or (node.node, node.id.lower()) != (report.node, report.node_id.lower()):
             return PingReply()
-        self._reports[node.node] = (report, runtime.monotonic() + _VALID_SECONDS)
+        self._reports[node.node] = (report, running_time.now() + _VALID_SECONDS)
         failed_at = find_failure_index(self._store, node.node)
         if failed_at and self._replica.leader_ready:
             self._on_return(node.node)

@@ -556,9 +556,9 @@ class Reconciler:
             has_synced = report.synced == failed_at
         # A new leader counts its election as contact with all servers. Only a matched index shows that one has replied.
         elif self._find_replying(ServerId(node.id)) is not None and self._replica.follower_state(ServerId(node.id))[0]:
-            since = replying[1] if replying is not None and replying[0] == failed_at else runtime.monotonic()
+            since = replying[1] if replying is not None and replying[0] == failed_at else running_time.now()
             self._replying_since[name] = (failed_at, since)
-            has_synced = runtime.monotonic() >= since + _MAX_SYNC_WAIT
+            has_synced = running_time.now() >= since + _MAX_SYNC_WAIT
         else:
             return False
         self.queue.recheck(name)
