@@ -24,6 +24,7 @@ from discovery.model.methods import STATUS_PING
 from discovery.model.requests import LivenessReport, PingReply, PingRequest
 from discovery.model.server_members import ALIVE, FAILED, ServerMember
 from discovery.tasks import BackgroundTasks, runtime
+from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 
@@ -86,7 +87,7 @@ class ServerContact:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(_INTERVAL_SECONDS)
+            await sleep_until_tick(_INTERVAL_SECONDS)
             for contact in self._contacts.values():
                 if not self._is_lost(contact.server) and runtime.monotonic() >= contact.report_until:
                     contact.is_accepted = False
