@@ -180,7 +180,7 @@ def find_length(seed: int) -> Length:
 
 
 def list_parts(seed: int) -> tuple[type[Part], ...]:
-    parts = (*_choose_parts(seed), Deadlines)
+    parts: tuple[type[Part], ...] = (*_choose_parts(seed), Deadlines)
     # `LiveInstances` models one cluster whose members are honest.
     return parts if {Datacenters, Peers, Hostile} & set(parts) else (*parts, LiveInstances)
 
