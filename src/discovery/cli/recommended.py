@@ -38,6 +38,7 @@ class Cluster(NamedTuple):
     """Prefixes of the keys whose values the servers record."""
     records_callers: bool = True
     """False reproduces the files of release 0.4.0, which lacks this feature."""
+    serve_stale_for: str = "72h"
 
 
 _TLS: Final = """\
@@ -126,10 +127,10 @@ enable_local_script_checks = true
 # Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, see "init -retire".
 leave_on_terminate = false
 
-dns_config {
+dns_config {{
   # While no server responds, return the last known instances, up to this age. By default, DNS returns an error (SERVFAIL).
-  serve_stale_for = "72h"
-}
+  serve_stale_for = "{serve_stale_for}"
+}}
 """
 _SITE: Final = """\
 # This file is yours: "discovery init" creates it once, and keeps your settings.
@@ -262,7 +263,7 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
     if cluster.primary:
         text += _SECONDARY.format(primary=json.dumps(cluster.primary))
     if role != "server":
-        return text + _CLIENT
+        return text + _CLIENT.format(serve_stale_for=cluster.serve_stale_for)
     if cluster.wan_servers:
         text += _WAN.format(servers=json.dumps(cluster.wan_servers))
     prefixes = json.dumps(cluster.history_prefixes, ensure_ascii=False)

@@ -784,7 +784,8 @@ def _reproduce_settings(cluster: Cluster, clients: Mapping[str, str], former: _R
         own = base._replace(servers=servers) if servers and is_generated else base
         own = own._replace(wan_servers=tuple(host for host in wan_servers if host in remote))
         for (primary, is_on), files in versions.items():
-            files |= _format_agent_file(own._replace(primary=primary, records_callers=is_on), host, role)
+            release = own if is_on else own._replace(records_callers=False, serve_stale_for="1h")
+            files |= _format_agent_file(release._replace(primary=primary), host, role)
     environment, path = _format_environment(base), Path(_OPERATOR + cluster.suffix, "env.sh")
     return [*versions.values(), {path: environment.encode()}, {path: (environment + _SITE_SCRIPT).encode()}]
 
