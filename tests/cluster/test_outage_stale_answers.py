@@ -5,9 +5,14 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from dnslib import RCODE
+
+from discovery.acl.identity import PermissionDenied
+from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.server.endpoints import status
 
 from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running, until
 from .virtual_agents import run_virtual_agents
@@ -235,3 +240,20 @@ def test_token_that_reads_no_instance_gets_servfail(tmp_path: Path, readable: st
         until(lambda: site.resolve("web.service") == site.resolve("web.query") == "SERVFAIL", "the denial", 3)
         assert site.resolve("c2.node") == ({site.other.address} if readable == "node" else "SERVFAIL")
         assert site.client.http("GET", f"/v1/health/service/web?token={DNS_TOKEN}") == []
+
+
+@pytest.mark.parametrize(("error", "unknown"), [(RequestFailed, "SERVFAIL"), (PermissionDenied, "NXDOMAIN")])
+def test_unidentified_cluster_still_gives_answers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: type[DiscoveryError], unknown: str
+) -> None:
+    monkeypatch.setattr(status, "_get_raft_stats", AsyncMock(side_effect=error("no statistics")))
+    with run_site(tmp_path, has_acls=False) as site:
+        assert site.resolve("unknown.service") == unknown
+
+
+def test_cluster_identification_is_not_rate_limited(tmp_path: Path) -> None:
+    with run_site(tmp_path, has_acls=False) as site:
+        site.client.flags += ("-hcl=limits { rpc_rate = 10 rpc_max_burst = 1 }",)
+        site.restart_client()
+        current_back_end().sleep(20)
+        assert site.resolve("unknown.node") == "NXDOMAIN"

@@ -13,7 +13,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.errors import DiscoveryError
+from discovery.acl.identity import is_lasting_refusal
+from discovery.model.errors import DiscoveryError, is_unknown_method
 from discovery.model.requests import RaftStatsReply
 from discovery.tasks import runtime, start_task
 
@@ -72,7 +73,9 @@ class ClusterTracker:
         try:
             reply = await fetch()
         except DiscoveryError as error:
-            return error
+            if not (is_lasting_refusal(error) or is_unknown_method(error)):
+                return error
+            reply = RaftStatsReply()
         self._record(reply)
         self._checked_connections = connections
         is_settled = not self.is_new and reply.cluster_hash != ""

@@ -270,7 +270,14 @@ class StaleCache:
                 if isinstance(error, NotFound):
                     self._drop(key)
             raise
-        await self._check_cluster()
+        try:
+            await self._check_cluster()
+        except DiscoveryError:
+            if not has_content(result.reply):
+                raise
+            # The reply may be the incomplete one of a new cluster, so it must not replace the stored instances.
+            if self._entries.get(key) is not None and not self._cluster.is_new:
+                return result
         if was_new and not self._cluster.is_new:
             return await self._read(key, method, request)
         if self._grant.cluster_hash != self._cluster.current_hash and (request.token or has_content(result.reply)):

@@ -270,6 +270,9 @@ class ClientMode:
                 self._shared_queries.on_write()
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
+        if method == methods.STATUS_RAFT_STATS:
+            # DNS identifies the cluster right after a read, which may have used up the rate limit.
+            return WatchedReply(await self._forwarder.look_up(method, request))
         forward = partial(self._execute, self._forwarder.look_up)
         watched = limit_silence(await self._use_views(forward, method, request))
         if watched is None:
