@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.tiers import split_cases
 
-from .agents import SEEDS, SERF_PORT, SERVER_PORT, Agent, BackEnd, Cluster, current_back_end, running, until
+from .agents import SEEDS, SERF_PORT, SERVER_PORT, Agent, BackEnd, Cluster, current_back_end, run_agent, running, until
 from .outages import Applications
 from .virtual_agents import current_links, run_virtual_agents
 
@@ -152,3 +152,19 @@ def test_lost_zone_leaves_the_answers_without_delay(tmp_path: Path, back_end: Ba
         back_end.sleep(0.7)
         assert {each["Node"] for each in rest[0].http("GET", "/v1/health/state/critical")} == names
         assert len(cluster.clients[0].dns("web.service.consul").rr) == 2
+
+
+def test_replaced_servers_do_not_count_as_a_cut(tmp_path: Path, back_end: BackEnd) -> None:
+    with running(Cluster(tmp_path, 3, clients=2)) as cluster:
+        client, other = cluster.clients
+        for agent in cluster.clients:
+            agent.http("PUT", "/v1/agent/service/register", {"Name": "web"})
+        for server in cluster.servers:
+            server.kill()
+        back_end.sleep(30)
+        with run_agent(tmp_path, "new", "-server", "-bootstrap", f"-retry-join={client.address}") as server:
+            until(lambda: list_nodes(server) == {"c1", "c2"}, "the sync", 120)
+            back_end.sleep(30)
+            other.kill()
+            until(lambda: list_nodes(server) == {"c1"}, "the failure", 60)
+            assert list_nodes(client) == {"c1"}

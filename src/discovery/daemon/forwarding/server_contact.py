@@ -20,8 +20,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from discovery.model.methods import STATUS_PING
-from discovery.model.requests import LivenessReport, PingReply, PingRequest
+from discovery.model.methods import STATUS_PEERS, STATUS_PING
+from discovery.model.requests import DCSpecificRequest, LivenessReport, PingReply, PingRequest
 from discovery.model.server_members import ALIVE, FAILED, ServerMember
 from discovery.tasks import BackgroundTasks, runtime
 from discovery.tasks.ticks import sleep_until_tick
@@ -32,6 +32,7 @@ _log = logging.getLogger(__name__)
 
 _INTERVAL_SECONDS: Final = 1.0
 _TIMEOUT_SECONDS: Final = 2.0
+_PEERS_INTERVAL_SECONDS: Final = 10.0
 _LINGER_SECONDS: Final = 30.0
 """Time for which reports continue after they were last needed. A server that has lost gossip in only one direction flaps."""
 
@@ -68,6 +69,7 @@ class ServerContact:
         self._on_changed = on_changed
         self._set_cut_off = set_cut_off
         self._contacts: dict[str, _Contact] = {}
+        self._ask_peers_at = 0.0
         self.tasks = BackgroundTasks()
 
     def update(self, server: ServerMember) -> None:
@@ -94,6 +96,33 @@ class ServerContact:
                 elif contact.ping is None or contact.ping.done():
                     contact.ping = self.tasks.spawn(self._report(contact))
             self._update_cut_off()
+            # A single replaced server cannot turn a lost minority into a majority.
+            if len(self._list_failed()) > 1 and runtime.monotonic() >= self._ask_peers_at:
+                self._ask_peers_at = runtime.monotonic() + _PEERS_INTERVAL_SECONDS
+                self.tasks.spawn(self._forget_replaced())
+
+    def _list_failed(self) -> list[ServerMember]:
+        return [each.server for each in self._contacts.values() if each.server.status == FAILED and not each.is_accepted]
+
+    async def _forget_replaced(self) -> None:
+        """Forget the failed servers that are no longer Raft peers. After a disaster recovery, gossip lists them for days."""
+        alive = [each.server for each in self._contacts.values() if not self._is_lost(each.server)]
+        if not alive:
+            return
+        source = runtime.current().rng.choice(alive)
+        request = DCSpecificRequest(datacenter=source.datacenter, allow_stale=True)
+        timeout = _TIMEOUT_SECONDS + self._pool.connect_seconds
+        try:
+            peers = await self._pool.call(source.rpc_address, STATUS_PEERS, request, timeout)
+        except (RpcError, NoReply) as error:
+            _log.debug("failed to list the Raft peers, will retry", extra=fields(server=source.name, error=error))
+            return
+        if source.rpc_address not in peers:
+            return
+        lost_peers = set(peers).difference(each.rpc_address for each in alive)
+        for server in self._list_failed():
+            if server.rpc_address not in lost_peers:
+                del self._contacts[server.name]
 
     def _update_cut_off(self) -> None:
         voters = [each for each in self._contacts.values() if each.server.voter]
