@@ -253,7 +253,25 @@ def test_unidentified_cluster_still_gives_answers(
 
 def test_cluster_identification_is_not_rate_limited(tmp_path: Path) -> None:
     with run_site(tmp_path, has_acls=False) as site:
-        site.client.flags += ("-hcl=limits { rpc_rate = 10 rpc_max_burst = 1 }",)
+        # The lookup itself needs two calls.
+        site.client.flags += ("-hcl=limits { rpc_rate = 10 rpc_max_burst = 2 }",)
         site.restart_client()
         current_back_end().sleep(20)
-        assert site.resolve("unknown.node") == "NXDOMAIN"
+        assert site.resolve("unknown.query") == "NXDOMAIN"
+
+
+def test_restore_still_counts_after_a_server_restart(tmp_path: Path) -> None:
+    with run_site(tmp_path, has_acls=False) as site:
+        backup = site.server.exchange("GET", "/v1/snapshot")[2]
+        site.client.kill()
+        site.server.flags += ('-hcl=raft_snapshot_threshold = 1 raft_snapshot_interval = "5s"',)
+        site.wipe_server()
+        site.server.ready().http("PUT", "/v1/snapshot", backup)
+        site.other.kill()
+        site.server.http("PUT", "/v1/catalog/deregister", {"Node": "c2"})
+        snapshots = site.server.log().count("snapshot taken")
+        until(lambda: site.server.log().count("snapshot taken") > snapshots, "a snapshot")
+        site.server.kill()
+        site.server.start().ready()
+        site.client.start().ready()
+        assert site.resolve("primary.db.service") == site.resolve("unknown.service") == "NXDOMAIN"

@@ -839,7 +839,7 @@ class RaftStatsReply(Record, frozen=True, kw_only=True):
     acl_hash: str = ""
     """Hash that identifies the cluster that first set up the ACLs, if this is the primary datacenter. Backups preserve it."""
     is_restored: bool = False
-    """Whether the server has applied a full restore since its start."""
+    """Whether the cluster has applied a full restore."""
 
 
 class ServiceUsage(Record, frozen=True, kw_only=True):

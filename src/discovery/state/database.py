@@ -233,6 +233,10 @@ class SnapshotLoader:
         # A reference cycle would keep the database in memory. So the functions of the sections are not stored either.
         self._reader = SnapshotReader(schema, partial(SnapshotLoader._load_rows, weakref.proxy(self)))
 
+    @property
+    def is_restored(self) -> bool:
+        return self._reader.is_restored
+
     def feed(self, chunk: bytes) -> Iterator[None]:
         """Load the next bytes of the snapshot, which may end anywhere, in steps. Raises `InvalidSnapshot`."""
         yield from self._reader.feed(chunk)

@@ -66,6 +66,7 @@ class Header(msgspec.Struct, frozen=True, omit_defaults=True):
     format: int
     index: int
     capabilities: list[str] = msgspec.field(name="features", default=[])
+    is_restored: bool = False
 
 
 class Footer(msgspec.Struct, frozen=True):
@@ -103,6 +104,7 @@ class Snapshot:
         self.index = index
         self._schema = schema
         self.capabilities = sorted(capabilities)
+        self.is_restored = False
         self._sections = sections
         self._views = views
 
@@ -127,7 +129,7 @@ class Snapshot:
 
         Raises `RequestFailed` if a row cannot be encoded.
         """
-        yield _make_frame(_HEADER, _encoder.encode(Header(FORMAT, self.index, self.capabilities)))
+        yield _make_frame(_HEADER, _encoder.encode(Header(FORMAT, self.index, self.capabilities, self.is_restored)))
         count = 0
         for number, (name, _) in self._schema.sections.items():
             try:
@@ -347,6 +349,7 @@ class SnapshotReader:
         self._count = 0
         self._complete = False
         self.capabilities: list[str] = []
+        self.is_restored = False
 
     def feed(self, chunk: bytes) -> Iterator[None]:
         """Decode the next bytes, which may end anywhere, and yield so that the caller can pause.
@@ -395,6 +398,7 @@ class SnapshotReader:
         if unknown := self._schema.find_unknown(header.capabilities):
             raise NewerSnapshot(f"it needs unknown features: {', '.join(unknown):.200}")
         self._index, self.capabilities = header.index, header.capabilities
+        self.is_restored = header.is_restored
 
     def _read_footer(self, footer: Footer) -> None:
         if self._count != footer.rows:

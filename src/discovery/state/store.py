@@ -207,7 +207,7 @@ class StateStore:
         A server's hook reads the chunks in a thread, and may yield empty chunks in between.
         """
         self.is_restored = False
-        """Whether this object has applied a full restore. Snapshots do not record it."""
+        """Whether the cluster has applied a full restore. Raft snapshots record it, and backups do not."""
         self._restore: _PendingRestore | None = None
         self._set_database(Database(schema, self._changes))
 
@@ -557,6 +557,7 @@ class StateStore:
         index = yield from _load(loader, chunks)
         restore = yield from _resume_restore(self.schema, loader.restore)
         self.index = index
+        self.is_restored = loader.is_restored
         steps = self._replace_database(loader.database)
         self._restore = restore
         yield from steps

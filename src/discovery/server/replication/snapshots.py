@@ -255,6 +255,7 @@ class Snapshots:
         clock = runtime.monotonic
         started = clock()
         meta, state, view = self._replica.describe_snapshot(), self._measure_state(), self._store.capture()
+        view.is_restored = self._store.is_restored
         captured, drops = clock(), self._store.drops
         try:
             expected_bytes = self._last.estimate_remaining_bytes(state) + self._compaction.measure_log()[1]
