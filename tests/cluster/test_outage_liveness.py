@@ -168,3 +168,24 @@ def test_replaced_servers_do_not_count_as_a_cut(tmp_path: Path, back_end: BackEn
             other.kill()
             until(lambda: list_nodes(server) == {"c1"}, "the failure", 60)
             assert list_nodes(client) == {"c1"}
+
+
+def test_clients_that_restart_during_a_cut_keep_their_answers(tmp_path: Path, back_end: BackEnd) -> None:
+    with run_applications(tmp_path, 1) as (cluster, _):
+        for client in cluster.clients:
+            # Only a reported result survives a crash.
+            client.http("PUT", "/v1/agent/check/pass/service:web")
+        current_links().silence(cluster.servers, cluster.clients)
+        back_end.sleep(40)
+        for client in cluster.clients:
+            client.kill()
+        for client in cluster.clients:
+            client.start()
+            back_end.sleep(3)
+        back_end.sleep(10)
+        for repaired in cluster.clients:
+            current_links().heal(cluster.servers, repaired)
+            for _ in range(15):
+                assert len(cluster.clients[0].dns("web.service.consul").rr) == 3
+                back_end.sleep(0.2)
+        until(lambda: len(list_nodes(cluster.clients[0])) == 3, "all nodes to return")

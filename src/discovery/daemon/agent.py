@@ -314,7 +314,7 @@ class Agent:
             identities=self.mode.identities,
             agent=describe_agent(options, self.mode, self.local, data_dir),
         )
-        await self.dns.load_answers()
+        self._has_loaded_answers = await self.dns.load_answers()
         self.metrics.rpc_queries_blocking.read = lambda: float(self.http.blocking_queries + self.mode.blocking_queries)
         responses = get_response_memory()
         self.metrics.responses_bytes.read = lambda: float(responses.used_bytes)
@@ -412,6 +412,7 @@ class Agent:
                 is_suspect=self.gossip.lan.is_suspect,
                 create_report=self._create_liveness_report,
                 request_sync=lambda: self.syncer.request_full_sync(),
+                has_loaded_answers=lambda: self._has_loaded_answers,
             ),
             features=self._schema.features,
         )

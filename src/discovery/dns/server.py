@@ -235,9 +235,9 @@ class DnsServer:
         }
         return {name: "true" for name, is_present in problems.items() if is_present}
 
-    async def load_answers(self) -> None:
-        """Read the last known answers from the data directory. Call this before `start`."""
-        await self._stale_cache.load()
+    async def load_answers(self) -> bool:
+        """Read the last known answers from the data directory, and return whether there are any. Call this before `start`."""
+        return await self._stale_cache.load()
 
     async def start(self, sockets: Sequence[Sockets]) -> None:
         """Serve the queries that arrive on the sockets, and set `self.addresses` to their addresses. `stop` closes them."""

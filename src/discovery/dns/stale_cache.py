@@ -145,14 +145,14 @@ class StaleCache:
 
     # --- File --------------------------------------------------------------------------------------------------------
 
-    async def load(self) -> None:
-        """Read the replies of the agent's previous run, and keep the file up to date from now on."""
+    async def load(self) -> bool:
+        """Read the replies of the agent's previous run, and return whether there are any. Then keep the file up to date."""
         if self._agent.data_dir is None:
-            return
+            return False
         self._file = AnswerFile(self._agent.data_dir, self._capture)
         contents = await self._file.load()
         if contents is None:
-            return
+            return False
         now = self._clock()
         for answer in reversed(contents.answers):
             # The clock may have been set back. A small step must not discard the answers, and a large one must not renew them.
@@ -165,6 +165,7 @@ class StaleCache:
             self._grant = contents.grant
         else:
             self._save()
+        return bool(self._entries)
 
     async def close(self) -> None:
         file = self._file

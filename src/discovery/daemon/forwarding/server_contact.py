@@ -32,6 +32,8 @@ _log = logging.getLogger(__name__)
 
 _INTERVAL_SECONDS: Final = 1.0
 _TIMEOUT_SECONDS: Final = 2.0
+_JOIN_SECONDS: Final = 3.0
+"""Time after which a restarted agent that knows no server assumes a cut, to protect the DNS answers of its previous run."""
 _PEERS_INTERVAL_SECONDS: Final = 10.0
 _LINGER_SECONDS: Final = 30.0
 """Time for which reports continue after they were last needed. A server that has lost gossip in only one direction flaps."""
@@ -43,6 +45,7 @@ class ContactHooks(NamedTuple):
     is_suspect: Callable[[str], bool] = lambda _: False
     create_report: Callable[[str], LivenessReport | None] = lambda _: None
     request_sync: Callable[[], None] = lambda: None
+    has_loaded_answers: Callable[[], bool] = lambda: False
 
 
 @dataclass
@@ -70,6 +73,7 @@ class ServerContact:
         self._set_cut_off = set_cut_off
         self._contacts: dict[str, _Contact] = {}
         self._ask_peers_at = 0.0
+        self._expects_servers_at = math.inf
         self.tasks = BackgroundTasks()
 
     def update(self, server: ServerMember) -> None:
@@ -88,6 +92,8 @@ class ServerContact:
         return [each.server.rpc_address for each in self._contacts.values() if each.is_accepted]
 
     async def run(self) -> None:
+        if self._hooks.has_loaded_answers():
+            self._expects_servers_at = runtime.monotonic() + _JOIN_SECONDS
         while True:
             await sleep_until_tick(_INTERVAL_SECONDS)
             for contact in self._contacts.values():
@@ -125,6 +131,9 @@ class ServerContact:
                 del self._contacts[server.name]
 
     def _update_cut_off(self) -> None:
+        if not self._contacts:
+            self._set_cut_off(runtime.monotonic() >= self._expects_servers_at)
+            return
         voters = [each for each in self._contacts.values() if each.server.voter]
         self._set_cut_off(2 * sum(self._is_lost(each.server) and not each.is_accepted for each in voters) > len(voters))
 
