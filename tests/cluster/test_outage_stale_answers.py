@@ -275,3 +275,25 @@ def test_restore_still_counts_after_a_server_restart(tmp_path: Path) -> None:
         site.server.start().ready()
         site.client.start().ready()
         assert site.resolve("primary.db.service") == site.resolve("unknown.service") == "NXDOMAIN"
+
+
+def test_new_cluster_does_not_empty_health_results(tmp_path: Path) -> None:
+    with run_site(tmp_path, has_acls=False) as site:
+        path = "/v1/health/service/external?passing"
+        # No agent syncs this instance to the new cluster.
+        instance = {"Node": "external", "Address": "192.0.2.1", "Service": {"Service": "external"}}
+        site.server.http("PUT", "/v1/catalog/register", instance)
+        assert site.client.http("GET", f"{path}&cached")
+        site.wipe_server()
+        until(lambda: site.server.http("GET", "/v1/health/service/web"), "the clients to join the new cluster", 120)
+        for _ in range(15):
+            assert site.client.http("GET", f"{path}&cached")
+            assert [site.client.status_of("GET", path + mode)[0] for mode in ("", "&stale")] == [500, 500]
+            current_back_end().sleep(1)
+        assert site.client.http("GET", "/v1/health/service/never-registered") == []
+
+        site.server.http("PUT", "/v1/catalog/register", instance)
+        assert site.client.http("GET", path)
+        site.server.http("PUT", "/v1/catalog/deregister", {"Node": "external"})
+        assert site.client.http("GET", path) == []
+        until(lambda: site.client.http("GET", f"{path}&cached") == [], "the cached result to become empty")

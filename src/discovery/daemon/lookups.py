@@ -112,15 +112,19 @@ class LookupDelegate:
         return self._mode.delegate.holds_lease()
 
 
-def describe_agent(options: Options, mode: AgentMode, local: LocalState, data_dir: Path | None) -> LocalAgent:
+def track_cluster(mode: AgentMode, count_connections: Callable[[], int]) -> ClusterTracker:
     async def fetch_stats() -> RaftStatsReply:
         async with as_timely_reply(mode):
             return (await mode.look_up(methods.STATUS_RAFT_STATS, Empty())).reply
 
+    return ClusterTracker(fetch_stats, count_connections)
+
+
+def describe_agent(options: Options, mode: AgentMode, local: LocalState, data_dir: Path | None) -> LocalAgent:
     return LocalAgent(
         datacenter=options.datacenter,
         data_dir=data_dir,
-        cluster=ClusterTracker(fetch_stats, lambda: mode.connection_count),
+        cluster=mode.cluster,
         correct=partial(_correct_instance, local, fold(options.node_name)),
         has_acls=options.acl.enabled,
         denies_unchecked_tokens=options.acl.down_policy == "deny",

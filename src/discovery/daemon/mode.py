@@ -8,6 +8,7 @@ from typing import Protocol
 
 from discovery.acl.resolver import Identities
 from discovery.config.options import Options
+from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.methods import Method, Reply, Request
 from discovery.model.server_members import Member
@@ -36,8 +37,8 @@ class AgentMode(Protocol):
         """Execute a read like `delegate`, but do not wait for servers that cannot be reached. Raises `DiscoveryError`."""
 
     @property
-    def connection_count(self) -> int:
-        """Number of connections that a client agent has opened to servers. It is 0 on a server, whose cluster never changes."""
+    def cluster(self) -> ClusterTracker:
+        """Tracker that notices servers that have lost their data."""
 
     @property
     def connect_seconds(self) -> float:

@@ -4,12 +4,13 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
+from discovery.dns.cluster_tracker import ClusterTracker
 from discovery.model.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.feature import Schema
 from discovery.model.identifiers import join_host_port
@@ -27,6 +28,7 @@ from . import settings
 from .consul_servers import ConsulServerDetector
 from .errors import opening
 from .gossip import GossipPools
+from .lookups import track_cluster
 from .service_health import list_health_series
 
 
@@ -124,9 +126,10 @@ class ServerMode:
     async def look_up(self, method: Method[Request, Reply], request: Request) -> WatchedReply[Reply]:
         return await self._server.call_watched(method, request)
 
-    @property
-    def connection_count(self) -> int:
-        return 0
+    @cached_property
+    def cluster(self) -> ClusterTracker:
+        # A server's cluster does not change while it runs.
+        return track_cluster(self, lambda: 0)
 
     @property
     def connect_seconds(self) -> float:

@@ -12,7 +12,7 @@ import msgspec
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
-from discovery.daemon.lookups import as_timely_reply, limit_silence
+from discovery.daemon.lookups import as_timely_reply, limit_silence, track_cluster
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.delegate import ArchiveSink, Delegate, KeyOutcome, KeyRouter, WatchedReply
@@ -42,6 +42,7 @@ from discovery.transport.tls import Tls
 from . import consul_permissions
 from .client_features import ClientFeatures
 from .client_identities import ClientIdentityResolver
+from .lost_services import LostServices
 from .recovery import Recovery
 from .server_contact import ContactHooks, ServerContact
 from .shared_queries import SharedQueries
@@ -108,6 +109,8 @@ class ClientMode:
             clock=runtime.monotonic,
         )
         self._views = Views(options, self._forwarder.subscribe, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
+        self.cluster = track_cluster(self, lambda: self.dialer.connection_count)
+        self._lost_services = LostServices(self.cluster, options.datacenter)
         self._recovery = Recovery(options.datacenter, partial(self._forwarder.look_up, methods.HEALTH_SERVICE_NODES))
         self._contact = ServerContact(
             self._pool, contact_hooks or ContactHooks(), self._disconnect_if_unusable, self._recovery.set_cut_off
@@ -117,10 +120,6 @@ class ClientMode:
         """Servers that are alive in gossip, by name."""
         self._unconfirmed: dict[str, asyncio.TimerHandle] = {}
         """Servers that gossip has just reported as failed or left, by name. They are still used until the timer ends."""
-
-    @property
-    def connection_count(self) -> int:
-        return self.dialer.connection_count
 
     @property
     def connect_seconds(self) -> float:
@@ -228,7 +227,14 @@ class ClientMode:
         return (await self.call_watched(method, request)).reply
 
     def call_watched(self, method: Method[Request, Reply], request: Request) -> Coroutine[Any, Any, WatchedReply[Reply]]:
+        if method == methods.HEALTH_SERVICE_NODES:
+            return self._read_health(request)
         return self._use_views(self._forward, method, request)
+
+    async def _read_health(self, request: Any) -> WatchedReply[Any]:
+        watched = await self._use_views(self._forward, methods.HEALTH_SERVICE_NODES, request)
+        await self._lost_services.check(request, watched.reply)
+        return watched
 
     async def _use_views(
         self, forward: Callable[[Method[Any, Any], Any], Awaitable[Any]], method: Method[Any, Any], request: Any
