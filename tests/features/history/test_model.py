@@ -175,7 +175,7 @@ class Rig(StoreHarness):
 
     def get(self, path: str, params: Params | None = None, **_options: object) -> Response:
         """Respond to a request of the command."""
-        if params is None:
+        if params is None or path.startswith("/v1/kv/"):
             found = self.store.kv.get(path.removeprefix("/v1/kv/"))
             if (entry := found.value) is None:
                 return Response(404, found.index, b"", "")
