@@ -77,7 +77,7 @@ def check_reuse_of_names_and_secrets(primary: Agent, secondary: Agent) -> None:
     for token in (*tokens, local):
         wait_for_access(secondary, token["SecretID"], is_granted=False)
     until(lambda: list_names(secondary) == list_names(primary), "the names")
-    assert "replacing a local token" in secondary.log()
+    until(lambda: "replacing a local token" in secondary.log(), "the log line")
 
 
 def check_restore(primary: Agent, secondary: Agent) -> None:

@@ -184,7 +184,7 @@ def test_rejected_intentions_close_the_sidecar_until_they_are_corrected(mesh: Me
             mesh.expect("403", API)
             mesh.expect("403", EDGE, Host="api.ingress.consul")
             assert request(lasting) == "403"
-            assert "proxy rejected its configuration" in mesh.agent.log()
+            until(lambda: "proxy rejected its configuration" in mesh.agent.log(), "the log line")
 
 
 def test_rejected_listener_closes_the_sidecar(mesh: Mesh) -> None:
