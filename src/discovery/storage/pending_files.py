@@ -21,8 +21,6 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .files import atomic_write
 
-_log = RateLimitedLog(logging.getLogger(__name__))
-
 RETRY_SECONDS: Final = 5.0
 """Time after which a failed change is retried, unless another change or `flush` does that earlier."""
 FLUSH_SECONDS: Final = 10.0
@@ -62,6 +60,7 @@ class PendingFiles:
 
     def __init__(self, subject: str, write_batch: Callable[[Sequence[FileChange]], None] = write_each) -> None:
         self._subject = subject
+        self._log = RateLimitedLog(logging.getLogger(__name__))
         self._write_batch = write_batch
         self._existing: set[str] = set()
         """Paths of the files that may be on disk."""
@@ -178,7 +177,7 @@ class PendingFiles:
         return [(change.owners, change.error) for change in failed if change.error]
 
     def _retry(self, failed: list[FileChange]) -> None:
-        _log.error(
+        self._log.error(
             f"{self._subject} are not on the disk, so a restart would undo their latest changes; check the data directory",
             error=failed[0].error,
         )
@@ -189,7 +188,7 @@ class PendingFiles:
         self._start_later(RETRY_SECONDS)
 
     def _report_hang(self) -> None:
-        _log.error(
+        self._log.error(
             "the disk of the data directory does not respond, so a restart would undo recent changes; check the disk",
             files=self._subject,
         )
