@@ -56,7 +56,7 @@ EXEMPTED: Final = {
     "start": "KeyValuesRequest Span",
     "switched_by": "DeregisterRequest RegisterRequest",
     "text_format": "AccessLogs",
-    "token": "CheckSpec PreparedQuery Request ServiceSpec",
+    "token": "CheckSpec LivenessReport PreparedQuery Request ServiceSpec",
 }
 """For each name in the tables of exceptions, the types in requests that declare such a field. Subclasses are not listed."""
 
