@@ -393,6 +393,7 @@ async def test_each_subscriber_reads_at_its_own_level(logs: Logs, stream: io.Str
     assert json.loads(small)["@message"] == "small"
     assert without_time(big) == ["[ERROR] agent.x: big"]
     assert json.loads(await anext(debug))["@message"] == "big"
+    logs.flush()
     assert without_time(stream.getvalue()) == ["[ERROR] agent.x: big"]
     assert log.isEnabledFor(logging.DEBUG)
     await debug.aclose()
