@@ -100,5 +100,6 @@ class ClusterTracker:
             if reply.cluster_hash:
                 _log.warning(
                     "servers are a new cluster without the previous data, so DNS does not trust their empty replies; "
-                    'restore a backup with "discovery snapshot restore", or run "discovery doctor" if you rebuilt them on purpose'
+                    'restore a backup with "discovery snapshot restore", which loses all writes since the backup, '
+                    'or run "discovery doctor" if you rebuilt them on purpose'
                 )

@@ -69,7 +69,8 @@ def check_agent(target: Target) -> Findings:
         yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.{program}")
         if target.has_new_cluster:
             action = (
-                'Restore a backup with "discovery snapshot restore". If you rebuilt the cluster on purpose, stop this agent, '
+                'Restore a backup with "discovery snapshot restore"; that loses all writes since the backup. '
+                "If you rebuilt the cluster on purpose, stop this agent, "
                 "delete the file dns-answers in its data directory, and start it."
             )
             yield Finding(Level.ERROR, "The servers are a new cluster without the previous data and tokens.", action)
