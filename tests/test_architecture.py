@@ -172,28 +172,6 @@ def test_core_reads_no_option_of_etcd() -> None:
     assert [f"{module}:{node.lineno}" for module, node in nodes if isinstance(node, ast.Attribute) and node.attr == "etcd"] == []
 
 
-def test_old_rules_for_registrations_have_few_users_and_call_no_current_rule() -> None:
-    frozen = "state.old_rules.registrations"
-    users = {module for module in MODULES if frozen in list_own_imports(module)}
-    assert users == {"state.store", "server.leader.admission", "server.endpoints.catalog"}
-    assert list_own_imports(frozen) == {"model.errors", "model.identifiers", "model.records", "state.services"}
-
-
-def test_old_rules_for_entries_have_few_users_and_call_no_current_rule() -> None:
-    frozen = "features.mesh.state.old_rules"
-    parts = {module for module in MODULES if is_below(module, [frozen])}
-    assert {module for module in MODULES if parts & list_own_imports(module)} - parts == {"features.mesh.state"}
-    mesh = [module for module in MODULES if is_below(module, ["features.mesh"])]
-    users = {module for module in mesh for node in list_nodes(parse(module)) if getattr(node, "attr", "") == "old_rules"}
-    assert users == {"features.mesh.state", "features.mesh.leader.entry_writer"}
-    copies = "features.mesh.leader.old_copies"
-    assert {module for module in MODULES if copies in list_own_imports(module)} == {"features.mesh.leader.entry_replication"}
-    imported = {name.removeprefix("features.mesh.") for part in parts for name in list_own_imports(part) - parts}
-    assert {name for name in imported if not name.startswith("model.")} == {
-        "chain_records", "schema", "state.chains", "state.intentions", "state.service_intentions", "state.tables",
-    }  # fmt: skip
-
-
 def test_every_folder_of_features_is_declared() -> None:
     assert {name.split(".")[1] for name in MODULES if name.startswith("features.")} == {feature.name for feature in FEATURES}
 

@@ -10,7 +10,6 @@ import pytest
 from discovery.features.mesh.entries.from_consul import convert_configuration
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.leader.entry_changes import plan_changes
-from discovery.features.mesh.leader.old_copies import adapt_plan
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, INTERNAL_MESH_CONFIGURATION, MeshConfiguration
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.migration.snapshot.conversion import Conversion
@@ -68,9 +67,7 @@ class NewerPrimary:
 def copy(remote: MeshConfiguration) -> MeshState:
     """Return the state of a new secondary datacenter, and check that its next round has nothing to write."""
     store, plan = StateStore(SCHEMA), plan_changes(MeshConfiguration(), remote, "dc1")
-    plan, refused = adapt_plan(plan, SCHEMA, MeshConfiguration(), remote, "dc1")
     store.apply([command for group in plan for command in group])
-    assert refused == []
     assert plan_changes(store.feature(MeshState).read_configuration().value, remote, "dc1") == []
     return store.feature(MeshState)
 

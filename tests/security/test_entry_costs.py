@@ -13,6 +13,7 @@ from typing import Any, Final
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
 from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running, until
@@ -193,10 +194,10 @@ def last_index(agent: Agent) -> str:
 
 @contextmanager
 def without_limits() -> Iterator[None]:
-    """Make the leader propose entries unchecked, for the store to judge by the old rules, as in an old log."""
+    """Make the leader propose entries unchecked, like those that it copies from another datacenter."""
 
     async def write(writer: EntryWriter, command: Change) -> Any:
-        return await writer._server.propose(command)
+        return await writer._server.propose(replace(command, is_admitted=True))
 
     with patch.object(EntryWriter, "write", write):
         yield
@@ -299,21 +300,6 @@ def test_owner_blocks_changes_that_its_chains_use_but_no_denial(tmp_path: Path) 
             write(agent, entry("service-intentions", Sources=[{"Name": "evil", "Action": "deny"}]))
             agent.http("DELETE", "/v1/config/service-router/evil")
             write(agent, HTTP, resolver(Failover=failover(1)))
-
-
-def test_logged_entry_with_dots_and_an_error_causes_limited_work(tmp_path: Path) -> None:
-    with (
-        run_agent(tmp_path, "s1", "-dev") as agent,
-        without_limits(),
-        patch("discovery.features.mesh.state.old_rules.chains._MAX_STEPS_BY_ID", 5000),
-    ):
-        write(agent, HTTP, resolver(Subsets=subsets(500), Failover=failover(800)))
-        # The chain of `a.b` itself does not use this subset, so its invalid failover is stored.
-        write(agent, resolver("a.b", Subsets=subsets(1), Failover={"s0": {"Service": "c", "ServiceSubset": "missing"}}))
-        with within_budget():
-            status, text = request(agent, "PUT", "config", router([*to_subsets(500), {"Service": "a.b", "ServiceSubset": "s0"}]))
-        assert status == 400
-        assert "does not have a subset" in text
 
 
 def test_patterns_of_all_subsets_share_one_limit(tmp_path: Path) -> None:

@@ -3,12 +3,16 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from discovery.features.mesh.entries.admission import list_rules
 from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest
+from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model import requests as r
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.problems import refuse_added
 from discovery.model.query import Topic
+from discovery.server.leader.admission import judge_registration
 from discovery.state.chunks import join_result
 from discovery.state.store import Result, StateStore
 from discovery.state.watches import Watch
@@ -93,6 +97,22 @@ class StoreHarness:
 
     def watch(self, *topics: Topic) -> Watch:
         return self.store.watches.watch(topics)
+
+
+class LeaderHarness(StoreHarness):
+    """Harness that checks registrations, config entries and intentions with the leader's rules before it applies them."""
+
+    def apply(self, command: c.Command) -> Result:
+        if isinstance(command, c.Register):
+            if refusal := judge_registration(self.store, command.request.node, command.request.service):
+                return InvalidRequest(refusal)
+        elif isinstance(command, ConfigEntryChange | IntentionChange):
+            try:
+                for rule in list_rules(self.store.feature(MeshState), command.request):
+                    refuse_added(rule.after, rule.before)
+            except RequestFailed as error:
+                return error
+        return super().apply(command)
 
 
 def registration(node: str = "n1", address: str = "10.0.0.1", **fields: Any) -> c.Register:

@@ -8,7 +8,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.state.chunks import join_result
 
-from .store_helpers import StoreHarness, check, registration, serf, service, uuid
+from .store_helpers import LeaderHarness, StoreHarness, check, registration, serf, service, uuid
 
 A, B = uuid(0xA), uuid(0xB)
 
@@ -212,7 +212,7 @@ def test_service_list_merges_tags_by_case_sensitive_name(harness: StoreHarness) 
     ],
 )
 def test_invalid_service_is_refused_without_changes(harness: StoreHarness, given: m.NodeService, text: str) -> None:
-    assert harness.expect_error(registration(service=given, checks=[check()])) == text
+    assert LeaderHarness(harness.store).expect_error(registration(service=given, checks=[check()])) == text
     assert (names(harness), harness.store.catalog_reads.services().value) == ([], {})
 
 
@@ -227,7 +227,7 @@ def test_invalid_service_is_refused_without_changes(harness: StoreHarness, given
     ],
 )
 def test_invalid_service_meta_is_refused(harness: StoreHarness, meta: dict[str, str], text: str) -> None:
-    refusal = harness.expect_error(registration(service=service(meta=meta)))
+    refusal = LeaderHarness(harness.store).expect_error(registration(service=service(meta=meta)))
     assert refusal == f"failed inserting service: Invalid Service Meta for node n1 and serviceID web: {text}"
 
 

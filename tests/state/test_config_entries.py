@@ -8,15 +8,16 @@ from hypothesis import strategies as st
 
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
+from discovery.features.mesh.state.chain_check import ChainChecker
 from discovery.model import commands as c
-from discovery.model.errors import RequestFailed
+from discovery.model.errors import InvalidRequest, RequestFailed
 
-from .store_helpers import StoreHarness, config_entry
+from .store_helpers import LeaderHarness, StoreHarness, config_entry
 
 
 @pytest.fixture
 def harness() -> StoreHarness:
-    return StoreHarness()
+    return LeaderHarness()
 
 
 def list_names(harness: StoreHarness, kind: str = "") -> list[tuple[str, str]]:
@@ -182,27 +183,24 @@ def test_consistent_config_entries_are_accepted(harness: StoreHarness, commands:
 
 def test_chain_with_too_many_splitters_is_refused(harness: StoreHarness) -> None:
     harness.apply(default_protocol("http"))
-    results = [
-        harness.apply(splitter(f"s{number}", {"Weight": 50, "Service": f"s{number + 1}"}, {"Weight": 50}))
-        for number in range(150, 0, -1)
-    ]
-    assert results[:100] == [True] * 100
-    assert str(results[100]) == 'discovery chain "s50" has more than 100 splitters'
+    # The leader's size limit would reject these entries earlier, but a backup may have them.
+    harness.store.apply(
+        [splitter(f"s{number}", {"Weight": 50, "Service": f"s{number + 1}"}, {"Weight": 50}) for number in range(101)]
+    )
+    ChainChecker(harness.store.config_entries.find, "dc1").measure("s1")
+    with pytest.raises(InvalidRequest, match='discovery chain "s0" has more than 100 splitters'):
+        ChainChecker(harness.store.config_entries.find, "dc1").measure("s0")
 
 
 def test_chain_with_too_many_splits_is_refused(harness: StoreHarness) -> None:
     """Use forty layers of two splitters that each lead to both splitters of the next layer: 2**40 paths."""
     harness.apply(default_protocol("http"))
-    results = [
-        harness.apply(
-            splitter(f"{side}{layer}", {"Weight": 50, "Service": f"a{layer + 1}"}, {"Weight": 50, "Service": f"b{layer + 1}"})
-        )
-        for layer in range(40, 0, -1)
-        for side in "ab"
-    ]
-    assert results[:10] == [True] * 10
-    errors = {str(result).partition('" ')[2] for result in results if result is not True}
-    assert errors == {"splits into more than 10000 parts"}
+    for layer in range(40):
+        splits = [{"Weight": 50, "Service": f"{side}{layer + 1}"} for side in "ab"]
+        harness.store.apply([splitter(f"{side}{layer}", *splits) for side in "ab"])
+    ChainChecker(harness.store.config_entries.find, "dc1").measure("a35")
+    with pytest.raises(InvalidRequest, match="splits into more than 10000 parts"):
+        ChainChecker(harness.store.config_entries.find, "dc1").measure("a0")
 
 
 FIELDS = [
@@ -269,7 +267,7 @@ def test_malformed_config_entries_never_crash_the_store(entries: list[tuple[str,
 
 
 def test_only_new_ingress_gateways_must_match_service_protocols() -> None:
-    harness = StoreHarness()
+    harness = LeaderHarness()
     gateway: dict[str, Any] = {"Listeners": [{"Port": 1, "Protocol": "tcp", "Services": [{"Name": "web"}]}]}
     assert harness.apply(config_entry("ingress-gateway", "gw", **gateway)) is True
     assert harness.apply(config_entry("service-defaults", "web", Protocol="http")) is True

@@ -51,8 +51,6 @@ class CatalogModel(msgspec.Struct):
 
     def register(self, request: r.RegisterRequest, index: int) -> None:
         service = request.service
-        if service is not None and service.kind == "connect-proxy" and service.connect.native:
-            raise CommandRefused
         self.put_node(request, index)
         if service is not None:
             self.put_service(request.node.lower(), service, index)

@@ -7,6 +7,7 @@ import pytest
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.requests import TxnOp
+from discovery.server.leader.admission import judge_operation
 from discovery.state.chunks import join_result
 
 from .store_helpers import (
@@ -177,6 +178,15 @@ def test_service_verbs_return_the_service(harness: StoreHarness, op: TxnOp, port
         (service_op("delete-cas", "n1", "none"), 'failed to delete service "none" on node "n1", index is stale'),
         (service_op("zap", "n1"), 'unknown Service verb "zap"'),
         (service_op("set", "n9"), "Missing node registration"),
+    ],
+)
+def test_failed_service_verbs_return_errors(harness: StoreHarness, op: TxnOp, text: str) -> None:
+    assert errors_by_position(harness.txn(op)) == {0: text}
+
+
+@pytest.mark.parametrize(
+    ("op", "text"),
+    [
         (service_op("set", "n1", "", id="x"), "Must provide service name (Service.Service) when service ID is provided"),
         (service_op("delete", "n1", "", id="x"), "Must provide service name (Service.Service) when service ID is provided"),
         (service_op("set", "n1", address="0.0.0.0"), "Invalid service address"),
@@ -188,8 +198,8 @@ def test_service_verbs_return_the_service(harness: StoreHarness, op: TxnOp, port
         ),
     ],
 )
-def test_failed_service_verbs_return_errors(harness: StoreHarness, op: TxnOp, text: str) -> None:
-    assert errors_by_position(harness.txn(op)) == {0: text}
+def test_leader_rejects_invalid_service_operations(harness: StoreHarness, op: TxnOp, text: str) -> None:
+    assert judge_operation(harness.store, op.service) == text
 
 
 @pytest.mark.parametrize(

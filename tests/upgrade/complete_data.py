@@ -153,7 +153,7 @@ def _write_cluster(server: Agent, name: str) -> Sequence[str]:
 
 
 def _write_with_new_rules(server: Agent, name: str) -> Sequence[str]:
-    """Register a proxy that needs the `rules` capability."""
+    """Register a proxy for which a 0.5.0 leader uses the `rules` capability."""
     node = f"{name}-exposed"
     proxy = create_proxy(node, ("/health", 21500), ("/health", 21501))
     server.http("PUT", "/v1/catalog/register", create_registration(node, Service=proxy))

@@ -1,4 +1,4 @@
-"""Writes that the store of release 0.4.0 judges while it applies them. Both releases accept and refuse the same ones."""
+"""Writes that the leader or the store judges. Both releases accept and refuse the same ones."""
 
 import json
 import re

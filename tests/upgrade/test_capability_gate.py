@@ -4,19 +4,14 @@ import io
 import sys
 from pathlib import Path
 
-import pytest
-
 from discovery.state.store import StateStore
 from discovery.wire import archive
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, until
 from tests.support.archives import pack
 from tests.support.schema import SCHEMA
 
 from . import later_agent
-from .judged_writes import create_proxy, create_registration
 from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, stop, wait_for_snapshot
-from .test_conditions import elect
-from .test_rolling_upgrade import compare_states
 
 QUERY = {"Name": "web", "Service": {"Service": "web"}}
 REFUSAL = b'"trial" is not available until all servers support it: upgrade and start these servers, or remove them: s3'
@@ -61,52 +56,3 @@ def test_capability_needs_all_servers_and_then_prevents_rollback(tmp_path: Path,
         assert "Traceback" not in last.log()
     finally:
         cluster.stop()
-
-
-def read_files(server: Agent) -> dict[Path, bytes]:
-    """Return the files of the data directory, apart from the lock, which names the last process."""
-    return {file: file.read_bytes() for file in server.data_dir.rglob("*") if file.is_file() and file.suffix != ".lock"}
-
-
-@pytest.mark.long
-def test_duplicate_path_needs_all_servers_and_then_prevents_rollback(tmp_path: Path, release_0_4: Release) -> None:
-    def register(server: Agent) -> tuple[int, str]:
-        status, _, text = server.status_of("PUT", "/v1/catalog/register", create_registration("node", Service=proxy))
-        return status, text.decode()
-
-    def read_proxies(server: Agent) -> list[object]:
-        return [each["ServiceProxy"] for each in server.http("GET", "/v1/catalog/service/web-proxy?stale")]
-
-    proxy = create_proxy("web", ("/health", 21500), ("/health", 21501))
-    cluster = Cluster(tmp_path, 3, flags=["-hcl=autopilot { cleanup_dead_servers = false }"])
-    first, _, last = cluster.servers
-    last.prefix = release_0_4.prefix
-    with running(cluster):
-        elect(cluster, last)
-        assert "duplicate paths exposed" in register(first)[1]
-        elect(cluster, first)
-        for server in (first, last):
-            assert REFUSAL.decode().replace("trial", "rules") in register(server)[1]
-        assert first.put("later", b"1")
-        for server in cluster.servers:
-            server.wait_for_value("later", b"1")
-            assert read_proxies(server) == []
-
-        CURRENT.start(last)
-        until(lambda: register(last)[0] == 200, "the capability")
-        expected = until(lambda: read_proxies(last), "the registration")
-        assert until(lambda: compare_states(first), "a comparison of all servers") == {"agrees"}
-
-        for has_snapshot in (False, True):
-            if has_snapshot:
-                wait_for_snapshot(last)
-            stop(last)
-            assert any(last.data_dir.glob("raft/snapshots/*.snapshot")) is has_snapshot
-            files, start = read_files(last), len(last.log())
-            last.prefix = release_0_4.prefix
-            assert last.start().wait() == 1
-            assert "use the release that wrote it" in last.log()[start:]
-            assert [file for file, data in read_files(last).items() if data != files.get(file)] == []
-            assert read_files(last).keys() == files.keys()
-            last.flags += (FREQUENT_SNAPSHOTS,)
-            assert until(lambda: read_proxies(CURRENT.start(last)), "the registration") == expected

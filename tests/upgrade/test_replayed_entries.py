@@ -8,22 +8,21 @@ import pytest
 from discovery.model.config_entries import CHAIN_KINDS, PROTOCOL_KINDS
 from tests.cluster.agents import Agent, Cluster, running
 from tests.features.mesh.state.test_chain_check import COLLIDING, generate_entry
-from tests.release import COMMIT_0_4, PREVIOUS_COMMIT
 from tests.security.test_entry_costs import HTTP, entry, last_index, request, write
 
 from . import judged_writes
-from .releases import CURRENT, Release, build_release
+from .releases import CURRENT, Release
 
 
-def test_log_with_refused_commands_gives_the_same_state_in_both_releases(server: Agent, release_0_4: Release) -> None:
-    release_0_4.start(server)
+def test_log_with_refused_commands_gives_the_same_state_in_both_releases(server: Agent, previous: Release) -> None:
+    previous.start(server)
     outcomes, logged = [], set()
     for each in judged_writes.list_writes("alpha"):
         before = last_index(server)
         outcomes.append(judged_writes.send(server, each, "alpha"))
         if not each.is_accepted and last_index(server) != before:
             logged.add(each.path)
-    assert logged >= {"config", "connect/intentions", "catalog/register", "txn"}
+    assert logged >= {"connect/intentions", "catalog/register", "txn"}
     expected = judged_writes.read_state(server, "alpha")
     server.kill()
     assert judged_writes.read_state(CURRENT.start(server), "alpha") == expected
@@ -31,21 +30,19 @@ def test_log_with_refused_commands_gives_the_same_state_in_both_releases(server:
     assert list(judged_writes.send_all(server, "beta")) == outcomes
     expected = judged_writes.read_state(server, "alpha", "beta")
     server.kill()
-    assert judged_writes.read_state(release_0_4.start(server), "alpha", "beta") == expected
+    assert judged_writes.read_state(previous.start(server), "alpha", "beta") == expected
     assert not list(server.data_dir.glob("raft/snapshots/*.snapshot"))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_rollback", [False, True])
-@pytest.mark.parametrize("commit", [PREVIOUS_COMMIT, COMMIT_0_4], ids=["previous", "0.4"])
-def test_replay_of_generated_entries_gives_the_same_state(tmp_path: Path, commit: str, is_rollback: bool) -> None:
+def test_replay_of_generated_entries_gives_the_same_state(tmp_path: Path, previous: Release, is_rollback: bool) -> None:
     def read_entries() -> list[object]:
         return [server.http("GET", f"/v1/config/{kind}?consistent") for kind in (*CHAIN_KINDS, *PROTOCOL_KINDS)]
 
     rng = random.Random(0)
-    older = build_release(commit)
-    writer = CURRENT if is_rollback else older
-    reader = older if is_rollback else CURRENT
+    writer = CURRENT if is_rollback else previous
+    reader = previous if is_rollback else CURRENT
     with running(Cluster(tmp_path, 1)) as cluster:
         [server] = cluster.servers
         write(writer.start(server), HTTP)

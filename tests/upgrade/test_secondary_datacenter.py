@@ -57,7 +57,7 @@ def read_copies(agent: Agent) -> list[object]:
 
 
 def write_split_services(agent: Agent, protocol: str) -> None:
-    """Give two services with a common splitter this protocol. A copy of the change must delete the splitter in between."""
+    """Give two services with a common splitter this protocol."""
     send(agent, "DELETE", "config/service-splitter/shop")
     for name in ("shop", "cart"):
         send(agent, "PUT", "config", {"Kind": "service-defaults", "Name": name, "Protocol": protocol})
@@ -66,19 +66,18 @@ def write_split_services(agent: Agent, protocol: str) -> None:
 
 
 @pytest.mark.long
-def test_secondary_copies_from_an_upgraded_primary_in_both_releases_and_rolls_back(tmp_path: Path, release_0_4: Release) -> None:
+def test_secondary_copies_from_an_upgraded_primary_in_both_releases_and_rolls_back(tmp_path: Path, previous: Release) -> None:
     def wait_for_copies() -> None:
         until(lambda: read_copies(secondary) == read_copies(primary), "the copies")
 
     primary, secondary = create_servers(tmp_path)
-    primary.prefix = secondary.prefix = release_0_4.prefix
+    primary.prefix = secondary.prefix = previous.prefix
     with started(primary, secondary):
         wait_for_same_root(primary.ready(), secondary.ready())
         write_split_services(primary, "http")
         outcomes = judged_writes.send_all(primary, "before")
         wait_for_copies()
 
-        # The primary datacenter ends its own rollback, which must not concern the other one.
         proxy = judged_writes.create_proxy("web", ("/health", 21500), ("/health", 21501))
         registration = judged_writes.create_registration("node", Service=proxy)
         CURRENT.start(primary)
@@ -100,5 +99,5 @@ def test_secondary_copies_from_an_upgraded_primary_in_both_releases_and_rolls_ba
         # Without the primary datacenter, only its own log can give the server this state.
         primary.kill()
         secondary.kill()
-        assert judged_writes.read_state(release_0_4.start(secondary)) == expected
+        assert judged_writes.read_state(previous.start(secondary)) == expected
         assert not list(secondary.data_dir.glob("raft/snapshots/*.snapshot"))

@@ -63,7 +63,7 @@ DIGESTS: Final = Capability(
 LARGE_ROWS: Final = Capability("rows", disposable=True)
 """Restore of a row above 64 MiB. Servers of release 0.4.0 would refuse it, and keep their old state."""
 NEW_RULES: Final = Capability("rules", commands=(UseNewRules,))
-"""Write that the store of release 0.4.0 would refuse."""
+"""Capability that only a 0.5.0 leader uses. Its logs and snapshots may name it."""
 ORIGIN: Final = Capability(
     "origin",
     commands=(OriginChange,),

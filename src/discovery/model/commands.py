@@ -8,7 +8,7 @@ A new command needs a `Capability`. A new field goes to the end of its command, 
 field `author` of each command that has one.
 
 `is_admitted` says that the leader has checked the rules about what users may write, so the store checks none. A command without
-it comes from release 0.4.0 or earlier, and the store judges it by `state.old_rules`.
+it comes from release 0.4.0 or earlier, and `server.replication.old_entries` keeps it from the store.
 """
 
 from collections.abc import Sequence
@@ -178,7 +178,7 @@ class OriginChange(msgspec.Struct, array_like=True, tag=132, frozen=True):
 
 
 class UseNewRules(msgspec.Struct, array_like=True, tag=21, frozen=True):
-    """Command that changes no data. It precedes a write that the store of release 0.4.0 would refuse, and stops that release."""
+    """Command that changes no data. Only a 0.5.0 leader writes it, to prevent a rollback to the release before."""
 
 
 class Skipped(msgspec.Struct, array_like=True, tag=0, frozen=True):

@@ -40,7 +40,7 @@ from .catalog_tables import CheckTable, Key, NodeTable, ServiceTable
 from .coordinate import Coordinates
 from .node_rows import NodeRowsCache
 from .service_summaries import ServiceSummaries
-from .services import ServiceChecks, connect_name, with_defaults
+from .services import connect_name, with_defaults
 from .session import Sessions
 from .tables import Changes, Steps, Table, Topics, release_dict, with_shared_index
 from .virtual_ips import VirtualIpTable
@@ -139,18 +139,16 @@ class Catalog:
 
     # --- Registration -------------------------------------------------------------------------------------------------
 
-    def register(self, request: RegisterRequest, checks: ServiceChecks | None = None) -> Steps[None]:
+    def register(self, request: RegisterRequest) -> Steps[None]:
         """Register a node with its service and checks. Rows that stay the same keep their index. Raises `RequestFailed`."""
         service = request.service
-        if service is not None and checks is not None:
-            checks.at_start(service)
         existing = self.find_node(request.node)
         if existing is None or not request.skip_node_update:
             with error_context("failed inserting node: "):
                 yield from self.put_node(_build_node(request, existing))
         if service is not None:
             with error_context("failed inserting service: "):
-                self.put_service(request.node, service, checks)
+                self.put_service(request.node, service)
         for position, check in enumerate(_list_checks(request), 1):
             self._register_check(request.node, check)
             if position % _CHECKS_PER_STEP == 0:
@@ -275,18 +273,14 @@ class Catalog:
 
     # --- Services -----------------------------------------------------------------------------------------------------
 
-    def put_service(self, node: str, service: NodeService, checks: ServiceChecks | None = None) -> None:
+    def put_service(self, node: str, service: NodeService) -> None:
         """Insert or update an instance. Raises `InvalidRequest`."""
         service = with_defaults(service)
         key = (fold(node), fold(service.id))
-        if checks is not None:
-            checks.before_lookup(node, service)
         if key[0] not in self.nodes.rows:
             raise InvalidRequest("Missing node registration")
         if not service.id:
             raise InvalidRequest("failed inserting service: object missing primary index")
-        if checks is not None:
-            checks.before_write(service)
         existing = self.services.rows.get(key)
         index, peer = self._changes.index, self._topics.peer_name
         created, modified = (existing.create_index, existing.modify_index) if existing is not None else (index, index)

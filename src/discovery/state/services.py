@@ -1,38 +1,10 @@
-"""Names and defaults that follow from a service's fields, and the hook through which a caller can refuse a service."""
-
-from collections.abc import Callable
-from typing import NamedTuple
+"""Names and defaults that follow from a service's fields."""
 
 from msgspec.structs import replace
 
-from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.records import NodeService
 from discovery.model.service_rules import CONNECT_PROXY, find_default_port
-
-
-class ServiceChecks(NamedTuple):
-    """Functions that may raise `InvalidRequest` while a service is written, in the order of Consul's errors.
-
-    An admitted command has none. They serve the replay of old commands, and the leader's trial of a write.
-    """
-
-    at_start: Callable[[NodeService], None]
-    """Called before anything is written. A transaction also calls it for a deletion."""
-    before_lookup: Callable[[str, NodeService], None]
-    """Called with the name of the node, before the node is looked up."""
-    before_write: Callable[[NodeService], None]
-
-    def find_error(self, node: str, service: NodeService, *, is_stored: bool) -> str:
-        """Return the first error of a service, or an empty text. `is_stored` is false for a deletion."""
-        try:
-            self.at_start(service)
-            if is_stored:
-                self.before_lookup(node, service)
-                self.before_write(service)
-        except InvalidRequest as error:
-            return error.text
-        return ""
 
 
 def connect_name(service: NodeService) -> str | None:

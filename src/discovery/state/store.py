@@ -65,9 +65,7 @@ from .catalog_reads import CatalogReads
 from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, Restore, to_change, watched_topics
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler, import_state
-from .old_rules import registrations as old_rules
 from .peer_catalogs import TRUST_BUNDLES
-from .services import ServiceChecks
 from .snapshot import InvalidSnapshot, Snapshot, limit_frames, split_snapshots
 from .tables import START, Changes, Steps, Table
 from .txn import Txn, TxnOutcome, apply_txn
@@ -77,8 +75,6 @@ S = TypeVar("S", bound=FeatureState)
 
 Result = object
 """Result of a command: the value that its handler returns, or the `RequestFailed` that the handler raises."""
-
-_CatalogWrite = c.Register | c.RegisterMany | c.Txn
 
 ReadChunk = Callable[[], bytes]
 
@@ -94,10 +90,6 @@ Such commands are fast. After each other command, the block may always pause.
 _MAX_COMPRESSED_ROW_BYTES: Final = 128 << 20
 _MAX_CHECKS: Final = 100
 """Maximum number of checks in a registration that is compared with the catalog, which cannot pause."""
-_MAX_TRIAL_STEPS: Final = 500
-"""Maximum number of steps of a write that is only tried, which cannot pause either."""
-_MAX_TRIAL_CHANGES: Final = 20_000
-"""Number of changed rows at which such a write is given up too. A single step may delete hundreds of keys."""
 _NO_TOPICS: Final = ()
 _WITHOUT_OBJECTS: Final = frozenset({c.Register, c.RegisterMany, c.Deregister, c.Txn, c.CoordinateBatch})
 """Frequent commands that change no named objects, unless they end a session.
@@ -224,13 +216,13 @@ class StateStore:
         self._handlers: dict[type, Handler] = {}
         """Handler for each type of command that has been applied to the current database."""
         self._core_handlers: Mapping[type, Handler] = {
-            c.Register: self._apply_catalog_write,
+            c.Register: lambda command: database.catalog.register(command.request),
             c.Skipped: lambda _command: None,
             c.UseNewRules: lambda _command: None,
-            c.RegisterMany: self._apply_catalog_write,
+            c.RegisterMany: self._register_many,
             c.Deregister: lambda command: database.catalog.deregister(command.request),
             c.SessionChange: lambda command: database.sessions.apply(command.request, database.catalog),
-            c.Txn: self._apply_catalog_write,
+            c.Txn: lambda command: apply_txn(database.kv, database.catalog, self._changes, command.request),
             c.PreparedQueryChange: lambda command: database.queries.apply(command.request),
             c.CoordinateBatch: lambda command: database.coordinates.update(command.updates, database.catalog.nodes.rows),
             c.AutopilotChange: lambda command: database.autopilot.set(command.config, cas=command.cas),
@@ -364,24 +356,12 @@ class StateStore:
             self.feed.add_keys(self._changes.key_indexes, keys, start)
         return len(keys)
 
-    def _apply_catalog_write(self, command: _CatalogWrite) -> Steps[Result]:
-        if command.is_admitted:
-            return self._write_catalog(command, None)
-        return self._write_catalog(command, old_rules.FOR_TRANSACTIONS if type(command) is c.Txn else old_rules.FOR_REGISTRATIONS)
-
-    def _write_catalog(self, command: _CatalogWrite, checks: ServiceChecks | None) -> Steps[Result]:
-        if isinstance(command, c.Register):
-            return self.catalog.register(command.request, checks)
-        if isinstance(command, c.Txn):
-            return apply_txn(self.kv, self.catalog, self._changes, command.request, checks)
-        return self._register_many(command, checks)
-
-    def _register_many(self, command: c.RegisterMany, checks: ServiceChecks | None) -> Steps[RegisterManyResponse]:
+    def _register_many(self, command: c.RegisterMany) -> Steps[RegisterManyResponse]:
         """Try all registrations, so that the response has all errors. If one fails, undo them all."""
         errors: list[TxnError] = []
         for number, request in enumerate(command.requests):
             try:
-                yield from self.catalog.register(c.decode_registration(request), checks)
+                yield from self.catalog.register(c.decode_registration(request))
                 yield from self.catalog.destroy_ended_sessions()
             except RequestFailed as error:
                 errors.append(TxnError(op_index=number, what=error.text))
@@ -435,21 +415,6 @@ class StateStore:
             change()
         finally:
             self._changes.undo()
-
-    def try_catalog_write(self, command: _CatalogWrite, checks: ServiceChecks) -> Result:
-        """Test a command like `try_change`. Return its result, or None if it takes too long. Raises its `RequestFailed`."""
-        self._changes.begin(self.index + 1)
-        try:
-            with closing(self._write_catalog(command, checks)) as steps:
-                for _ in range(_MAX_TRIAL_STEPS):
-                    next(steps)
-                    if len(self._changes.journal) > _MAX_TRIAL_CHANGES:
-                        break
-        except StopIteration as end:
-            return end.value
-        finally:
-            self._changes.undo()
-        return None
 
     def is_registered(self, request: RegisterRequest) -> bool:
         """Return whether `request` would change nothing, so that it need not be written to the log."""

@@ -29,7 +29,6 @@ from .catalog import Catalog
 from .chunks import Chunks, join_chunks
 from .kv import KVStore
 from .lookup import validate_node_id
-from .services import ServiceChecks
 from .tables import Changes, Steps
 
 R = TypeVar("R", Node, NodeService, HealthCheck)
@@ -71,14 +70,13 @@ class Txn(msgspec.Struct, frozen=True):
     kv: KVStore
     catalog: Catalog
     datacenter: str = ""
-    checks: ServiceChecks | None = None
 
     def write(self, ops: Sequence[TxnOp]) -> Steps[TxnOutcome]:
         """Execute all operations. If there are errors, the caller must undo the changes. Raises `Moved`."""
         if (owner := self.kv.owner) is not None:
             for key_op in (op.kv for op in ops if op.kv is not None):
                 owner.check_write(key_op.verb, key_op.dir_ent.key, key_op.dir_ent.value)
-        errors = _validate_all(ops, self.checks)
+        errors = _validate_all(ops)
         key_ops = [op.kv for op in ops if op.kv is not None and op.kv.verb not in TREE_VERBS]
         if not errors and len(key_ops) == len(ops) <= _MAX_KEYS_AT_ONCE:
             return self._write_keys(key_ops)
@@ -100,7 +98,7 @@ class Txn(msgspec.Struct, frozen=True):
         if (owner := self.kv.owner) is not None:
             for key_op in (op.kv for op in ops if op.kv is not None):
                 owner.check_read(key_op.dir_ent.key, is_tree=key_op.verb in TREE_VERBS)
-        errors = _validate_all(ops, self.checks)
+        errors = _validate_all(ops)
         parts: list[Chunks[TxnResult]] = []
         for number, op in enumerate(ops if not errors else ()):
             try:
@@ -240,7 +238,7 @@ class Txn(msgspec.Struct, frozen=True):
         if op.verb in _DELETIONS:
             yield from self.catalog.remove_service(op.node, given.id)
             return []
-        self.catalog.put_service(op.node, given, self.checks)
+        self.catalog.put_service(op.node, given)
         return [_require_found(self.catalog.find_service(op.node, given.id), f'service "{given.id}" was not stored')]
 
     def _write_check(self, op: TxnCheckOp) -> list[HealthCheck]:
@@ -253,11 +251,9 @@ class Txn(msgspec.Struct, frozen=True):
         return [self.catalog.put_check(given, given.node)]
 
 
-def apply_txn(
-    kv: KVStore, catalog: Catalog, changes: Changes, request: TxnRequest, checks: ServiceChecks | None = None
-) -> Steps[TxnOutcome]:
+def apply_txn(kv: KVStore, catalog: Catalog, changes: Changes, request: TxnRequest) -> Steps[TxnOutcome]:
     """Execute a transaction, and undo the current command if an operation fails. Raises `Moved`."""
-    outcome = yield from Txn(kv, catalog, request.datacenter, checks).write(request.ops)
+    outcome = yield from Txn(kv, catalog, request.datacenter).write(request.ops)
     if outcome.errors:
         yield from changes.undo_in_steps()
     return outcome
@@ -274,17 +270,17 @@ def _check_catalog_verb(verb: str, noun: str, given: R, existing: R | None, name
         raise InvalidRequest(f'unknown {noun} verb "{verb}"')
 
 
-def _validate_all(ops: Sequence[TxnOp], checks: ServiceChecks | None) -> list[TxnError]:
+def _validate_all(ops: Sequence[TxnOp]) -> list[TxnError]:
     errors: list[TxnError] = []
     for number, op in enumerate(ops):
         try:
-            _validate(op, checks)
+            _validate(op)
         except RequestFailed as error:
             errors.append(TxnError(op_index=number, what=error.text))
     return errors
 
 
-def _validate(op: TxnOp, checks: ServiceChecks | None) -> None:
+def _validate(op: TxnOp) -> None:
     """Refuse an operation without a valid key for its table. As in Consul, this happens before any is executed."""
     if op.kv is not None:
         if not op.kv.dir_ent.key and op.kv.verb != "delete-tree":
@@ -292,8 +288,6 @@ def _validate(op: TxnOp, checks: ServiceChecks | None) -> None:
     elif op.node is not None and op.node.verb != "get":
         _require(bool(op.node.node.node), "Must provide node")
         validate_node_id(op.node.node.id)
-    elif op.service is not None and op.service.verb != "get" and checks is not None:
-        checks.at_start(op.service.service)
 
 
 def _require(condition: bool, problem: str) -> None:

@@ -11,9 +11,11 @@ from discovery.config.tree import ConfigError
 from discovery.features.kubernetes_sync.objects import EndpointSlice, Key, Node, Service
 from discovery.features.kubernetes_sync.registrations import Wanted, admit, build_wanted, find_owner
 from discovery.model.records import NodeService, ServiceAddress, ServicePort, Weights
-from discovery.server.leader.admission import Rules, require_valid
+from discovery.server.leader.admission import judge_registration
 from discovery.state.services import with_defaults
+from discovery.state.store import StateStore
 from tests.config.helpers import load_options
+from tests.support.schema import SCHEMA
 
 from .manifests import Manifest, endpoint, endpoints, node, service
 
@@ -195,7 +197,7 @@ def test_generated_services_yield_valid_instances_in_any_order_of_slices() -> No
         wanted = build(manifest, *slices)
         assert wanted == build(manifest, *reversed(slices))
         for instance in wanted.instances.values():
-            require_valid("node", instance, *Rules)
+            assert judge_registration(StateStore(SCHEMA), "node", instance) == ""
             assert with_defaults(instance) == instance
             assert find_owner(instance) == Key("shop", "web")
             count += 1

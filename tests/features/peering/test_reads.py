@@ -324,11 +324,10 @@ def test_prepared_query_fails_over_to_peers_in_order(rig: Rig) -> None:
     assert (reply["PeerName"], reply["Datacenter"], reply["Failovers"], find_networks(reply)) == ("", "dc1", 0, {"10.0"})
 
 
-def test_template_chooses_the_peer_and_ends_the_rollback(rig: Rig) -> None:
+def test_template_chooses_the_peer(rig: Rig) -> None:
     service = {"Service": "web", "Peer": "${name.suffix}"}
     rig.client.http("POST", "/v1/query", {"Name": "at-", "Template": {"Type": "name_prefix_match"}, "Service": service})
     assert [find_networks(resolve(rig.client, f"at-{peer}.query.consul")) for peer in ("east", "west")] == [{"10.1"}, {"10.2"}]
-    assert "rules" in rig.context.store.used_capabilities
 
 
 def test_blocking_query_follows_a_peering_from_before_its_creation_to_its_deletion(rig: Rig) -> None:

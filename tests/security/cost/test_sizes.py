@@ -126,7 +126,7 @@ async def test_transaction_cannot_return_a_large_object_many_times(server: Node)
     ops = [r.TxnOp(kv=r.TxnKVOp("set", entry)), *[get_key] * 100]
     await assert_refused(server, methods.TXN_APPLY, r.TxnRequest(ops=ops), "same objects")
     assert len((await server.call(methods.TXN_APPLY, r.TxnRequest(ops=ops[:10]))).results or ()) == 10
-    await server.server.replica.propose(c.Register(replace(NODE, service=service, checks=[check]), ""))
+    await server.server.replica.propose(c.Register(replace(NODE, service=service, checks=[check]), is_admitted=True))
     get_check = r.TxnOp(check=r.TxnCheckOp("get", HealthCheck(node="N1", check_id="C")))
     for op in (get_key, r.TxnOp(service=r.TxnServiceOp("get", "n1", WEB)), get_check):
         await assert_refused(server, methods.TXN_READ, r.TxnReadRequest(ops=[op] * 100), "same objects")
@@ -136,7 +136,7 @@ async def test_stored_data_of_a_node_is_not_counted_again(server: Node) -> None:
     node = replace(NODE, node_meta={f"k{number}": "a" * 500 for number in range(64)})
     check = HealthCheck(node="n1", check_id="c", status="passing", output=LONG)
     await server.call(methods.CATALOG_REGISTER_MANY, register_instances(500))
-    await server.server.replica.propose(c.Register(replace(node, check=check), ""))
+    await server.server.replica.propose(c.Register(replace(node, check=check), is_admitted=True))
     await server.call(methods.CATALOG_REGISTER, replace(node, check=replace(check, status="critical")))
     reply = await server.call(methods.HEALTH_NODE_CHECKS, r.NodeSpecificRequest(node="n1"))
     assert [each.status for each in reply.health_checks] == ["critical"]
@@ -216,7 +216,7 @@ async def test_stored_instance_above_the_limits_is_named_updated_and_deleted(
 ) -> None:
     service = replace(WEB, id=LONG, tags=[str(number) for number in range(5000)])
     check = HealthCheck(node="n1", check_id=LONG, service_id=LONG, service_tags=service.tags, status="passing")
-    await server.server.replica.propose(c.Register(replace(NODE, service=service, checks=[check]), ""))
+    await server.server.replica.propose(c.Register(replace(NODE, service=service, checks=[check]), is_admitted=True))
     await server.restart()
     await server.cluster.leader()
 

@@ -1,9 +1,10 @@
-"""The leader admits registrations, and ends the rollback only for one that the previous release would refuse."""
+"""The leader admits registrations, and a rejected one changes nothing."""
 
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -11,24 +12,34 @@ from msgspec.structs import replace
 from discovery.model import methods
 from discovery.model import records as m
 from discovery.model import requests as r
-from discovery.model.capabilities import NEW_RULES
 from discovery.model.errors import DiscoveryError
-from discovery.model.problems import Problem
 from discovery.model.support import find_service_gaps
 from discovery.server.leader import admission
 from tests.server.rig import Node, start_cluster, wait_until
-from tests.state.store_helpers import kv_op
+from tests.state.store_helpers import check, node_op, registration, serf, session, uuid
 
 PATHS = [m.ExposePath(path="/h", listener_port=port) for port in (21500, 21501)]
 PLAIN = m.NodeService(id="s", service="s", port=1)
 PROXY = replace(PLAIN, kind="connect-proxy", proxy=m.Proxy(destination_service_name="web", expose=m.Expose(paths=PATHS)))
 GATEWAY = replace(PLAIN, kind="mesh-gateway", meta={"consul-wan-federation": "1"})
+API_GATEWAY = replace(PLAIN, kind="api-gateway", port=0)
+AGENT_META = {m.AGENT_META_KEY: ""}
+MISTAKES: list[dict[str, Any]] = [
+    {"meta": {"a b": "c"}},
+    {"address": "0.0.0.0"},
+    {"service": ""},
+    {"id": "", "service": ""},
+    {"ports": [m.ServicePort(name="", port=1)]},
+    {"kind": "connect-proxy", "proxy": m.Proxy()},
+    {"tags": ["t" * 100] * 30},
+]
 WAYS = ["single", "bulk", "transaction"]
 
 
-async def write(node: Node, way: str, service: m.NodeService | None) -> str:
+async def write(node: Node, way: str, service: m.NodeService, /, **fields: Any) -> str:
     """Register a service, and return the first error or an empty text."""
     request = r.RegisterRequest(datacenter="dc1", node="n", address="10.0.0.1", service=service)
+    request = replace(request, **fields)
     reply: Any = None
     try:
         if way == "single":
@@ -38,124 +49,82 @@ async def write(node: Node, way: str, service: m.NodeService | None) -> str:
                 methods.CATALOG_REGISTER_MANY, r.RegisterManyRequest(datacenter="dc1", registrations=[request])
             )
         else:
-            assert service is not None
-            ops = [r.TxnOp(node=r.TxnNodeOp("set", m.Node(node="n"))), r.TxnOp(service=r.TxnServiceOp("set", "n", service))]
+            ops = [node_op("set", request.node, id=request.id), r.TxnOp(service=r.TxnServiceOp("set", request.node, service))]
+            ops += [r.TxnOp(check=r.TxnCheckOp("set", replace(each, node=request.node))) for each in request.checks or ()]
             reply = await node.call(methods.TXN_APPLY, r.TxnRequest(datacenter="dc1", ops=ops))
     except DiscoveryError as error:
         return error.text
     return reply.errors[0].what if reply and reply.errors else ""
 
 
-def has_ended_rollback(node: Node) -> bool:
-    return NEW_RULES.name in node.server.store.used_capabilities
-
-
-@pytest.mark.parametrize(
-    ("way", "service", "ends_rollback"),
-    [
-        *((way, GATEWAY, True) for way in WAYS),
-        # The store of 0.4.0 does not check the proxies of a transaction.
-        *((way, PROXY, way != "transaction") for way in WAYS),
-        ("single", replace(PLAIN, kind="api-gateway", port=0), False),
-    ],
-)
-async def test_only_a_newly_allowed_write_ends_the_rollback(
-    tmp_path: Path, way: str, service: m.NodeService, ends_rollback: bool
-) -> None:
+@pytest.mark.parametrize("way", WAYS)
+async def test_unusual_gateways_and_proxies_are_accepted(tmp_path: Path, way: str) -> None:
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.leader()
-        assert await write(leader, way, service) == ""
-        assert leader.server.store.catalog.find_service("n", "s")
-        assert has_ended_rollback(leader) == ends_rollback
+        for service in (GATEWAY, PROXY, API_GATEWAY):
+            assert await write(leader, way, service) == ""
+            assert leader.server.store.catalog.services.rows["n", "s"].kind == service.kind
 
 
-@pytest.mark.parametrize(("port", "start"), [(1, "failed inserting service: Invalid Service Meta"), (0, "Invalid Service Meta")])
-async def test_api_gateway_with_invalid_metadata_keeps_its_error(tmp_path: Path, port: int, start: str) -> None:
+def read_catalog(node: Node) -> list[object]:
+    store = node.server.store
+    return [
+        dict(table.rows) for table in (store.catalog.nodes, store.catalog.services, store.catalog.checks, store.sessions.table)
+    ]
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("name", ["new", "node", "NODE"])
+async def test_rejected_registration_changes_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str, name: str
+) -> None:
+    """A registration may also replace a failed node, or one that differs in case and that the token may not write."""
+    monkeypatch.setattr("discovery.server.replication.proposals.MAX_PROPOSAL_BYTES", 2500)
+    rng = random.Random(0)
     async with start_cluster(tmp_path, 1) as cluster:
-        error = await write(await cluster.leader(), "single", replace(PLAIN, kind="api-gateway", port=port, meta={"a b": ""}))
-        assert error.startswith(start)
+        leader = await cluster.wait_for_reconciliation()
+        identities = Mock(resolve=AsyncMock(return_value=Mock(authorizer=Mock(allows=lambda *_: False))))
+        monkeypatch.setattr(leader.server.context, "identities", identities)
+        for number in range(1, 81):
+            failed = registration(f"node{number}", id=uuid(number), service=replace(PLAIN, id="old"), check=serf(m.CRITICAL))
+            await leader.server.context.propose(replace(failed, is_admitted=True))
+            await leader.server.context.propose(session(number, f"node{number}"))
+            mistake = rng.choice(MISTAKES) if rng.random() < 0.4 else {}
+            service = replace(rng.choice([PLAIN, PROXY, GATEWAY, API_GATEWAY]), **mistake)
+            checked = rng.choice(["", "s", "old", "missing"])
+            checks = [check(service_id=checked)]
+            before = read_catalog(leader)
 
+            error = await write(
+                leader, way, service, node=f"{name}{number}", id=uuid(100 + number), node_meta=AGENT_META, checks=checks
+            )
 
-async def test_refused_transaction_does_not_try_to_delete_a_large_tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.state.store._MAX_TRIAL_CHANGES", 100)
-    async with start_cluster(tmp_path, 1) as cluster:
-        leader, count = await cluster.leader(), 3000
-        for start in range(0, count, 250):
-            ops = [kv_op("set", f"k{start + number}") for number in range(250)]
-            await leader.call(methods.TXN_APPLY, r.TxnRequest(datacenter="dc1", ops=ops))
-        kv = leader.server.store.kv
-        ops = [kv_op("delete-tree", "k"), r.TxnOp(service=r.TxnServiceOp("set", "n", replace(PLAIN, meta={"a b": ""})))]
-        with patch.object(type(kv), "revert", autospec=True, side_effect=type(kv).revert) as revert:
-            reply = await leader.call(methods.TXN_APPLY, r.TxnRequest(datacenter="dc1", ops=ops))
-        assert [error.op_index for error in reply.errors or ()] == [1]
-        assert len(kv.rows) == count
-        # The trial and its undo block the event loop.
-        assert 0 < revert.call_count < count / 2
+            assert (read_catalog(leader) == before) == bool(error), (service, checks, error)
+            lacks_old = name == "new" or (name, way) == ("NODE", "single")
+            assert bool(error) == bool(mistake or checked == "missing" or (checked == "old" and lacks_old)), (service, error)
 
 
 def test_gateway_for_federation_gets_a_warning() -> None:
     assert [each.field for each in find_service_gaps(GATEWAY)] == ["Meta.consul-wan-federation"]
 
 
-async def test_mixed_cluster_names_the_reason_and_the_server(tmp_path: Path) -> None:
-    async with start_cluster(tmp_path, 1) as cluster:
-        leader, old = await cluster.leader(), cluster.add_node(features="etcd")
-        await old.start()
-        await wait_until(lambda: len(leader.server.store.catalog_reads.service_nodes("consul").value) == 2, "the old server")
-        error = await write(leader, "single", PROXY)
-        assert 'refuses the service "s" (1 error occurred: * expose.paths: duplicate paths exposed); feature "rules"' in error
-        assert error.endswith(old.name)
-        assert leader.server.store.catalog.find_node("n") is None
-
-
-async def test_write_that_fails_anyway_keeps_the_rollback(tmp_path: Path) -> None:
-    async with start_cluster(tmp_path, 1) as cluster:
-        leader = await cluster.leader()
-        check = m.HealthCheck(check_id="c", service_id="missing")
-        request = r.RegisterRequest(datacenter="dc1", node="n", address="10.0.0.1", service=PROXY, check=check)
-        with pytest.raises(DiscoveryError, match="Missing service registration"):
-            await leader.call(methods.CATALOG_REGISTER, request)
-        ops = [r.TxnOp(service=r.TxnServiceOp("set", "n", GATEWAY))]
-        reply = await leader.call(methods.TXN_APPLY, r.TxnRequest(datacenter="dc1", ops=ops))
-        assert reply.errors == [r.TxnError(op_index=0, what="Missing node registration")]
-        assert not has_ended_rollback(leader)
-
-
-@pytest.mark.parametrize("way", WAYS)
-async def test_write_that_the_log_refuses_keeps_the_rollback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
-    async with start_cluster(tmp_path, 1) as cluster:
-        leader = await cluster.wait_for_reconciliation()
-        with monkeypatch.context() as patches:
-            patches.setattr("discovery.server.replication.proposals.MAX_PROPOSAL_BYTES", 2000)
-            assert "can't be stored" in await write(leader, way, replace(GATEWAY, tags=["t" * 100] * 30))
-        leader.server.replica.space.is_low = True
-        assert "no space for new data" in await write(leader, way, GATEWAY)
-        assert await write(leader, "single", None) == ""
-        assert not has_ended_rollback(leader)
-
-
 @pytest.mark.parametrize("way", WAYS)
 async def test_one_function_loosens_and_tightens_the_rules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
-    original = admission.find_problems
-
-    def find_problems(rules: admission.Rules, node: str, service: m.NodeService) -> Iterator[Problem]:
-        if rules is admission.Rules.MISTAKES and service.port == 1:
-            yield Problem("port 1 is reserved")
-        if rules is not admission.Rules.META:
-            yield from original(rules, node, service)
+    def find_mistakes(service: m.NodeService) -> Iterator[str]:
+        if service.port == 1:
+            yield "port 1 is reserved"
 
     with_space = replace(PLAIN, meta={"a b": ""})
     async with start_cluster(tmp_path, 3) as cluster:
         leader = await cluster.leader()
         assert await write(leader, way, PLAIN) == ""
         assert "Key contains invalid characters" in await write(leader, way, with_space)
-        monkeypatch.setattr(admission, "find_problems", find_problems)
+        monkeypatch.setattr(admission, "find_service_mistakes", find_mistakes)
+        monkeypatch.setattr(admission, "validate_metadata", lambda *_: ())
         assert await write(leader, way, replace(PLAIN, id="new")) == "port 1 is reserved"
-        assert not has_ended_rollback(leader)
         assert await write(leader, way, with_space) == ""
         await wait_until(
             lambda: all(each.server.store.index == leader.server.store.index for each in cluster.nodes), "all servers"
         )
         for node in cluster.nodes:
-            assert has_ended_rollback(node)
             assert node.server.store.catalog.services.rows["n", "s"].meta == with_space.meta

@@ -8,7 +8,7 @@ import contextlib
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
-from itertools import chain, count
+from itertools import count
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
-from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange, ReplicationStart, needs_space
+from discovery.features.mesh.schema import ReplicationStart, needs_space
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.chain_check import ChainChecker
 from discovery.model import acl as a
@@ -299,7 +299,7 @@ DECISIONS: list[dict[str, Any]] = [{"Action": "deny"}, {"Permissions": PERMISSIO
 
 
 def generate_mesh_history(rng: random.Random) -> list[c.Command]:
-    """Return changes of entries that depend on each other. The store refuses many of them."""
+    """Return changes of entries that depend on each other. Many of them break the leader's rules."""
     usual = rng.choice(["http", "grpc"])
 
     def protocol() -> str:
@@ -374,11 +374,6 @@ def create_mesh_copier(log: Log, *, allows_by_default: bool = True) -> Callable[
     return copy
 
 
-def validate_chains(store: StateStore) -> None:
-    for name in SERVICES:
-        ChainChecker(store.config_entries.find, "dc1").measure(name)
-
-
 def create_secondary(history: Sequence[c.Command]) -> Log:
     return Log(create_store([*history, ReplicationStart("dc1")]))
 
@@ -394,49 +389,20 @@ def test_entries_and_intentions_reach_each_state_in_one_round(rng: random.Random
             copy_mesh(create_store(generate_mesh_history(rng)), log)
         log.limit = -1
     primary = create_store([*history[: rng.choice([0, len(history) // 2, len(history)])], *generate_mesh_history(rng)])
-    try:
-        copy_mesh(primary, log)
-    except RequestFailed:
-        # Only chains that are invalid in the primary datacenter too may remain behind.
-        with pytest.raises(InvalidRequest):
-            validate_chains(primary)
-        return
+    copy_mesh(primary, log)
     assert describe_mesh(log.store) == describe_mesh(primary)
     index = log.store.index
     copy_mesh(primary, log)
     assert log.store.index == index
 
 
-def replay_with_old_rules(history: Sequence[c.Command], log: Log) -> StateStore:
-    """Return the state of a server of 0.4.0, which ignores that the commands of `log` are admitted."""
-    store = create_store(history)
-    for command in chain.from_iterable(map(SCHEMA.decode_block, log.blocks)):
-        assert isinstance(command, ConfigEntryChange | IntentionChange)
-        assert command.is_admitted
-        store.apply([replace(command, is_admitted=False)])
-    return store
-
-
-@split_examples(short=15, long=150)
-@given(choose_seeds(150), st.booleans())
-def test_old_rules_accept_all_copies_while_a_rollback_is_possible(rng: random.Random, is_disk_low: bool) -> None:
-    history = generate_mesh_history(rng)
-    log = create_secondary(history)
-    log.has_space = lambda command: not (is_disk_low and needs_space(command))
-    with contextlib.suppress(RequestFailed):
-        copy_mesh(create_store([*history[: rng.choice([0, len(history)])], *generate_mesh_history(rng)]), log)
-    assert describe_mesh(replay_with_old_rules(history, log)) == describe_mesh(log.store)
-
-
 @split_examples(short=15, long=150)
 @given(choose_seeds(150))
-def test_any_entries_are_copied_in_one_log_entry_after_the_end_of_the_rollback(rng: random.Random) -> None:
-    def generate_unchecked() -> list[c.Command]:
-        return [replace(cast(ConfigEntryChange, command), is_admitted=True) for command in generate_mesh_history(rng)]
+def test_any_entries_are_copied_in_one_log_entry(rng: random.Random) -> None:
 
-    history = generate_unchecked()
-    log = create_secondary([*history, c.UseNewRules()])
-    primary = create_store([*history[: rng.choice([0, len(history)])], *generate_unchecked()])
+    history = generate_mesh_history(rng)
+    log = create_secondary(history)
+    primary = create_store([*history[: rng.choice([0, len(history)])], *generate_mesh_history(rng)])
     for _ in range(2):
         copy_mesh(primary, log)
         assert describe_mesh(log.store) == describe_mesh(primary)
@@ -445,7 +411,7 @@ def test_any_entries_are_copied_in_one_log_entry_after_the_end_of_the_rollback(r
 
 @separate_entries
 def test_separate_log_entries_of_a_plain_copy_keep_denials_and_valid_chains() -> None:
-    before = [*write_split_services("http")[:3], intention(2, "thief", "*", action="deny"), c.UseNewRules()]
+    before = [*write_split_services("http")[:3], intention(2, "thief", "*", action="deny")]
     log, follower = create_secondary(before), create_store(before)
     copy_mesh(primary := create_store(write_split_services("grpc")), log)
     for block in log.blocks:
@@ -512,7 +478,7 @@ def test_denial_that_moves_to_another_destination_is_never_absent() -> None:
     assert describe_mesh(follower) == describe_mesh(primary)
 
 
-def test_entry_that_cannot_be_stored_delays_no_denial() -> None:
+def test_invalid_entry_delays_no_denial() -> None:
     log = create_secondary([intention(1, "job", "db"), intention(2, "job", "web"), *write_split_services("http")[:3]])
     primary = create_store([intention(3, "job", "api", action="deny")])
     # No write can lead to these entries, but a snapshot may have them.
@@ -520,8 +486,7 @@ def test_entry_that_cannot_be_stored_delays_no_denial() -> None:
     rules = {"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "job", "Permissions": PERMISSIONS}]}
     primary.feature(MeshState)
     primary.config_entries.load({**entry, "CreateIndex": 1, "ModifyIndex": 1} for entry in (loop, rules))
-    with pytest.raises(RequestFailed, match="does not have a subset"):
-        copy_mesh(primary, log)
+    copy_mesh(primary, log)
     allows = log.store.feature(MeshState).intentions.allows
     assert [allows(("default", "job"), ("default", name)) for name in ("db", "web", "api")] == [False, None, False]
-    assert [entry["Kind"] for entry in log.store.config_entries.list_kind("").value] == ["service-intentions"]
+    assert log.store.config_entries.find("service-resolver", "db")

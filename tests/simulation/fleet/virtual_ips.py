@@ -57,12 +57,11 @@ class VirtualIps(Part):
         body = {"Node": _NODE, "Address": "192.0.2.3", "Service": service}
         self._add_reference(rng, name, "/v1/catalog/register", body)
         if name == _NAMES[-1]:
-            # One path on two ports writes `UseNewRules` first, which is refused while the leader lacks the tags of a server.
             paths = [{"Path": "/health", "ListenerPort": port} for port in (21500, 21501)]
             service["Proxy"] = {"DestinationServiceName": name, "Expose": {"Paths": paths}}
             response = self.fleet.request(self.fleet.pick(rng), "PUT", "/v1/catalog/register", body)
             self.fleet.note(f"one path on two ports for {name}: {response}")
-            assert response.status == 200 or self.fleet.is_disturbed or b'feature "rules"' in response.body, response
+            assert response.status == 200 or self.fleet.is_disturbed, response
 
     @operation(4)
     def write_service_entry(self, rng: random.Random) -> None:

@@ -44,18 +44,17 @@ from discovery.server.access.call import OPERATOR_READ, WRITE, Rule, keep, when_
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.execution.selection import Selection, filter_instances, filter_rows
 from discovery.server.execution.store_reads import LongRead, as_list
-from discovery.server.leader.admission import Admission, Rules, refuse_new, require_valid
+from discovery.server.leader.admission import judge_registration
 from discovery.server.timestamps import current_time
 from discovery.state.catalog import CHECKS, NODES, SERVICES
 from discovery.state.catalog_reads import CatalogReads, read_usage
 from discovery.state.central_settings import CentralSettings
 from discovery.state.chunks import Chunks
 from discovery.state.lookup import validate_node_id
-from discovery.state.old_rules.registrations import needs_transaction
 from discovery.state.services import connect_name, with_defaults
 from discovery.state.store import StateStore
 from discovery.state.tables import Steps
-from discovery.tasks import Pauses, authors
+from discovery.tasks import Pauses, authors, run_in_steps
 from discovery.transport.filtering import filter_node_service_list, filter_node_services, list_matching_services
 
 CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
@@ -215,29 +214,26 @@ async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empt
     """Write a registration, unless it would change nothing: agents repeat theirs regularly."""
     # A client of the HTTP API may have copied the metadata of an agent's node.
     is_synced = is_registered_by_agent(request.node_meta) and bool(request.switched_by or not request.received_by)
-    command = _validate_register(server.store, request, is_synced=is_synced)
-    if request.service is not None and not is_synced:
-        refuse_new(server.store, request.node, request.service, Rules.PROTECTIONS)
+    command = _validate_register(server.store, request)
+    if refusal := judge_registration(server.store, request.node, command.request.service, is_synced=is_synced):
+        raise InvalidRequest(refusal)
     sender = authors.get_author()
     await _correct_author(server, request)
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
     await server.replica.finish_entry()
     _require_own_node(server.store, request)
-    admission = Admission(server.replica, server.store)
-    admission.add_registration(request.node, command.request.service)
-    await _remove_other_spelling(server, request)
-    if admission.is_refused or not server.store.is_registered(command.request):
+    removals = await _list_removals(server, request)
+    if removals or not server.store.is_registered(command.request):
         if sender and (request.switched_by or not request.received_by) and _changes_registration(server.store, command.request):
             # An agent syncs an instance or a check with the token that has registered it there.
             authors.set_author(replace(sender, agent=request.node if is_registered_by_agent(request.node_meta) else ""))
-        for session in _list_replaced_sessions(server.store, request):
-            await server.propose(c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session.id))))
         async with server.repeated_data.admit(server.store.catalog, command.request):
-            if needs_transaction(command.request.service):
-                await _register_by_transaction(server, command)
-            else:
-                await server.propose(await admission.admit(command), server.metrics.catalog_register)
+            if removals:
+                await _try_registration(server, command, keeps_services=not isinstance(removals[0], c.Deregister))
+            for removal in removals:
+                await server.propose(removal)
+            await server.propose(command, server.metrics.catalog_register)
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
 
@@ -249,22 +245,6 @@ def _changes_registration(store: StateStore, request: r.RegisterRequest) -> bool
         not is_maintenance(new.check_id) and (old is None or old.service_id != new.service_id) for new, old in checks
     )
     return adds_check or not store.is_registered(replace(request, checks=None))
-
-
-async def _register_by_transaction(server: ServerContext, command: c.Register) -> None:
-    """Write the node, and then its service and checks together, which does not end the rollback. Raises `RequestFailed`."""
-    request = command.request
-    assert request.service is not None
-    node = c.Register(replace(request, service=None, checks=None), command.time, is_admitted=True)
-    await server.propose(node, server.metrics.catalog_register)
-    ops = [r.TxnOp(service=r.TxnServiceOp("set", request.node, request.service))]
-    ops += [r.TxnOp(check=r.TxnCheckOp("set", check)) for check in request.checks or ()]
-    transaction = c.Txn(r.TxnRequest(datacenter=request.datacenter, ops=ops), command.time, is_admitted=True)
-    admission = Admission(server.replica, server.store)
-    admission.add_operation(ops[0], 0)
-    await admission.prepare()
-    if errors := admission.decide(transaction) or (await server.propose(transaction)).errors:
-        raise InvalidRequest(errors[0].what)
 
 
 def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
@@ -283,17 +263,37 @@ def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
         raise InvalidRequest(f'Node "{request.node}" has another address than its agent. Register the node first.')
 
 
-async def _remove_other_spelling(server: ServerContext, request: r.RegisterRequest) -> None:
-    """Deregister the stored node if the request changes the letter case of its name, and the token may not write the old name.
+async def _list_removals(server: ServerContext, request: r.RegisterRequest) -> list[c.Deregister | c.SessionChange]:
+    """Return the commands that must precede a registration, because it takes over the name of another node.
 
+    The stored node is deregistered if the request changes the letter case of its name, and the token may not write the old name.
     Otherwise a token for `WEB1` could take over the services of the node `web1`.
     """
     node = server.store.catalog.find_node(request.node)
-    if node is None or node.node == request.node or request.skip_node_update:
-        return
-    identity = await server.identities.resolve(request.token)
-    if not identity.authorizer.allows(NODE, WRITE, node.node):
-        await server.propose(c.Deregister(r.DeregisterRequest(datacenter=request.datacenter, node=node.node)))
+    if node is not None and node.node != request.node and not request.skip_node_update:
+        identity = await server.identities.resolve(request.token)
+        await server.replica.finish_entry()
+        if not identity.authorizer.allows(NODE, WRITE, node.node):
+            return [c.Deregister(r.DeregisterRequest(datacenter=request.datacenter, node=node.node))]
+    sessions = _list_replaced_sessions(server.store, request)
+    return [c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session.id))) for session in sessions]
+
+
+async def _try_registration(server: ServerContext, command: c.Register, *, keeps_services: bool) -> None:
+    """Raise the error that the log or the store would have for a registration, before its removals, which cannot be undone.
+
+    The trial runs in an empty store, so that it can pause. With `keeps_services`, checks may refer to the node's stored services.
+    """
+    server.replica.check_proposal(command)
+    request = command.request
+    trial = StateStore(server.store.schema).catalog
+    pauses = Pauses()
+    for service_id in {check.service_id for check in request.checks or () if keeps_services}:
+        await pauses.pause_if_due()
+        await server.replica.finish_entry()
+        stored = server.store.catalog.find_service(request.node, service_id)
+        await run_in_steps(trial.register(replace(request, service=stored, checks=None)))
+    await run_in_steps(trial.register(request))
 
 
 def _list_replaced_sessions(store: StateStore, request: r.RegisterRequest) -> list[Session]:
@@ -337,7 +337,7 @@ async def _correct_author(server: ServerContext, request: r.RegisterRequest | r.
             authors.set_token(identity.known_accessor, identity.description)
 
 
-def _validate_register(store: StateStore, request: r.RegisterRequest, *, is_synced: bool = False) -> c.Register:
+def _validate_register(store: StateStore, request: r.RegisterRequest) -> c.Register:
     """Return the command for a registration, with the defaults of its service and checks. Raises `InvalidRequest`."""
     if request.id and (policy := store.acl.find_policy(name_retirement_policy(request.id))) is not None:
         raise InvalidRequest(f"This node was retired. Stop its agent, or delete the ACL policy {policy.name} to admit it again.")
@@ -350,15 +350,11 @@ def _validate_register(store: StateStore, request: r.RegisterRequest, *, is_sync
     service = None
     # The test of the name only saves time.
     if (given := request.service) and (given.service or not is_empty(given)):
-        require_valid(request.node, given, Rules.PORTS, Rules.MESH, Rules.IDENTITY)
         service = without_peer_meta(without_virtual_ips(with_defaults(given)))
-        # An agent has validated its services, and must be able to sync those that it has from an earlier release.
-        if not is_synced:
-            refuse_new(store, request.node, service, Rules.MISTAKES)
     all_checks = [*(request.checks or ()), *([request.check] if request.check is not None else ())]
     checks = [_normalize_check(check, request.node) for check in all_checks]
     stored = replace(request, token="", switched_by="", received_by="", service=service, check=None, checks=checks or None)
-    return c.Register(stored, current_time())
+    return c.Register(stored, current_time(), is_admitted=True)
 
 
 def _validate_deregister(request: r.DeregisterRequest) -> c.Deregister:
@@ -395,14 +391,14 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
     pauses = Pauses()
     for number, registration in enumerate(request.registrations):
         await pauses.pause_if_due()
-        if registration.service is not None:
-            refuse_new(server.store, registration.node, registration.service, Rules.PROTECTIONS)
         try:
-            registrations.append(_validate_register(server.store, registration).request)
-            if needs_transaction(registrations[-1].service):
-                raise InvalidRequest("an api-gateway needs a Port in a bulk registration. Add one, or use catalog/register.")
+            validated = _validate_register(server.store, registration).request
         except RequestFailed as error:
             errors.append(TxnError(op_index=number, what=error.text))
+            continue
+        if refusal := judge_registration(server.store, validated.node, validated.service):
+            errors.append(TxnError(op_index=number, what=refusal))
+        registrations.append(validated)
     if errors:
         return RegisterManyResponse(errors=errors)
     await server.dispatcher.wait_until_readable()
@@ -411,15 +407,11 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
         return RegisterManyResponse()
     changes = [registrations[each] for each in positions]
     async with server.repeated_data.admit(server.store.catalog, RegisterManyRequest(registrations=changes)):
-        admission, encoded = Admission(server.replica, server.store), []
-        for position, each in enumerate(changes):
+        encoded = []
+        for each in changes:
             await pauses.pause_if_due()
-            admission.add_registration(each.node, each.service, position)
             encoded.append(encode_registration(each))
-        command = RegisterMany(encoded, current_time(), is_admitted=True)
-        await admission.prepare()
-        errors = admission.decide(command)
-        result = RegisterManyResponse(errors=errors) if errors else await server.propose(command)
+        result = await server.propose(RegisterMany(encoded, current_time(), is_admitted=True))
     await wait_for_virtual_ips(server, (each.service for each in registrations))
     # The command contains only some of the registrations. Errors must refer to the positions in the request.
     errors = [msgspec.structs.replace(error, op_index=positions[error.op_index]) for error in result.errors or ()]

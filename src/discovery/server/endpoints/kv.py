@@ -33,7 +33,7 @@ from discovery.server.access.call import Rule
 from discovery.server.context import GroupContext
 from discovery.server.execution.sizes import check_repeated_reads
 from discovery.server.execution.store_reads import LongRead
-from discovery.server.leader.admission import Admission, Rules, refuse_new
+from discovery.server.leader.admission import judge_operation
 from discovery.server.timestamps import current_time
 from discovery.state.store import StateStore
 from discovery.state.txn import TxnOutcome, is_read
@@ -221,23 +221,13 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
     ops = [op if op.service is None else _without_server_fields(op, op.service) for op in request.ops]
     if any(op.kv is not None and op.kv.verb == "lock" for op in ops):
         await _wait_for_holders(server)
-    admission = Admission(server.replica, server.store)
-    for number, op in enumerate(ops):
-        admission.add_operation(op, number)
-    await admission.prepare()
-    transaction = c.Txn(replace(request, token="", ops=ops), current_time(), is_admitted=True)
-    command = await prepare(transaction)
+    command = await prepare(c.Txn(replace(request, token="", ops=ops), current_time(), is_admitted=True))
     errors = []
-    for number, op in enumerate(request.ops):
+    for number, op in enumerate(ops):
         if op.check is not None and op.check.verb in ("set", "cas"):
             validate_check_id(op.check.check)
-        put = op.service if op.service is not None and op.service.verb in ("set", "cas") else None
-        if put is not None:
-            refuse_new(server.store, put.node, put.service, Rules.PROTECTIONS)
-            try:
-                refuse_new(server.store, put.node, put.service, Rules.MISTAKES)
-            except InvalidRequest as error:
-                errors.append(r.TxnError(op_index=number, what=error.text))
+        if refusal := judge_operation(server.store, op.service):
+            errors.append(r.TxnError(op_index=number, what=refusal))
         if op.kv is not None:
             require_writable(server.store, op.kv.verb, op.kv.dir_ent)
         if op.kv is None or op.kv.verb != "lock":
@@ -247,7 +237,7 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
             errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{wanted.key}" due to lock delay'))
         elif _may_skip_delay(server, wanted, isinstance(command, c.Txn)) and not any(map(_may_free_locks, ops[:number])):
             errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{wanted.key}", lock is already held'))
-    if errors := errors or admission.decide(transaction):
+    if errors:
         return r.TxnResponse(errors=errors)
     outcome: TxnOutcome = await server.propose(command, server.metrics.txn_apply)
     await wait_for_virtual_ips(server, (op.service.service for op in ops if op.service is not None))

@@ -28,7 +28,6 @@ from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
 from discovery.server.context import ServerContext
 from discovery.server.execution.datacenters import ForwardToDatacenter
-from discovery.server.leader.rollback import can_roll_back, end_rollback
 from discovery.state.chunks import join_result
 from discovery.state.lookup import require_uuid
 from discovery.state.query_selection import filter_healthy, filter_matching
@@ -344,11 +343,7 @@ def _validate_change(server: ServerContext, request: r.PreparedQueryRequest) -> 
         query = PreparedQuery(id=query.id)
     else:
         raise InvalidRequest(f"Unknown prepared query operation: {request.op}")
-    command = c.PreparedQueryChange(replace(request, token="", query=query))
-    if query.service.peer and can_roll_back(server.store):
-        # A server of 0.4.0 would drop the field, and return the local instances.
-        end_rollback(server.replica, command)
-    return command
+    return c.PreparedQueryChange(replace(request, token="", query=query))
 
 
 def _require_existing_query(server: ServerContext, query_id: str) -> None:

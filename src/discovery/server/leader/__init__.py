@@ -1,7 +1,7 @@
 """Tasks that run only on the leader: reconciliation of members, autopilot, and expiry of sessions."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -22,15 +22,12 @@ async def propose(replica: Replica, command: Command) -> None:
         raise result
 
 
-async def propose_groups(
-    replica: Replica, groups: Sequence[Sequence[Command]], needs_earlier: Callable[[Sequence[Command]], bool] | None = None
-) -> list[str]:
+async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command]]) -> list[str]:
     """Execute groups of commands in order, and return the errors of refused commands. Later commands run despite a refusal.
 
     Each group is in one log entry, so no reader and no later leader sees only a part of it. If all groups fit into one entry,
     they share it. That matters when a rule that denies access moves from one policy to another: the rule must not be missing in
-    between. A group for which `needs_earlier` is true is omitted if an earlier one could not be proposed.
-    Raises `NoLeader` and `OutcomeUnknown`.
+    between. Raises `NoLeader` and `OutcomeUnknown`.
     """
     errors, proposed = list[str](), []
     commands = [command for group in groups for command in group]
@@ -39,8 +36,6 @@ async def propose_groups(
         if commands and len(encode_block(commands)) <= MAX_BLOCK_BYTES:
             proposed, groups = [replica.propose_group(commands)], []
     for group in groups:
-        if errors and needs_earlier is not None and needs_earlier(group):
-            continue
         try:
             proposed.append(replica.propose_group(group))
         except RequestFailed as error:

@@ -77,7 +77,6 @@ from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from . import propose
-from .admission import Admission
 from .liveness import LivenessReports, find_failure_index
 from .member_queue import DRAIN_TIME, MemberQueue
 from .node_claims import NodeClaims
@@ -408,9 +407,7 @@ class Reconciler:
         if self._is_registered(request):
             return
         self._log.info("member joined, marking health alive", extra=fields(member=member.name))
-        admission = Admission(self._replica, self._store)
-        admission.add_registration(request.node, request.service)
-        await self._propose(await admission.admit(c.Register(request, current_time())))
+        await self._propose(c.Register(request, current_time(), is_admitted=True))
 
     async def _refuse_claim(self, member: Member, node: Node, *, has_failed: bool) -> None:
         """Do not register a `member` that has no right to `node`, and check again later whether its agent has registered.

@@ -28,6 +28,7 @@ from discovery.transport.dialer import Dialer
 
 from .disk_space import DiskSpace, SpaceReserve
 from .log_writer import LogWriter
+from .old_entries import OLD_ENTRY_ADVICE, needs_old_rules
 from .peer_access import PeerAccess
 from .peers_file import recover_from_peers_file
 from .quorum_monitor import RECOVERY_ADVICE
@@ -219,15 +220,19 @@ def _handle_damage(error: CorruptLog, directory: Path, server_id: ServerId, log:
 def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool) -> Storage:
     log_store = LogStore(directory / LOG_FILE, is_temporary=is_temporary)
     try:
-        if has_had_log(directory) and log_store.read_owner() is None:
+        owner = log_store.read_owner()
+        if has_had_log(directory) and owner is None:
             log.warning(
                 "Raft log is missing or empty although this server has run before; its data is lost unless other servers have it",
                 extra=fields(file=log_store.path),
             )
-        log_store.claim(server_id)
+        if owner != server_id:
+            log_store.claim(server_id)
         snapshot_files = SnapshotStore(directory / SNAPSHOTS)
         recovered = recover(log_store, snapshot_files, store.restore)
-        _refuse_unknown_commands(store.schema, log_store, recovered)
+        _refuse_unsupported_commands(store.schema, log_store, recovered)
+        # This adds checksums to a very old log, which must stay unchanged if it is rejected.
+        log_store.claim(server_id)
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
             recovered = recover(log_store, snapshot_files, store.restore)
         if len(latest_configuration(recovered).servers) > 1:
@@ -239,19 +244,23 @@ def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: lo
     return Storage(log_store, snapshot_files, recovered, store)
 
 
-def _refuse_unknown_commands(schema: Schema, log_store: LogStore, recovered: RecoveredState) -> None:
-    """Raise `UnsupportedFormat` if the log contains commands that this release does not know.
-
-    The log is searched only at the first start after a downgrade, when the previous release had capabilities that this one lacks.
-    """
-    previous, known = (log_store.get_meta(_KNOWN_CAPABILITIES) or b"").decode(errors="replace"), schema.encode_capabilities()
-    if unknown := schema.find_unknown(previous.split()):
-        applied = recovered.snapshot.index if recovered.snapshot else 0
+def _refuse_unsupported_commands(schema: Schema, log_store: LogStore, recovered: RecoveredState) -> None:
+    """Raise `UnsupportedFormat` if the log after the snapshot has commands that are too new or too old for this release."""
+    previous = (log_store.get_meta(_KNOWN_CAPABILITIES) or b"").decode(errors="replace")
+    known = schema.encode_capabilities()
+    unknown = schema.find_unknown(previous.split())
+    applied = recovered.snapshot.index if recovered.snapshot else 0
+    for entry in log_store.iterate(applied + 1):
+        if entry.kind is not EntryKind.COMMAND:
+            continue
         try:
-            for entry in log_store.iterate(applied + 1):
-                if entry.kind is EntryKind.COMMAND:
-                    schema.decode_block(entry.data)
-        except commands.UnknownCommand as error:
-            raise UnsupportedFormat(f"{log_store.path} needs one of the features {', '.join(unknown)}: {error}") from None
+            block = schema.decode_block(entry.data)
+        except (ValueError, RecursionError) as error:
+            if unknown and isinstance(error, commands.UnknownCommand):
+                raise UnsupportedFormat(f"{log_store.path} needs one of the features {', '.join(unknown)}: {error}") from None
+            # A leader may still replace this entry. Otherwise the replica reports the error when it applies the entry.
+            continue
+        if needs_old_rules(block):
+            raise UnsupportedFormat(f"entry {entry.index} of {log_store.path} {OLD_ENTRY_ADVICE}")
     if previous != known:
         log_store.set_meta(_KNOWN_CAPABILITIES, known.encode())

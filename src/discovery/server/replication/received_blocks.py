@@ -13,6 +13,8 @@ from discovery.raft.core import Raft
 from discovery.raft.errors import MalformedMessage
 from discovery.raft.messages import AppendEntries, Entry, EntryKind
 
+from .old_entries import OLD_ENTRY_ADVICE, needs_old_rules
+
 _MAX_BYTES: Final = 4 << 20
 """Maximum total size, as encoded, of the blocks that are kept decoded in memory. Further blocks are decoded again when applied.
 """
@@ -52,6 +54,8 @@ class ReceivedBlocks:
             commands = self._decode(entry.data)
         except (ValueError, RecursionError) as error:
             raise MalformedMessage(f"entry {entry.index}@{entry.term} is not a block of known commands: {error}") from None
+        if needs_old_rules(commands):
+            raise MalformedMessage(f"entry {entry.index}@{entry.term} {OLD_ENTRY_ADVICE}")
         replaced = self._blocks.pop(entry.index, None)
         if replaced is not None:
             self._bytes -= replaced[1]

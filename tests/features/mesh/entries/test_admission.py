@@ -12,7 +12,6 @@ from discovery.features.mesh import schema
 from discovery.features.mesh.entries import admission
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.entry_limits import Rule
-from discovery.model.capabilities import NEW_RULES
 from discovery.model.commands import RestoreChunk
 from discovery.model.errors import DiscoveryError
 from discovery.model.problems import Problem, Problems
@@ -59,10 +58,6 @@ async def write(node: Node, request: Request) -> str:
     return ""
 
 
-def has_ended_rollback(node: Node) -> bool:
-    return NEW_RULES.name in node.server.store.used_capabilities
-
-
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize(
     ("stored", "pair"),
@@ -82,7 +77,6 @@ async def test_only_one_of_two_contradicting_writes_succeeds(
     monkeypatch.setattr(Pauses, "pause_if_due", lambda _: asyncio.sleep(0))
     errors = await asyncio.gather(*(write(leader, request) for request in pair[::order]))
     assert errors.count("") == 1, errors
-    assert not has_ended_rollback(leader)
 
 
 async def test_denial_does_not_wait_for_the_check_of_chains(leader: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,11 +105,10 @@ async def test_tightened_rule_refuses_only_what_a_write_adds(leader: Node, monke
     assert await write(leader, TCP) == ""
     monkeypatch.setattr(admission, "list_rules", list_rules)
     assert [await write(leader, each) for each in (TCP, HTTP, TCP)] == ["", "", "no TCP"]
-    assert not has_ended_rollback(leader)
 
 
 @pytest.mark.parametrize("loosened", [ROUTER, L7_ENTRY, intention("a", "create", action="other")])
-async def test_loosened_rule_ends_the_rollback_when_it_is_used(
+async def test_loosened_rule_needs_no_change_in_the_store(
     leader: Node, monkeypatch: pytest.MonkeyPatch, loosened: Request
 ) -> None:
     assert await write(leader, loosened)
@@ -124,9 +117,7 @@ async def test_loosened_rule_ends_the_rollback_when_it_is_used(
     # These fail anyway.
     assert await leader.call(schema.CONFIG_ENTRY_APPLY, replace(ROUTER, op="upsert-cas", cas=1)) is False
     assert "duplicate intention" in await write(leader, intention("b", "create", action="other"))
-    assert not has_ended_rollback(leader)
     assert await write(leader, loosened) == ""
-    assert has_ended_rollback(leader)
 
 
 @pytest.mark.parametrize("begins_in_check", [False, True])
@@ -167,7 +158,6 @@ async def test_write_waits_for_a_restore_and_is_admitted_with_the_restored_state
 def test_store_checks_only_the_shape_of_an_admitted_entry() -> None:
     harness = StoreHarness()
     for request in (ROUTER, L7_ENTRY, JWT_ENTRY):
-        assert harness.expect_error(schema.ConfigEntryChange(request))
         assert harness.apply(schema.ConfigEntryChange(request, is_admitted=True)) is True
     for kind, field in (("service-router", "Routes"), ("service-intentions", "Sources")):
         command = schema.ConfigEntryChange(replace(entry(kind), entry={field: [1]}), is_admitted=True)

@@ -5,12 +5,12 @@ import pytest
 from discovery.features.mesh.schema import Intention, IntentionChange, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
-from tests.state.store_helpers import StoreHarness, intention, uuid
+from tests.state.store_helpers import LeaderHarness, StoreHarness, intention, uuid
 
 
 @pytest.fixture
 def harness() -> StoreHarness:
-    return StoreHarness()
+    return LeaderHarness()
 
 
 def pairs(found: list[Intention]) -> list[str]:

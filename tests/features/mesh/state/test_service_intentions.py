@@ -7,7 +7,7 @@ import pytest
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.state.store import StateStore
-from tests.state.store_helpers import StoreHarness, config_entry, intention, uuid
+from tests.state.store_helpers import LeaderHarness, StoreHarness, config_entry, intention, uuid
 from tests.support.schema import SCHEMA
 
 KIND = "service-intentions"
@@ -18,7 +18,7 @@ ALLOW_ALL = {"Name": "*", "Action": "allow"}
 
 @pytest.fixture
 def harness() -> StoreHarness:
-    return StoreHarness()
+    return LeaderHarness()
 
 
 def entry(*sources: Any, **fields: Any) -> ConfigEntryChange:
@@ -87,15 +87,22 @@ def test_permissions_need_http_and_deny_whole_connections(harness: StoreHarness)
 
 def test_jwt_provider_must_exist_while_intentions_use_it(harness: StoreHarness) -> None:
     change = entry(ALLOW_ALL, JWT={"Providers": [{"Name": "idp"}]})
+    # The leader accepts JWT only in an entry that already has it.
+    harness.store.apply([change])
     assert "jwt-provider" in harness.expect_error(change)
     harness.apply(config_entry("jwt-provider", "idp"))
     assert harness.apply(change) is True
     assert "jwt-provider" in harness.expect_error(config_entry("jwt-provider", "idp", op="delete"))
 
 
-@pytest.mark.parametrize("source", [5, {"Name": 5}, {"Name": "web-*", "Action": "allow"}, {"Name": "a", "Permissions": [1]}])
+@pytest.mark.parametrize("source", [5, {"Name": 5}, {"Name": "a", "Permissions": [1]}])
 def test_malformed_source_is_refused(harness: StoreHarness, source: object) -> None:
-    harness.expect_error(entry(source))
+    StoreHarness(harness.store).expect_error(entry(source))
+    assert read_entry(harness) is None
+
+
+def test_source_with_a_partial_wildcard_is_refused(harness: StoreHarness) -> None:
+    harness.expect_error(entry({"Name": "web-*", "Action": "allow"}))
     assert read_entry(harness) is None
 
 

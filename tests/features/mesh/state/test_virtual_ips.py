@@ -45,7 +45,7 @@ def generate(rng: random.Random) -> c.Command:
         c.Deregister(r.DeregisterRequest(node="n1", service_id=rng.choice([instance, instance, ""]))),
         write_entry(rng.choice(["service-defaults", "service-resolver"]), name, exists=exists),
         write_entry("service-intentions", rng.choice([name, "*"]), exists=exists, Sources=[{"Name": "x", "Action": "deny"}]),
-        write_entry("terminating-gateway", rng.choice(GATEWAYS), Services=rng.choice([linked, linked, ["malformed"]])),
+        write_entry("terminating-gateway", rng.choice(GATEWAYS), Services=linked),
     ]
     return rng.choice(commands)
 

@@ -18,12 +18,10 @@ from discovery.model.methods import Method
 from discovery.model.requests import ConfigEntryRequest, Request
 from discovery.server.context import ServerContext
 from discovery.server.leader import choose_copy_wait_ns, propose_groups
-from discovery.server.leader.rollback import can_roll_back
 from discovery.tasks import load_module
 from discovery.telemetry import fields
 
 from .entry_changes import LOCAL_KIND, describe_intention, describe_lost, find_lost_intentions, plan_changes
-from .old_copies import adapt_plan, needs_earlier
 from .own_entries import Merge, identify_all, merge
 from .primary import PrimaryDatacenter
 
@@ -119,8 +117,7 @@ class EntryReplicator:
                 "removing or changing intentions that deny, to match the primary datacenter",
                 extra=fields(intentions=", ".join(denials)),
             )
-        if problem := await self._apply(remote):
-            raise RequestFailed(problem)
+        await self._apply(remote)
         self._replication.pause_seconds = self._length / _LISTED_PER_SECOND
 
     async def _start(self, remote: MeshConfiguration) -> None:
@@ -133,28 +130,25 @@ class EntryReplicator:
             )
         if own := merged.describe_own():
             advice = f"these exist only in this datacenter; write them in the primary one, or delete them here: {_summarize(own)}"
-            problem = await self._apply(merged.wanted)
-            raise RequestFailed(f"{advice}; or {problem}" if problem else advice)
+            await self._apply(merged.wanted)
+            raise RequestFailed(advice)
         await self._replica.propose(ReplicationStart(self._primary.name))
         self._copies = set()
         self._log.info(
             "replication of configuration entries and intentions started", extra=fields(primary_datacenter=self._primary.name)
         )
 
-    async def _apply(self, wanted: MeshConfiguration) -> str:
-        """Store all of `wanted` that can be stored. Return the problem with the rest, or an empty text."""
+    async def _apply(self, wanted: MeshConfiguration) -> None:
+        """Store all of `wanted` that can be stored. Raises `RequestFailed` with the errors of the rest."""
         # Rounds do not overlap. A write of `LOCAL_KIND` may come in between, but no command here changes or depends on that kind.
         local, primary = await self._read_local(), self._primary.name
-        term, has_old_rules, refused = self._replica.term, can_roll_back(self._store), list[str]()
+        term = self._replica.term
         plan = await asyncio.to_thread(plan_changes, local, wanted, primary)
-        if plan and has_old_rules:
-            plan, refused = await asyncio.to_thread(adapt_plan, plan, self._store.schema, local, wanted, primary)
         if plan and (self._replica.term != term or self._store.is_restoring):
             # The commands could be applied to other entries than those for which they were planned.
             raise NoLeader
-        if errors := await propose_groups(self._replica, plan, needs_earlier if has_old_rules else None):
+        if errors := await propose_groups(self._replica, plan):
             raise RequestFailed(_summarize(errors))
-        return f"correct or delete these entries in the primary datacenter: {_summarize(refused)}" if refused else ""
 
     async def _read_remote(self, index: int) -> MeshConfiguration:
         remote = await self._primary.read(INTERNAL_MESH_CONFIGURATION, index, choose_copy_wait_ns(self._length))

@@ -17,11 +17,10 @@ from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange, I
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.entry_limits import Rule, find_oversized
 from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
+from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.problems import refuse_added_in_steps
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
-from discovery.server.leader.rollback import can_roll_back, end_rollback
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, load_module
@@ -48,10 +47,7 @@ class EntryWriter:
         """Return the result of a normalized change. Raises the error of the first rule that refuses it, and those of a write."""
         replica, store = self._server.replica, self._server.store
         with ExitStack() as locks:
-            if await self._admit(command, locks):
-                # A write that fails anyway must not end the rollback.
-                self._try(command)
-                end_rollback(replica, command)
+            await self._admit(command, locks)
             is_deleted = isinstance(command, ConfigEntryChange) and _deletes_nothing(store, command.request)
             result = replica.propose(self._server.add_author(replace(command, is_admitted=True)))
             # The command stays in the log if its request ends, and the next check must still wait for it.
@@ -66,11 +62,8 @@ class EntryWriter:
         """Raise the error that `write` would have, and change nothing."""
         with ExitStack() as locks:
             await self._admit(command, locks)
-            self._try(command)
-
-    def _try(self, command: Change) -> None:
-        store = self._server.store
-        store.try_change(partial(store.feature(MeshState).apply_change, replace(command, is_admitted=True)))
+            store = self._server.store
+            store.try_change(partial(store.feature(MeshState).apply_change, command))
 
     async def _wait_for_store(self) -> None:
         """Wait until no entry is half applied, and until a restore has ended or this server no longer leads.
@@ -83,8 +76,8 @@ class EntryWriter:
             await replica.wait_for_leadership_change(_RESTORE_CHECK_SECONDS)
             await replica.finish_entry()
 
-    async def _admit(self, command: Change, locks: ExitStack) -> bool:
-        """Apply the rules, and return whether the store of 0.4.0 would refuse the change. `locks` gets the locks to release.
+    async def _admit(self, command: Change, locks: ExitStack) -> None:
+        """Raise the error of the first rule that rejects a change. `locks` gets the locks to release.
 
         Raises `NoLeader` if another leader or a restore may have changed the entries meanwhile.
         """
@@ -103,24 +96,16 @@ class EntryWriter:
                 if not replica.leader_ready or replica.term != term or store.feature(MeshState) is not state:
                     raise NoLeader
 
-        async def is_refused(old_check: Iterable[None]) -> bool:
-            try:
-                await run(old_check if asks_old_rules else ())
-            except InvalidRequest:
-                return True
-            return False
-
         is_intention = isinstance(request, IntentionRequest) or request.kind == SERVICE_INTENTIONS
         await take(self._intention_lock if is_intention else self._entry_lock)
-        term, state, asks_old_rules = replica.term, store.feature(MeshState), can_roll_back(store)
+        term = replica.term
+        state = store.feature(MeshState)
         rules: Iterator[Rule] = admission.list_rules(state, request)
         postponed: list[Rule] = []
         await run(_apply_rules(rules, postponed))
-        was_refused = await is_refused(state.old_rules.check_entries(request))
         if not is_intention:
             await take(self._intention_lock)
         await run(_apply_rules(postponed))
-        return await is_refused(state.old_rules.check_intentions(request)) or was_refused
 
 
 def _apply_rules(rules: Iterable[Rule], postponed: list[Rule] | None = None) -> Iterator[None]:

@@ -1,7 +1,6 @@
 """Tables of the mesh. Pure. The table of the configuration entries is in the core, which reads it. Only the mesh changes it."""
 
 from collections.abc import Iterator, Mapping
-from itertools import chain
 from typing import Final, Self
 
 from msgspec.structs import replace
@@ -27,7 +26,6 @@ from .api_gateways import COMPUTED_KINDS, ApiGateways
 from .chains import Chains
 from .connect_ca import ConnectCa
 from .intentions import INTENTIONS, Intentions, fits_in_entry
-from .old_rules import OldRules
 from .service_intentions import ServiceIntentions
 from .virtual_ips import VirtualIps
 
@@ -46,7 +44,6 @@ class State(FeatureState):
         self._entries = core.config_entries
         self.chains = Chains(core.topics, core.config_entries)
         self.writes = ServiceIntentions(core.topics, core.config_entries, self.intentions)
-        self.old_rules = OldRules(self.chains, self.writes)
         self.api_gateways = ApiGateways(core.topics, core.config_entries)
         self._source: Table[str, str] = Table(core.changes)
 
@@ -63,9 +60,6 @@ class State(FeatureState):
 
     def apply_change(self, command: ConfigEntryChange | IntentionChange) -> bool | str:
         """Change an entry or an intention, and return the result for the client. Raises `InvalidRequest`."""
-        if not command.is_admitted:
-            for _ in chain(self.old_rules.check_entries(command.request), self.old_rules.check_intentions(command.request)):
-                pass
         if isinstance(command, ConfigEntryChange):
             return self.writes.apply_entry(command.request)
         return self.writes.apply_intention(command.request)
