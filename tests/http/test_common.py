@@ -7,6 +7,7 @@ import json
 import logging
 import os
 import pwd
+import socket
 from pathlib import Path
 
 import pytest
@@ -320,8 +321,9 @@ async def test_a_socket_file_with_an_unknown_owner_is_not_served(api: ApiHarness
 
 async def test_stale_unix_socket_is_replaced(api: ApiHarness, tmp_path: Path) -> None:
     path = tmp_path / "api.sock"
-    stale = await asyncio.start_unix_server(lambda _r, _w: None, str(path))
-    stale.close()
+    # Since Python 3.13, an asyncio server deletes its socket file when it closes.
+    with socket.socket(socket.AF_UNIX) as stale:
+        stale.bind(str(path))
     assert path.exists()
     await api.server.start([Listener(unix_path=str(path))])
     client = Client(*await asyncio.open_unix_connection(str(path)))
