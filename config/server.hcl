@@ -35,7 +35,7 @@ telemetry {
   disable_hostname          = true
 }
 
-# Count the lookups of services, for "discovery callers". Release 0.4.0 refuses this block.
+# Count the lookups of services, for "discovery callers".
 callers {
   enabled = true
 }

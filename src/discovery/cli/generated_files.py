@@ -3,8 +3,8 @@
 `checksums.json` has a checksum of each file as `init` last wrote it. A file that still has this checksum may be replaced,
 whichever release wrote it. Comments, empty lines and indentation do not count.
 
-Release 0.4.0 recorded no checksums. Such a file is unedited if the templates produce it from values that an earlier run can have
-had. A comparison with the new content alone would not work, because that differs after each change of the servers.
+If a file's checksum is missing, the file is unedited if the templates produce it from values that an earlier run could have had.
+A comparison with the new content alone would not work, because that differs after each change of the servers.
 """
 
 import difflib
@@ -25,12 +25,6 @@ from discovery.cli.recommended import SITE_FILE
 from discovery.cli.values import read_file
 
 CHECKSUM_FILE: Final = "checksums.json"
-_RELEASED: Final = {
-    "agent-alerts.yml": "f00add5847126a94317834af59ae10241f9eeff25a529bb82ce1f9338892b2fe",
-    "raft-alerts.yml": "009ec37b29ccaf8a5070e643bbb44b194bc2f4057ce96796b49ed100d0c0e5ef",
-    "dashboard.json": "ed911a79af2106ef2326771ad50c936042110cdf45bcd0a9ba1bf1556e3eabd6",
-}
-"""Checksums of the files that release 0.4.0 copied without a template."""
 _MAX_SHOWN_LINES: Final = 20
 _SECRET: Final = re.compile(r"[0-9a-fA-F-]{36}|[\w+/]{22,}=+")
 _ADVICE: Final = {
@@ -103,7 +97,7 @@ def find_edits(found: Files, wanted: Files, earlier: Sequence[Mapping[Path, byte
         if str(path) in checksums:
             known = [checksums[str(path)], compute_checksum(wanted[path])]
         else:
-            known = [*map(compute_checksum, versions), _RELEASED.get(path.name, "")]
+            known = list(map(compute_checksum, versions))
         if compute_checksum(data) not in known:
             differences = (_compare(version, data, path) for version in versions)
             edits[path] = min(filter(None, differences), key=len)

@@ -36,9 +36,6 @@ class Cluster(NamedTuple):
     """Suffix of the folders that belong to no single host, such as the operator's. Each datacenter has its own suffix."""
     history_prefixes: tuple[str, ...] = ()
     """Prefixes of the keys whose values the servers record."""
-    records_callers: bool = True
-    """False reproduces the files of release 0.4.0, which lacks this feature."""
-    serve_stale_for: str = "72h"
 
 
 _TLS: Final = """\
@@ -80,12 +77,11 @@ telemetry {{
   prometheus_retention_time = "60s"
   disable_hostname          = true
 }}
-"""
-_CALLERS: Final = """
-# Count the lookups of services, for "discovery callers". Release 0.4.0 refuses this block.
-callers {
+
+# Count the lookups of services, for "discovery callers".
+callers {{
   enabled = true
-}
+}}
 """
 _SERVER: Final = """
 # The servers elect the first leader when this number of them has joined.
@@ -127,10 +123,10 @@ enable_local_script_checks = true
 # Keep the services of this machine in the catalog while the agent restarts. To remove the machine for good, see "init -retire".
 leave_on_terminate = false
 
-dns_config {{
+dns_config {
   # While no server responds, return the last known instances, up to this age. By default, DNS returns an error (SERVFAIL).
-  serve_stale_for = "{serve_stale_for}"
-}}
+  serve_stale_for = "72h"
+}
 """
 _SITE: Final = """\
 # This file is yours: "discovery init" creates it once, and keeps your settings.
@@ -258,12 +254,10 @@ def format_configuration(cluster: Cluster, role: str, *, address: str = "", name
         servers=json.dumps(cluster.servers),
         address=json.dumps(address or (_PRIVATE_IPV6 if is_ipv6 else "{{ GetPrivateIP }}")),
     )
-    if cluster.records_callers:
-        text += _CALLERS
     if cluster.primary:
         text += _SECONDARY.format(primary=json.dumps(cluster.primary))
     if role != "server":
-        return text + _CLIENT.format(serve_stale_for=cluster.serve_stale_for)
+        return text + _CLIENT
     if cluster.wan_servers:
         text += _WAN.format(servers=json.dumps(cluster.wan_servers))
     prefixes = json.dumps(cluster.history_prefixes, ensure_ascii=False)

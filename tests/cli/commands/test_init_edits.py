@@ -27,7 +27,7 @@ from discovery.cli.prometheus_servers import describe_remaining_steps, replace_s
 from discovery.cli.recommended import NOTICE, Cluster, format_prometheus
 from tests.config.helpers import load_fragments
 from tests.docs.pages import CLUSTER_PAGE, DOCS, read_commands
-from tests.release import COMMIT_0_4, PREVIOUS_COMMIT
+from tests.release import PREVIOUS_COMMIT
 from tests.upgrade.releases import build_release
 
 from .test_init import read_all
@@ -50,8 +50,8 @@ def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("discovery.cli.client._connect", Mock(side_effect=OSError(errno.ENETUNREACH, "Network is unreachable")))
 
 
-def run_released_init(commit: str, folder: Path) -> Path:
-    command = [*build_release(commit).prefix, sys.executable, "-m", "discovery", "init", *OPTIONS, *SERVERS]
+def run_released_init(folder: Path) -> Path:
+    command = [*build_release(PREVIOUS_COMMIT).prefix, sys.executable, "-m", "discovery", "init", *OPTIONS, *SERVERS]
     subprocess.run(command, cwd=folder, check=True, capture_output=True)
     return folder
 
@@ -59,21 +59,17 @@ def run_released_init(commit: str, folder: Path) -> Path:
 @pytest.fixture(scope="module")
 def released_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a folder that the previous release has written."""
-    return run_released_init(PREVIOUS_COMMIT, tmp_path_factory.mktemp("folder"))
+    return run_released_init(tmp_path_factory.mktemp("folder"))
 
 
-@pytest.fixture(scope="module")
-def legacy_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder that release 0.4.0 has written. It has no checksums."""
-    return run_released_init(COMMIT_0_4, tmp_path_factory.mktemp("folder"))
-
-
-@pytest.fixture(params=["current", "released", "legacy"])
+@pytest.fixture(params=["current", "released", "without checksums"])
 def any_folder(request: pytest.FixtureRequest) -> None:
-    if request.param == "current":
-        assert INIT([*OPTIONS, *SERVERS]) == 0
+    if request.param == "released":
+        shutil.copytree(request.getfixturevalue("released_folder"), ".", dirs_exist_ok=True)
     else:
-        shutil.copytree(request.getfixturevalue(f"{request.param}_folder"), ".", dirs_exist_ok=True)
+        assert INIT([*OPTIONS, *SERVERS]) == 0
+    if request.param == "without checksums":
+        Path("checksums.json").unlink()
 
 
 def copy(folder: str, machine: str = "") -> subprocess.CompletedProcess[str]:
@@ -215,8 +211,6 @@ def test_pages_edit_no_file_of_init() -> None:
             pytest.param(*case, marks=pytest.mark.long)
             for case in (
                 ("released", "."),
-                ("legacy", "."),
-                ("legacy", "../machines"),
                 ("current", "."),
                 ("current", "../machines"),
             )
@@ -358,8 +352,20 @@ def test_copy_stops_at_a_conflict_and_removes_only_its_own_stale_files() -> None
     assert {path.name for path in machine.glob("*.hcl")} == {"mine.hcl", "secrets.hcl", "server.hcl", "site.hcl"}
 
 
-def test_first_copy_shows_an_edit_on_a_machine_of_release_0_4(legacy_folder: Path) -> None:
-    shutil.copytree(legacy_folder, ".", dirs_exist_ok=True)
+@pytest.mark.parametrize("flags", [[], ["-overwrite"]])
+def test_files_from_before_checksums_are_rejected_unchanged(flags: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert INIT(SERVERS) == 0
+    Path("checksums.json").unlink()
+    script = Path("operator/env.sh")
+    script.write_text(re.sub(r".*site\.sh.*\n", "", script.read_text()))
+    before = read_all()
+    assert INIT([*flags, *SERVERS, "10.77.0.4"]) == 1
+    assert "with release 0.5.0 and -overwrite first" in capsys.readouterr().err
+    assert read_all() == before
+
+
+def test_first_copy_shows_an_edit_on_the_machine() -> None:
+    assert INIT(SERVERS) == 0
     machine = shutil.copytree("prometheus", Path("../machines/prometheus"))
     append(machine / "prometheus.yml", "alerting: {}\n")
     assert INIT(["-overwrite", *SERVERS, "10.77.0.4"]) == 0

@@ -99,8 +99,8 @@ export CONSUL_CACERT="$discovery_files/tls/ca.pem"
 export CONSUL_CLIENT_CERT="$discovery_files/tls/agent.pem"
 export CONSUL_CLIENT_KEY="$discovery_files/tls/agent-key.pem"
 export CONSUL_HTTP_TOKEN="$(cat "$discovery_files/management.token")"
+if [ -f "$discovery_files/site.sh" ]; then . "$discovery_files/site.sh"; fi
 """
-_SITE_SCRIPT: Final = 'if [ -f "$discovery_files/site.sh" ]; then . "$discovery_files/site.sh"; fi\n'
 _NEXT_STEPS: Final = """\
 ==> Start each agent, as a user who may read its files:
 
@@ -203,6 +203,7 @@ def _write_datacenter(args: Arguments, former: _Record | None) -> None:
     datacenters = _find_datacenters(former)
     cluster, clients = _parse_arguments(args, former, datacenters)
     _check_directory(cluster, list(clients))
+    _reject_old_files(cluster)
     comparison = _compare(cluster, former, datacenters) if former else Comparison("", {})
     current = former and msgspec.structs.replace(former, gossip_key=comparison.gossip_key, tokens=comparison.tokens)
     record, authority, files = _open_cluster(cluster, current)
@@ -607,7 +608,7 @@ def _format_settings(cluster: Cluster, clients: Mapping[str, str], record: _Reco
         files |= _format_secret_file(host, role, clients.get(host, ""), record, replication if cluster.primary else "")
         files |= _format_agent_file(cluster, host, role)
         files |= {Path(host, "resolver", name): text.encode() for name, text in format_resolver_files(cluster).items()}
-    files[Path(_OPERATOR + cluster.suffix, "env.sh")] = (_format_environment(cluster) + _SITE_SCRIPT).encode()
+    files[Path(_OPERATOR + cluster.suffix, "env.sh")] = _format_environment(cluster).encode()
     files[Path(_OPERATOR + cluster.suffix, "copy.sh")] = COPY_SCRIPT.encode()
     for name, data in read_monitoring_files().items():
         notice = f"{NOTICE} Your rules belong in site-alerts.yml.\n" if name.endswith(".yml") else ""
@@ -657,7 +658,7 @@ def _write_files(
     edits = find_edits(found, settings, [secrets, *_reproduce_settings(cluster, clients, former)]) if former else {}
     if overwrites and edits and not args.flag("discard-edits"):
         raise CommandError(describe_edits(edits))
-    # Files of release 0.4.0 get their checksums while the values that they were written from are still known.
+    # Files without a checksum get one while the values that they were written from are still known.
     checksums, others = read_checksums(), _read_existing(path for path in secrets if path not in settings)
     unedited = {path: data for path, data in found.items() if path not in edits}
     for path, data in others.items():
@@ -713,7 +714,7 @@ def _update_prometheus(cluster: Cluster) -> tuple[Files, list[str]]:
 def _find_lost_files(cluster: Cluster, roles: Mapping[str, str], new: Files, checksums: Mapping[str, str]) -> list[Path]:
     """Return the operator's files in `new` that an earlier run has already created. A copy would undo their settings.
 
-    `checksums` are those from before this run. A folder of release 0.4.0 has none, and never had a `site.hcl`.
+    `checksums` are those from before this run.
     """
     paths = [Path(host, SITE_FILE) for host, role in roles.items() if str(Path(host, f"{role}.hcl")) in checksums]
     prometheus = Path(_PROMETHEUS + cluster.suffix)
@@ -734,6 +735,16 @@ def _describe_lacking_settings(roles: Mapping[str, str], new: Files) -> list[str
 
 
 # --- Output of earlier runs -----------------------------------------------------------------------------------------
+
+
+def _reject_old_files(cluster: Cluster) -> None:
+    """Raise `CommandError` if the datacenter's files predate checksums and `site.sh`, because they would all look edited."""
+    for path, data in _read_existing([Path(_OPERATOR + cluster.suffix, "env.sh")]).items():
+        if b"site.sh" not in data and str(path) not in read_checksums():
+            raise CommandError(
+                f"{path} was written before release 0.5.0. No file was changed. "
+                "Run this command with release 0.5.0 and -overwrite first, then repeat it with this release."
+            )
 
 
 def _read_former_servers(suffix: str) -> tuple[str, ...]:
@@ -765,7 +776,7 @@ def _reproduce_secrets(former: _Record) -> Files:
 
 
 def _reproduce_settings(cluster: Cluster, clients: Mapping[str, str], former: _Record) -> list[Files]:
-    """Return the settings that earlier runs can have written, for each release and each possible primary datacenter.
+    """Return the settings that earlier runs can have written, for each possible primary datacenter.
 
     A run without `-overwrite` leaves older lists of servers in place, so each file may have its own. A list counts as generated
     if it has only known servers, and lacks none that has belonged to the datacenter all along.
@@ -777,17 +788,15 @@ def _reproduce_settings(cluster: Cluster, clients: Mapping[str, str], former: _R
     prefixes = former.history_prefixes.get(cluster.datacenter, ())
     base = cluster._replace(servers=before, config_dir=config_dir, backup_dir=backup_dir, history_prefixes=prefixes)
     primaries = {"" if name == cluster.datacenter else name for name in (former.datacenter, former.get_primary())}
-    versions: dict[tuple[str, bool], Files] = {(primary, is_on): {} for primary in sorted(primaries) for is_on in (True, False)}
+    versions: dict[str, Files] = {primary: {} for primary in sorted(primaries)}
     for host, role in _list_roles(cluster, clients).items():
         servers, wan_servers = (_read_hosts(Path(host, f"{role}.hcl"), key) for key in ("retry_join", "retry_join_wan"))
         is_generated = set(before) & set(cluster.servers) <= set(servers) <= {*before, *cluster.servers}
         own = base._replace(servers=servers) if servers and is_generated else base
         own = own._replace(wan_servers=tuple(host for host in wan_servers if host in remote))
-        for (primary, is_on), files in versions.items():
-            release = own if is_on else own._replace(records_callers=False, serve_stale_for="1h")
-            files |= _format_agent_file(release._replace(primary=primary), host, role)
-    environment, path = _format_environment(base), Path(_OPERATOR + cluster.suffix, "env.sh")
-    return [*versions.values(), {path: environment.encode()}, {path: (environment + _SITE_SCRIPT).encode()}]
+        for primary, files in versions.items():
+            files |= _format_agent_file(own._replace(primary=primary), host, role)
+    return [*versions.values(), {Path(_OPERATOR + cluster.suffix, "env.sh"): _format_environment(base).encode()}]
 
 
 # --- Record and report ----------------------------------------------------------------------------------------------
