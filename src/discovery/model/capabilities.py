@@ -61,7 +61,7 @@ DIGESTS: Final = Capability(
     disposable=True,
 )
 LARGE_ROWS: Final = Capability("rows", disposable=True)
-"""Restore of a row above 64 MiB. Servers of release 0.4.0 would refuse it, and keep their old state."""
+"""Restore of a row above 64 MiB. Only a 0.5.0 leader checks that all servers announce it."""
 NEW_RULES: Final = Capability("rules", commands=(UseNewRules,))
 """Write that the store of release 0.4.0 would refuse."""
 ORIGIN: Final = Capability(

@@ -39,8 +39,6 @@ _LONG_FRAME_BYTES: Final = 1 << 20
 """Size above which a frame is divided before it is decoded."""
 _MAX_ROW_BYTES: Final = (1 << 32) - 2
 """Size of the largest row whose frame has a length that fits into 4 bytes."""
-OLD_MAX_FRAME_BYTES: Final = 64 << 20
-"""Size of the largest frame that releases up to 0.4.0 read."""
 _ROWS_PER_STEP: Final = 128
 """Number of rows that are loaded at once."""
 _HEADER: Final = 0

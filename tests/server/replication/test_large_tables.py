@@ -15,11 +15,10 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.features.etcd.state import operations as o
-from discovery.model.capabilities import CapabilityUnavailable
 from discovery.model.errors import TooLarge
 from discovery.model.sizes import MAX_JOINED_TEXT, MAX_TEXT, describe_excess
 from discovery.server.replication.snapshots import SnapshotPolicy
-from discovery.state.snapshot import OLD_MAX_FRAME_BYTES, InvalidSnapshot, Snapshot, read_rows
+from discovery.state.snapshot import InvalidSnapshot, Snapshot, read_rows
 from discovery.state.store import StateStore, pass_verified, verify_backup, verify_snapshot
 from discovery.transport.raft.frames import MAX_FRAME_BYTES
 from tests.cli.commands.test_snapshot import META
@@ -230,20 +229,21 @@ async def test_servers_save_restore_restart_and_send_each_table(tmp_path: Path, 
 @pytest.mark.long
 async def test_servers_keep_a_table_above_the_old_limit_of_frames(tmp_path: Path) -> None:
     source = create_checks(625)
-    assert measure(list_large_rows(source, "checks")) > OLD_MAX_FRAME_BYTES
+    assert measure(list_large_rows(source, "checks")) > 64 << 20
     await pass_through_servers(tmp_path, source, "checks")
 
 
-async def test_row_that_an_older_server_refuses_is_not_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.server.leader.restores.OLD_MAX_FRAME_BYTES", 3 << 19)
+@pytest.mark.parametrize("count", split_cases(short=[20], long=[625]))
+async def test_old_backup_with_long_frames_is_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    source = create_checks(count)
+    with monkeypatch.context() as patch:
+        patch.setattr("discovery.state.snapshot._FRAME_BYTES", 1 << 30)
+        backup = pack(META, encode_snapshot(source))
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.leader()
-        await leader.put("kept")
-        await cluster.add_node(features="etcd").start()
-        with pytest.raises(CapabilityUnavailable, match='"rows"'):
-            await restore(leader, pack(META, encode_snapshot(create_role(2))))
-        assert await leader.get("kept") == b"v"
-        await wait_until(lambda: not leader.server.store.is_restoring, "the end of the restore")
+        await restore(leader, backup)
+        is_complete = list_large_rows(leader.server.store, "checks") == list_large_rows(source, "checks")
+        assert is_complete
 
 
 async def test_write_that_no_follower_could_receive_is_refused(tmp_path: Path) -> None:

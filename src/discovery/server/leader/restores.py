@@ -13,11 +13,10 @@ from functools import partial
 from typing import BinaryIO, Final
 
 from discovery.model import commands as c
-from discovery.model.capabilities import LARGE_ROWS
 from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.external_data import FindExternalData
 from discovery.server.replication.replica import Replica
-from discovery.state.snapshot import OLD_MAX_FRAME_BYTES, InvalidSnapshot, limit_frames, split_snapshots
+from discovery.state.snapshot import InvalidSnapshot, split_snapshots
 from discovery.state.store import Result, StateStore, verify_backup
 from discovery.tasks import RAFT_THREADS, load_module, runtime
 from discovery.telemetry import fields
@@ -95,12 +94,9 @@ class Restores:
         async with self._lock:
             restore_id = runtime.create_uuid()
             proposed: deque[asyncio.Future[Result]] = deque()
-            # All servers must accept the chunks, and those of release 0.4.0 refuse the longest frames of their own backups.
-            frames, pending = limit_frames(chunks), bytearray()
+            pending = bytearray()
             try:
-                while chunk := await RAFT_THREADS.run(_take_chunk, frames, pending):
-                    if len(chunk) + len(pending) > OLD_MAX_FRAME_BYTES:
-                        self._replica.hooks.require_capability(LARGE_ROWS)
+                while chunk := await RAFT_THREADS.run(_take_chunk, chunks, pending):
                     await _wait_for_results(proposed, remaining=_CHUNKS_IN_FLIGHT - 1)
                     proposed.append(self._propose(c.RestoreChunk(restore_id, chunk, last=False), term))
                 await _wait_for_results(proposed, remaining=0)
@@ -147,10 +143,10 @@ async def _wait_for_results(proposed: deque[asyncio.Future[Result]], *, remainin
             raise result
 
 
-def _take_chunk(frames: Iterator[bytes], pending: bytearray) -> bytes:
-    """Return the data for the next log entry, or empty bytes at the end. `pending` keeps the rest of the last frame."""
-    while len(pending) < _CHUNK_BYTES and (frame := next(frames, None)) is not None:
-        pending += frame
+def _take_chunk(pieces: Iterator[bytes], pending: bytearray) -> bytes:
+    """Return the data for the next log entry, or empty bytes at the end. `pending` keeps the rest of the last piece."""
+    while len(pending) < _CHUNK_BYTES and (piece := next(pieces, None)) is not None:
+        pending += piece
     chunk = bytes(pending[:_CHUNK_BYTES])
     del pending[:_CHUNK_BYTES]
     return chunk
