@@ -14,7 +14,7 @@ from discovery.daemon.tag_limit import fit_tags, reserve_later_tags
 from discovery.features.callers.record import TAG, digest
 from discovery.features.etcd.validation import _derive
 from discovery.gossip.serf_messages import encode_tags
-from discovery.model.server_members import CAPABILITIES_TAG, GROUP_NAME, parse_capabilities
+from discovery.model.server_members import GROUP_NAME, parse_capabilities
 from discovery.server.replication.address_proofs import sign
 from tests.server.rig import FakeMember
 from tests.support.schema import SCHEMA
@@ -58,13 +58,6 @@ def test_largest_tags_fit_and_announce_all_capabilities(role: str, longest: int,
         encode_tags(tags | later)
         encode_tags(fit_tags(gossip_tags(SCHEMA, chosen, NODE_ID, wan=True), {}))
         assert parse_capabilities(FakeMember(name="n", address="a", tags=tags)) - {GROUP_NAME} == SCHEMA.capabilities.keys()
-
-
-def test_usual_server_keeps_the_names_that_the_previous_release_reads() -> None:
-    largest = create_largest("voter", 16, callers=True)
-    usual = replace(largest, derived=options().derived, enable_external_checks=False, bootstrap_expect=3)
-    missing = SCHEMA.capabilities.keys() - set(fit(usual)[CAPABILITIES_TAG].split())
-    assert missing <= {"callers", "peering", "rows", "rules", "trust"}
 
 
 def test_tags_that_cannot_fit_are_refused_at_the_start() -> None:

@@ -1,6 +1,5 @@
 """Fitting of an agent's gossip tags into their 512 bytes, together with the tags that it sets while it runs."""
 
-from logging import getLogger
 from typing import Final
 
 from discovery.config.options import Options
@@ -15,13 +14,10 @@ from discovery.model.server_members import (
     GROUPED_CAPABILITIES,
     SYNCED_TAG,
 )
-from discovery.telemetry import fields
 
 from .errors import StartFailed
 
 _MAX_INDEX_DIGITS: Final = len(str(2**64))
-
-_log = getLogger(__name__)
 
 
 def reserve_later_tags(schema: Schema, options: Options) -> dict[str, str]:
@@ -43,22 +39,15 @@ def reserve_later_tags(schema: Schema, options: Options) -> dict[str, str]:
 def fit_tags(tags: dict[str, str], later: dict[str, str]) -> dict[str, str]:
     """Return `tags` in a form that leaves space for `later`. Raises `StartFailed`.
 
-    If they are too large, `GROUP_NAME` replaces as few names of capabilities as possible.
+    If they are too large, `GROUP_NAME` replaces the names of `GROUPED_CAPABILITIES`.
     """
     if measure_tags(tags | later) <= MAX_META_BYTES:
         return tags
-    names = [*tags[CAPABILITIES_TAG].split(), GROUP_NAME]
-    replaced = []
-    for name in reversed(GROUPED_CAPABILITIES):
-        replaced.append(name)
-        tags = tags | {CAPABILITIES_TAG: " ".join(each for each in names if each not in replaced)}
-        if measure_tags(tags | later) <= MAX_META_BYTES:
-            _log.info(
-                "gossip tags shortened, agents of release 0.4.0 will assume that this agent lacks some features",
-                extra=fields(features=",".join(sorted(replaced))),
-            )
-            return tags
+    names = [name for name in tags[CAPABILITIES_TAG].split() if name not in GROUPED_CAPABILITIES]
+    tags = tags | {CAPABILITIES_TAG: " ".join([*names, GROUP_NAME])}
     size = measure_tags(tags | later)
+    if size <= MAX_META_BYTES:
+        return tags
     raise StartFailed(
         f"the gossip tags of this agent need up to {size} bytes, expected at most {MAX_META_BYTES}: "
         f"shorten datacenter by {size - MAX_META_BYTES} characters, or turn off a setting that adds a tag, "

@@ -16,7 +16,7 @@ ALIVE, LEAVING, LEFT, FAILED = 1, 2, 3, 4
 STATUS_NAMES: Final = {ALIVE: "alive", LEAVING: "leaving", LEFT: "left", FAILED: "failed"}
 
 CONNECT_CA_TAG: Final = "ca"
-"""Gossip tag of all our servers. Consul has no such tag, and release 0.4.0 creates no certificate authority without it."""
+"""Gossip tag of all our servers. Agents recognize Consul's servers by its absence."""
 
 GRPC_PORT_TAGS: Final = ("grpc_port", "grpc_tls_port")
 """Tags with the open gRPC ports of a server. The leader copies them to the metadata of the service `consul`."""
@@ -37,10 +37,7 @@ GROUPED_CAPABILITIES: Final = (
     "etcd", "eread", "gkeys", "ranges", "vault", "subca", "entries", "vip", "proxies", "apigw", "closed", "oidc", "origin",
     "pods", "commands", "history", "edit", "ui", "digest", "delays", "callers", "peering", "rows", "rules", "trust",
 )  # fmt: skip
-"""Capabilities of release 0.5.0. Never change the set after that release.
-
-Names are left out of the tag from the end. Release 0.4.0 does not know `GROUP_NAME`, so the names that it needs most come first.
-"""
+"""Capabilities of release 0.5.0. Never change the set after that release."""
 
 EXTERNAL_CHECKS_TAG: Final = "ext_checks"
 """Gossip tag of agents that offer to run the checks of external nodes. Consul has no such tag."""
