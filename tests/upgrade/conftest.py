@@ -4,7 +4,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import Agent
-from tests.release import COMMIT_0_4, PREVIOUS_COMMIT
+from tests.release import PREVIOUS_COMMIT
 
 from . import sample_data
 from .releases import Release, build_release
@@ -13,11 +13,6 @@ from .releases import Release, build_release
 @pytest.fixture(scope="session")
 def previous() -> Release:
     return build_release(PREVIOUS_COMMIT)
-
-
-@pytest.fixture(scope="session")
-def release_0_4() -> Release:
-    return build_release(COMMIT_0_4)
 
 
 @pytest.fixture

@@ -2,25 +2,22 @@
 
 import sys
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 import pytest
 from dnslib import RCODE
 
-from discovery.features.peering.token import Token, encode_token
 from tests.cluster.agents import Cluster, running, until
 from tests.cluster.watching import watch_one_change
 
-from .releases import CURRENT, Release
+from .releases import Release
 
 
 @pytest.fixture(scope="module", params=["older server", "older client"])
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, previous: Release) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("mixed"), 1, clients=1, flags=['-hcl=history { retention = "1h" }'])
     server, client = cluster.agents
-    release = request.getfixturevalue("release_0_4") if request.param == "0.4 server" else previous
-    (client if request.param == "older client" else server).prefix = release.prefix
+    (client if request.param == "older client" else server).prefix = previous.prefix
     with running(cluster):
         yield cluster
         assert "Traceback" not in server.log() + client.log()
@@ -79,42 +76,3 @@ def test_client_understands_errors_of_the_other_release(cluster: Cluster) -> Non
     status, _, text = client.status_of("PUT", "/v1/session/create", {"Checks": ["nothing"]})
     assert status == 500
     assert text.endswith(b"Missing check 'nothing' registration")
-
-
-@pytest.mark.parametrize("cluster", ["0.4 server"], indirect=True)
-def test_client_reads_nothing_for_a_peer_from_an_older_server(cluster: Cluster) -> None:
-    server, client = cluster.agents
-    server.http("PUT", "/v1/catalog/register", {"Node": "local", "Address": "192.0.2.2", "Service": {"Service": "api"}})
-    until(lambda: client.dns("api.service.consul").rr, "the local instance")
-    paths = (
-        *(f"health/service/api?{option}" for option in ("", "stale", "cached", "index=1", "passing")),
-        *(f"health/{path}?" for path in ("connect/api", "node/local", "checks/api", "state/any", "services")),
-        *(f"catalog/{path}?" for path in ("nodes", "services", "service/api", "node/local", "node-services/local")),
-        *("internal/ui/services?", "internal/ui/nodes?", "internal/ui/node/local?", "discovery/prometheus?"),
-    )
-    for path in paths:
-        status, _, text = client.status_of("GET", f"/v1/{path}&peer=east")
-        assert (status >= 400, b"peer" in text.lower()) == (True, True), (path, status, text)
-    for name in ("api.service", "local.node"):
-        assert client.dns(f"{name}.east.peer.consul").header.rcode == RCODE.SERVFAIL
-    assert client.status_of("POST", "/v1/query", {"Name": "far", "Service": {"Service": "api", "Peer": "east"}})[0] >= 400
-    assert client.status_of("POST", "/v1/peering/token", {"PeerName": "east"})[0] >= 400
-    assert client.http("GET", "/v1/query") == []
-
-
-@pytest.mark.long
-def test_peering_is_refused_until_the_last_server_is_upgraded(tmp_path: Path, release_0_4: Release) -> None:
-    cluster = Cluster(tmp_path, 2, flags=["-grpc-tls-port=8503"])
-    newer, older = cluster.servers
-    older.prefix = release_0_4.prefix
-    token = encode_token(Token(ca=["x"], server_addresses=["127.0.0.1:1"], server_name="server", peer_id="1"))
-    with running(cluster):
-        for leader in sorted(cluster.servers, key=lambda server: server is not cluster.leader()):
-            if cluster.leader() is not leader:
-                until(partial(newer.http, "POST", "/v1/operator/raft/transfer-leader"), "the transfer")
-                until(partial(lambda expected: cluster.leader() is expected, leader), "the other leader")
-            for path, fields in (("token", {}), ("establish", {"PeeringToken": token})):
-                status, _, text = newer.status_of("POST", f"/v1/peering/{path}", {"PeerName": "east", **fields})
-                assert (status, b'"peering" is not available' in text, older.name.encode() in text) == (500, True, True), text
-        CURRENT.start(older)
-        until(partial(newer.http, "POST", "/v1/peering/token", {"PeerName": "east"}), "a token")

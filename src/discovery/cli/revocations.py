@@ -25,10 +25,10 @@ def describe_remains(client: Client) -> str:
         "Note: remove the deleted secret from all configuration files. In acl.tokens.agent_recovery, it still works at that"
         " agent.\nOlder backups still contain it, so their restore revives it."
     )
-    if older := list_older_servers(client):
+    if servers := list_consul_servers(client):
         text += (
             "\nWarning: the revocation is not complete, because these servers run Consul:"
-            f" {', '.join(older)}.\nRemove the secret from acl.tokens.initial_management on all servers and restart them. Then"
+            f" {', '.join(servers)}.\nRemove the secret from acl.tokens.initial_management on all servers and restart them. Then"
             " check with `acl token list` that the token has not returned under another accessor."
         )
     return text
@@ -70,8 +70,8 @@ def _wait_for_deletion(client: Client, datacenter: str, accessor: str, deadline:
         time.sleep(_POLL_SECONDS)
 
 
-def list_older_servers(client: Client, releases: tuple[str, ...] = ()) -> list[str]:
-    """Return the servers that run Consul, or a release that begins with one of `releases`.
+def list_consul_servers(client: Client) -> list[str]:
+    """Return the servers that run Consul.
 
     Servers of other datacenters are included only if the queried agent is itself a server.
     """
@@ -82,6 +82,6 @@ def list_older_servers(client: Client, releases: tuple[str, ...] = ()) -> list[s
         {
             name.removesuffix(f".{tags.get('dc')}")
             for name, tags in servers
-            if tags.get("role") == "consul" and (RELEASE_TAG not in tags or tags[RELEASE_TAG].startswith(releases))
+            if tags.get("role") == "consul" and RELEASE_TAG not in tags
         }
     )

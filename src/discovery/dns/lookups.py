@@ -49,7 +49,7 @@ from discovery.model.capabilities import is_unavailable
 from discovery.model.delegate import Watch
 from discovery.model.dns_name import Name
 from discovery.model.duration import InvalidDuration
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, lacks_path
+from discovery.model.errors import DiscoveryError, NotFound, lacks_path
 from discovery.model.identifiers import fold
 from discovery.model.methods import Method
 from discovery.model.panic_threshold import apply_panic_threshold
@@ -329,8 +329,7 @@ class Resolver:
         try:
             reply, watch, valid_seconds = await self._read(INTERNAL_VIRTUAL_IP, request)
         except DiscoveryError as error:
-            # Servers of release 0.4.0 refuse a request with a peer as invalid.
-            if not (is_unavailable(error) or (peer and error.status == InvalidRequest.status)):
+            if not is_unavailable(error):
                 raise
             return LookupResult(NOT_FOUND if peer else NO_DATA)
         if peer and not reply.services:

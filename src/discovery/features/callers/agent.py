@@ -164,7 +164,7 @@ class Reporter:
             self._note_failure(error.text)
         else:
             if not self._has_servers():
-                self._note_failure("no server has callers.enabled, or one runs an earlier release")
+                self._note_failure("no server has callers.enabled, or one runs Consul")
         record = counter.collect()
         data = await self._save(record)
         if self._sent is None or not self._has_servers():

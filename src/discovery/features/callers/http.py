@@ -32,7 +32,7 @@ async def read_callers(context: RequestContext) -> Reply:
         if not is_unavailable(error):
             raise
         raise DiscoveryError(
-            "Callers are not recorded, because some servers run Consul or an older release. Upgrade them first.",
+            "Callers are not recorded, because some servers run Consul. Migrate them first.",
             status=_NOT_FOUND,
         ) from None
     if reply.answer is not None:

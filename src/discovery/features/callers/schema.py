@@ -60,7 +60,7 @@ class Lack(Record, frozen=True, kw_only=True):
     `node` is empty if the token may not read it, and for the last two of these values of `reason`:
 
     - `down`: the agent has failed or left.
-    - `off`: the agent has the feature off, or runs an older release.
+    - `off`: the agent has the feature off.
     - `consul`: the agent is Consul's.
     - `dropped`: the agent had to drop entries.
     - `silent`: the agent counts, but its reports do not arrive, for example because its token lacks `node:write`.

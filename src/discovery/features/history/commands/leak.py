@@ -20,7 +20,7 @@ from discovery.cli.client import RequestError, error_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.cli.output import escape_unprintable, format_table
-from discovery.cli.revocations import has_management_policy, list_older_servers
+from discovery.cli.revocations import has_management_policy, list_consul_servers
 from discovery.features.history.records import CREATED, DELETED, FOUND
 from discovery.model.authors import QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND, name_query, shorten_id
 from discovery.model.identifiers import fold, join_host_port
@@ -29,8 +29,6 @@ from discovery.model.records import SERF_CHECK_ID, is_maintenance
 from .reader import Reader, Row
 from .timeline import describe_gap, format_time, merge, with_type
 
-_WITHOUT_AUTHORS: Final = ("0.4.",)
-"""Releases whose servers record no token for registrations, sessions and prepared queries."""
 _RANKS: Final = {"token": -2, "check": -1, SESSION_KIND: 1, "node": 2}
 """Position of each kind in the list of items to remove. Other kinds have the rank 0.
 
@@ -314,14 +312,14 @@ class TokenReport:
 
     def _describe_cluster(self) -> Iterator[str]:
         try:
-            older = list_older_servers(self._client, _WITHOUT_AUTHORS)
+            consul_servers = list_consul_servers(self._client)
             datacenters = self._client.get("/v1/catalog/datacenters").json()
         except RequestError as error:
             yield f"Cannot list the servers and datacenters: {error}"
             return
-        if older:
+        if consul_servers:
             yield (
-                f"These servers run Consul or an older release: {', '.join(older)}. With such a server as leader or recorder, "
+                f"These servers run Consul: {', '.join(consul_servers)}. With such a server as leader or recorder, "
                 "registrations, sessions and prepared queries have no token."
             )
         if len(datacenters) > 1:

@@ -136,7 +136,6 @@ class Writer:
             # Other rows are hidden now, so a client that holds a copy of the rows must get `Reset`.
             renew_id(self._connection)
         self._write_meta(_PAUSED, {prefix: paused[prefix] for prefix in self.paused_prefixes})
-        # Release 0.4.0 would show the rows of a paused prefix as current. If the prefix is listed here, it removes them.
         self._write_meta("kv_prefixes", [*prefixes, *self.paused_prefixes])
 
     def has_hidden_keys(self, prefix: str) -> bool:
