@@ -70,7 +70,7 @@ def refuse_imported(*rows: "Node | NodeService | HealthCheck | None") -> None:
 
 
 def without_peer_meta(service: "NodeService") -> "NodeService":
-    """Return `service` without the empty `PeerMeta` that `refuse_imported` accepts. Release 0.4.0 does not know that field."""
+    """Return `service` without the empty `PeerMeta` that `refuse_imported` accepts. Only imported services store it."""
     if service.connect.peer_meta is None:
         return service
     return msgspec.structs.replace(service, connect=msgspec.structs.replace(service.connect, peer_meta=None))

@@ -93,7 +93,7 @@ class LogFile:
         stem, dot, extension = self._path.name.rpartition(".")
         self._stem, self._suffix = (f"{stem}-", f".{extension}") if dot else (f"{extension}-", ".log")
         if self._path.is_dir():
-            # Release 0.4.0 took such a path as the prefix of files beside the folder, so it must not stop the start.
+            # Without a trailing slash, the path is a prefix for files next to the directory.
             self._path = Path(f"{self._path}.log")
         self._max_bytes, self._max_age, self._max_files = max_bytes, max_age, max_files
         if not always_dated and (self._path.parent == Path("/dev") or (self._path.exists() and not self._path.is_file())):

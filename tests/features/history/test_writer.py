@@ -293,7 +293,7 @@ async def test_sessions_do_not_displace_other_objects(file: File) -> None:
 async def test_registrations_of_a_file_without_authors_remain(tmp_path: Path) -> None:
     connection = sqlite3.connect(tmp_path / "history.db", isolation_level=None)
     connection.executescript(tables.build_script())
-    # Release 0.4.0 writes such a row, also after a rollback.
+    # Files that were created before release 0.5.0 have such rows.
     insert = f"INSERT INTO catalog (ended, bytes, item, node, state_index, action) VALUES ({FOREVER}, 1, ?, ?, 1, 'created')"
     connection.execute(insert, ["a", "a"])
     tables.add_columns(connection)

@@ -179,7 +179,7 @@ class RpcPool:
     async def _check_peering(self, address: str, request: Any, timeout: float | None) -> bool:
         """Return whether the server is Consul. Raises `NoReply`, and `RpcError` if it would ignore the request's cluster peer.
 
-        Our servers need no test, because those of release 0.4.0 refuse such a request.
+        Our servers need no test, because they all support peering.
         """
         test = QueryOptions(datacenter=request.datacenter, token=request.token, allow_stale=True)
         try:

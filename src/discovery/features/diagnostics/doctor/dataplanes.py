@@ -25,7 +25,7 @@ def check_dataplanes(target: Target) -> Findings:
 
 
 def _check_streams(target: Target) -> Findings:
-    """Compare the streams of this server with its limit. Client agents and earlier releases report no limit."""
+    """Compare the streams of this server with its limit. Client agents and Consul report no limit."""
     streams, limit = (sum(each["Value"] for each in target.read_gauges(name)) for name in _STREAM_GAUGES)
     if limit and streams > _HIGH_SHARE * limit:
         text = f"This server has {streams:.0f} streams of proxies, and sends those without an agent away above {limit:.0f}."

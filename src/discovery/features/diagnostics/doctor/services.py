@@ -29,7 +29,7 @@ def _check_proxies(target: Target) -> Findings:
     try:
         proxies = target.client.get("/v1/internal/ui/closed-proxies", {"stale": True}).json()
     except RequestError:
-        # Other checks report an unreachable cluster or an unusable token, and earlier releases lack the endpoint.
+        # Other checks report an unreachable cluster or an unusable token, and Consul does not have the endpoint.
         return
     for each in proxies:
         text = f"Proxies refuse all traffic, although their checks may pass: {SUBJECTS}."

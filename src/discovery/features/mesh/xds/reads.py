@@ -90,7 +90,7 @@ _POLL_SECONDS: Final = 5.0
 _PREPARED_QUERY_SECONDS: Final = 30.0
 """Time between two executions of a prepared query, which cannot block."""
 _UPGRADE_SECONDS: Final = 30.0
-"""Time between two attempts to read the cluster peers from servers that are too old to have any."""
+"""Time between two attempts to read the cluster peers from servers that do not support the call."""
 
 
 class LeafReply(Protocol):
