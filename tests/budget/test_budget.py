@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from discovery.daemon.forwarding.client import ClientMode
+from discovery.daemon.client_mode import ClientMode
 from discovery.model.methods import STATUS_LEADER
 from discovery.model.requests import DCSpecificRequest
 

@@ -41,7 +41,7 @@ from discovery.daemon import garbage_collection, memory_limit, settings
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.children.child import _LineFormatter
 from discovery.daemon.run import _Process
-from discovery.daemon.server import ServerMode
+from discovery.daemon.server_mode import ServerMode
 from discovery.features.ranges.process import __main__ as range_process
 from discovery.model.redaction import Redactor
 from discovery.tasks import report_failure, runtime, supervise

@@ -81,7 +81,7 @@ def test_tags_that_are_set_later_are_known() -> None:
         "daemon/agent.py",
         "daemon/agent.py",
         "daemon/gossip.py",
-        "daemon/server.py",
+        "daemon/server_mode.py",
         "features/callers/agent.py",
         "features/ranges/routing/server.py",
     ], "add a new tag to `reserve_later_tags`, and to the test of the largest tags"

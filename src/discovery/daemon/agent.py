@@ -67,11 +67,11 @@ from .agent_tokens import AgentIdentities, AgentTokens
 from .audit import AuditFiles
 from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
+from .client_mode import ClientMode
 from .control import Control
 from .errors import StartFailed, opening
 from .events import UserEvents
 from .features import EnabledFeatures
-from .forwarding.client import ClientMode
 from .forwarding.server_contact import ContactHooks
 from .garbage_collection import collect_when_grown
 from .gossip import GossipPools
@@ -82,7 +82,7 @@ from .loop_lag import LoopLagMonitor
 from .memory_limit import MemoryLimitMonitor, warn_of_low_memory
 from .mode import AgentMode
 from .preflight import check_configuration, check_data_dir
-from .server import ServerMode
+from .server_mode import ServerMode
 from .slow_requests import SlowRequestLog
 
 _log = logging.getLogger(__name__)

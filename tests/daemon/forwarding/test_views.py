@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from discovery.acl.identity import PermissionDenied, is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
+from discovery.daemon.client_mode import ClientMode
 from discovery.daemon.forwarding import views
-from discovery.daemon.forwarding.client import ClientMode
 from discovery.daemon.forwarding.views import ViewReply
 from discovery.model import methods
 from discovery.model import requests as r

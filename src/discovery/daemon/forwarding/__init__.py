@@ -1,4 +1,4 @@
 """Request handling of a client agent, which is the counterpart of `server/`.
 
-`client.py` forwards requests to the servers. The other modules reduce the number of requests that must be forwarded.
+`daemon/client_mode.py` connects these modules, and forwards the requests that they cannot answer to the servers.
 """

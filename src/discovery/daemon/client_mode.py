@@ -12,7 +12,6 @@ import msgspec
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
 from discovery.config.options import Options
-from discovery.daemon.lookups import as_timely_reply, limit_silence, track_cluster
 from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.delegate import ArchiveSink, Delegate, KeyOutcome, KeyRouter, WatchedReply
@@ -39,14 +38,15 @@ from discovery.transport.rpc.forwarder import Forwarder, ServerList, as_discover
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 from discovery.transport.tls import Tls
 
-from . import consul_permissions
-from .client_features import ClientFeatures
-from .client_identities import ClientIdentityResolver
-from .lost_services import LostServices
-from .recovery import Recovery
-from .server_contact import ContactHooks, ServerContact
-from .shared_queries import SharedQueries
-from .views import Views
+from .forwarding import consul_permissions
+from .forwarding.client_features import ClientFeatures
+from .forwarding.client_identities import ClientIdentityResolver
+from .forwarding.lost_services import LostServices
+from .forwarding.recovery import Recovery
+from .forwarding.server_contact import ContactHooks, ServerContact
+from .forwarding.shared_queries import SharedQueries
+from .forwarding.views import Views
+from .lookups import as_timely_reply, limit_silence, track_cluster
 
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
 """Minimum and maximum time until the agent switches to another server, to spread the load. The time is random."""
