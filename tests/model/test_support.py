@@ -3,7 +3,7 @@
 import msgspec
 
 from discovery.model.records import NodeService
-from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
+from discovery.model.service_kinds import CONNECT_PROXY, GATEWAYS
 from discovery.model.support import GAPS, SERVICE, SIDECAR, find_definition_gaps
 
 

@@ -16,7 +16,7 @@ from discovery.model import methods
 from discovery.model import records as m
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError
-from discovery.model.service_rules import GATEWAYS
+from discovery.model.service_kinds import GATEWAYS
 from discovery.state.old_rules.registrations import FOR_TRANSACTIONS
 from discovery.state.store import StateStore
 from tests.cluster.agents import Cluster, running, until

@@ -20,7 +20,7 @@ import msgspec
 
 from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
-from discovery.model.service_rules import CONNECT_PROXY
+from discovery.model.service_kinds import CONNECT_PROXY
 
 from .identity import Identity
 from .permissions import MESH, NODE, SERVICE, Access

@@ -23,7 +23,7 @@ from discovery.model.identifiers import FoldedDict, join_host_port
 from discovery.model.limits import MAX_PORT
 from discovery.model.naming import get_key
 from discovery.model.records import ExposePath, NodeService
-from discovery.model.service_rules import CONNECT_PROXY
+from discovery.model.service_kinds import CONNECT_PROXY
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .checks.open_connection import DialError, split_address

@@ -36,7 +36,7 @@ from discovery.model.records import (
     NodeService,
     is_reserved,
 )
-from discovery.model.service_rules import CONNECT_PROXY
+from discovery.model.service_kinds import CONNECT_PROXY
 from discovery.model.sizes import require_sizes
 from discovery.model.support import find_service_gaps, list_protections
 from discovery.tasks import BackgroundTasks, keep_running, running_time, runtime

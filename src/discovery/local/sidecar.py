@@ -15,7 +15,8 @@ from discovery.model.duration import Duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import NodeService, Proxy, Weights, is_default_scope
-from discovery.model.service_rules import CONNECT_PROXY, format_errors
+from discovery.model.service_kinds import CONNECT_PROXY
+from discovery.model.service_rules import format_errors
 
 from .definitions import find_port, list_service_checks
 from .settings import Settings

@@ -10,7 +10,7 @@ from .methods import Method
 from .naming import always, new_list
 from .records import CheckServiceNode, NodeService, Record
 from .requests import QueryMeta, ServiceSpecificRequest
-from .service_rules import CONNECT_PROXY
+from .service_kinds import CONNECT_PROXY
 
 INGRESS: Final = "ingress-gateway"
 TERMINATING: Final = "terminating-gateway"

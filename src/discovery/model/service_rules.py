@@ -13,12 +13,8 @@ from .identifiers import join_host_port
 from .limits import MAX_PORT
 from .log_formats import find_format_mistakes
 from .records import Connect, ExposePath, NodeService, Proxy, ServicePort, Upstream, Weights
+from .service_kinds import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY
 
-CONNECT_PROXY: Final = "connect-proxy"
-INGRESS_GATEWAY: Final = "ingress-gateway"
-TERMINATING_GATEWAY: Final = "terminating-gateway"
-API_GATEWAY: Final = "api-gateway"
-GATEWAYS: Final = ("mesh-gateway", TERMINATING_GATEWAY, INGRESS_GATEWAY, API_GATEWAY)
 WAN_FEDERATION_KEY: Final = "consul-wan-federation"
 """Key in the metadata of a mesh gateway through which Consul's servers reach those of other datacenters."""
 

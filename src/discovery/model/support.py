@@ -28,7 +28,8 @@ import msgspec
 from .naming import fold_key
 from .problems import Problem
 from .records import NO_PROXY, NodeService
-from .service_rules import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY, WAN_FEDERATION_KEY
+from .service_kinds import API_GATEWAY, CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY
+from .service_rules import WAN_FEDERATION_KEY
 
 SERVICE: Final = "service"
 SIDECAR: Final = "sidecar"

@@ -30,7 +30,7 @@ from discovery.model.records import (
     build_service_node,
 )
 from discovery.model.requests import NodeInfo, NodeServiceList, NodeServices, ServiceUsage
-from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.model.service_kinds import CONNECT_PROXY, GATEWAYS, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.model.sizes import FREE_COPIES, FREE_NODE_BYTES, MAX_COPIED_BYTES, measure_bytes
 
 from .catalog import (

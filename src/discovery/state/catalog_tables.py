@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from discovery.model.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
-from discovery.model.service_rules import GATEWAYS
+from discovery.model.service_kinds import GATEWAYS
 from discovery.model.sizes import measure_bytes
 
 from .ordered_map import OrderedMap

@@ -9,7 +9,7 @@ from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.model.requests import ConfigEntryRequest
-from discovery.model.service_rules import INGRESS_GATEWAY
+from discovery.model.service_kinds import INGRESS_GATEWAY
 
 from .tables import Changes, NamedObject, Table, Topics
 

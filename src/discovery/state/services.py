@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.records import NodeService
-from discovery.model.service_rules import CONNECT_PROXY, find_default_port
+from discovery.model.service_kinds import CONNECT_PROXY
+from discovery.model.service_rules import find_default_port
 
 
 class ServiceChecks(NamedTuple):

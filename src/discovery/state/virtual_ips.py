@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import NodeService, ServiceAddress
-from discovery.model.service_rules import TERMINATING_GATEWAY
+from discovery.model.service_kinds import TERMINATING_GATEWAY
 from discovery.model.virtual_ips import VIRTUAL_TAG, VirtualIp, virtual_ip_key, without_virtual_ips
 
 from .services import connect_name

@@ -11,7 +11,7 @@ from discovery.features.mesh import FEATURE as MESH
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import fold
 from discovery.model.records import AccessLogs, Node, NodeService
-from discovery.model.service_rules import API_GATEWAY, CONNECT_PROXY, INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.model.service_kinds import API_GATEWAY, CONNECT_PROXY, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.server.context import ServerContext
 from discovery.state.central_settings import CentralSettings
 from discovery.tasks import load_module

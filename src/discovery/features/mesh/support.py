@@ -10,7 +10,7 @@ import msgspec
 
 from discovery.model.naming import get_key
 from discovery.model.records import Proxy
-from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
+from discovery.model.service_kinds import CONNECT_PROXY, GATEWAYS
 from discovery.model.support import PROXY_WITHOUT_KIND, RAW_OVERRIDES, SERVICE, Effect, Finding, find_gaps
 from discovery.state.config_entries import SERVICE_DEFAULTS
 

@@ -22,7 +22,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import CheckServiceNode
-from discovery.model.service_rules import CONNECT_PROXY
+from discovery.model.service_kinds import CONNECT_PROXY
 from discovery.model.virtual_ips import VIRTUAL_TAG
 from discovery.server.context import ServerContext
 from discovery.state.catalog import service_topic

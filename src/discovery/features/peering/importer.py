@@ -20,7 +20,8 @@ from discovery.model.errors import InvalidRequest, NoLeader
 from discovery.model.identifiers import fold
 from discovery.model.mesh_peers import NEW_TOKEN_ADVICE
 from discovery.model.records import CheckServiceNode
-from discovery.model.service_rules import CONNECT_PROXY, validate_address
+from discovery.model.service_kinds import CONNECT_PROXY
+from discovery.model.service_rules import validate_address
 from discovery.model.sizes import MAX_TEXT, describe_excess, measure_bytes
 from discovery.server.context import ServerContext
 from discovery.state.lookup import is_uuid

@@ -37,7 +37,7 @@ from discovery.model.records import (
 )
 from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.model.retired_nodes import name_retirement_policy
-from discovery.model.service_rules import GATEWAYS
+from discovery.model.service_kinds import GATEWAYS
 from discovery.model.virtual_ips import without_virtual_ips
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, WRITE, Rule, keep, when_selecting

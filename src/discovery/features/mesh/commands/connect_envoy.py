@@ -35,7 +35,7 @@ from discovery.model.extras import format_install_command
 from discovery.model.identifiers import join_host_port
 from discovery.model.naming import get_key
 from discovery.model.records import AccessLogs, NodeService, Proxy
-from discovery.model.service_rules import GATEWAYS
+from discovery.model.service_kinds import GATEWAYS
 from discovery.model.support import BOOTSTRAP_KEYS
 
 from .sidecars import find_sidecar_id

@@ -23,7 +23,7 @@ from discovery.model.identifiers import fold
 from discovery.model.log_formats import find_format_mistakes
 from discovery.model.problems import Problem, Problems
 from discovery.model.requests import ConfigEntryRequest
-from discovery.model.service_rules import INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.model.service_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
 
 from .base import HTTP_METHODS, find_duplicate

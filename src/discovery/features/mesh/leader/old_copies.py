@@ -30,7 +30,7 @@ from discovery.model.config_entries import (
 from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
 from discovery.model.identifiers import fold
-from discovery.model.service_rules import INGRESS_GATEWAY
+from discovery.model.service_kinds import INGRESS_GATEWAY
 from discovery.state.config_entries import without_indexes
 from discovery.state.store import StateStore
 

@@ -13,7 +13,7 @@ from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
 from discovery.model.records import NodeService
 from discovery.model.requests import DCSpecificRequest
-from discovery.model.service_rules import CONNECT_PROXY, GATEWAYS
+from discovery.model.service_kinds import CONNECT_PROXY, GATEWAYS
 from discovery.server.access.call import Rule
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries

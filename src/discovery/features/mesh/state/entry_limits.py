@@ -21,7 +21,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.problems import Problem, Problems
 from discovery.model.requests import ConfigEntryRequest
-from discovery.model.service_rules import INGRESS_GATEWAY
+from discovery.model.service_kinds import INGRESS_GATEWAY
 from discovery.model.support import find_gaps, list_protections
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
 

@@ -19,7 +19,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.model.records import NodeService
-from discovery.model.service_rules import CONNECT_PROXY, TERMINATING_GATEWAY
+from discovery.model.service_kinds import CONNECT_PROXY, TERMINATING_GATEWAY
 from discovery.model.virtual_ips import VirtualIp, virtual_ip_key
 from discovery.state.config_entries import list_linked_services
 from discovery.state.features import CoreTables, Section, table_section

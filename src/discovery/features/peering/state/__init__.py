@@ -15,7 +15,7 @@ from discovery.model.identifiers import fold, join_host_port
 from discovery.model.mesh_peers import MeshPeer, list_exported_names
 from discovery.model.query import QueryResult, Topic
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, PASSING, WARNING
-from discovery.model.service_rules import TERMINATING_GATEWAY
+from discovery.model.service_kinds import TERMINATING_GATEWAY
 from discovery.model.snapshot_rows import ServiceRow
 from discovery.model.timestamp import Timestamp
 from discovery.state.catalog import CHECKS, NODES, SERVICES, Catalog, service_topic, state_topic

@@ -17,7 +17,7 @@ from discovery.features.ui.schema import DEGRADED, DOWN, HealthRow, HealthRows, 
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING, NodeService
-from discovery.model.service_rules import CONNECT_PROXY
+from discovery.model.service_kinds import CONNECT_PROXY
 from discovery.state import change_feed
 from discovery.state.catalog import Catalog, connect_topic, node_checks_topic, node_topic, service_topic
 from discovery.state.catalog_tables import Key
