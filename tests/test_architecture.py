@@ -60,7 +60,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
 PURE = (
     "acl", "gossip", "model", "raft", "state", "wire", "local.diff", "local.entries", "local.order",
     "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot", "features.ranges.logic",
-    "features.mesh.proxy_values", "features.mesh.chain_records",
+    "features.mesh.proxy_values", "features.mesh.chains", "features.mesh.entry_sizes",
     *(f"features.{feature.name}.{part}" for feature in FEATURES for part in ("schema", "state")),
 )  # fmt: skip
 IMPURE_MODULES = {
@@ -190,7 +190,7 @@ def test_old_rules_for_entries_have_few_users_and_call_no_current_rule() -> None
     assert {module for module in MODULES if copies in list_own_imports(module)} == {"features.mesh.leader.entry_replication"}
     imported = {name.removeprefix("features.mesh.") for part in parts for name in list_own_imports(part) - parts}
     assert {name for name in imported if not name.startswith("model.")} == {
-        "chain_records", "schema", "state.chains", "state.intentions", "state.service_intentions", "state.tables",
+        "chains.records", "schema", "state.chains", "state.intentions", "state.service_intentions", "state.tables",
     }  # fmt: skip
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from discovery.features.mesh.chain_records import Chain, ChainNode, ChainResolver, ChainTarget, ResolverSubset
+from discovery.features.mesh.chains.records import Chain, ChainNode, ChainResolver, ChainTarget, ResolverSubset
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_GET,
     CONNECT_CA_ROOTS,

@@ -20,10 +20,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
+from discovery.features.mesh.chains.checker import ChainChecker
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange, ReplicationStart, needs_space
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.chain_check import ChainChecker
 from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import methods

@@ -7,6 +7,7 @@ gateways. Consul's older name for the mesh is *Connect*.
 Where to find what:
 
 - `schema.py` has the records, log commands and RPC methods. `state/` stores them, and `entries/` defines the entries.
+- `chains/` compiles the entries for routing into discovery chains.
 - `http/` and `rpc/` have the endpoints, `leader/` the tasks of the leader, and `commands/` the command line.
 - `ca/` creates and signs certificates. `leaf_certificates.py` renews those of an agent's services.
 - `xds/` collects what a proxy needs, and sends it over Envoy's protocol xDS. `envoy/` converts it to Envoy's resources.

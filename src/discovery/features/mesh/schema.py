@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from discovery.features.mesh.chain_records import Chain
+from discovery.features.mesh.chains.records import Chain
 from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named

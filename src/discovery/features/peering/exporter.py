@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from discovery.features.mesh.ca import identity
-from discovery.features.mesh.chain_records import ChainOverrides
+from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import records
 from discovery.model.config_entries import HTTP_PROTOCOLS

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from discovery.features.mesh import schema
 from discovery.features.mesh.entries import admission
+from discovery.features.mesh.entry_sizes import Rule
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.entry_limits import Rule
 from discovery.model.capabilities import NEW_RULES
 from discovery.model.commands import RestoreChunk
 from discovery.model.errors import DiscoveryError

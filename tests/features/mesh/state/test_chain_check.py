@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from discovery.features.mesh.chain_records import ChainOverrides
+from discovery.features.mesh.chains.checker import ChainChecker
+from discovery.features.mesh.chains.compiler import compile_chain, related_services
+from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.entries.rules import normalize_config_entry
-from discovery.features.mesh.state.chain_check import ChainChecker
-from discovery.features.mesh.state.chain_compiler import compile_chain, related_services
 from discovery.model.config_entries import CHAIN_KINDS, ConfigEntry
 from discovery.model.errors import InvalidRequest
 from tests.state.store_helpers import StoreHarness, config_entry

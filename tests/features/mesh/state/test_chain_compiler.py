@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.features.mesh.chain_records import Chain, ChainOverrides
-from discovery.features.mesh.state.chain_compiler import compile_chain
+from discovery.features.mesh.chains.compiler import compile_chain
+from discovery.features.mesh.chains.records import Chain, ChainOverrides
 from discovery.model.duration import Duration
 from discovery.model.errors import RequestFailed
 from discovery.model.records import MeshGateway

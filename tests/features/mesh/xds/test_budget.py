@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
 
-from discovery.features.mesh.chain_records import Chain
+from discovery.features.mesh.chains.records import Chain
 from discovery.features.mesh.entries.replies import convert_chain
 from discovery.features.mesh.xds import budget, reads
 from discovery.features.mesh.xds.messages import CLUSTERS

@@ -6,9 +6,7 @@ request, which needs no stored data.
 
 from collections.abc import Iterator
 
-from discovery.features.mesh.schema import IntentionRequest
-from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.entry_limits import (
+from discovery.features.mesh.entry_sizes import (
     Rule,
     compare_chains,
     compare_gateways,
@@ -16,6 +14,8 @@ from discovery.features.mesh.state.entry_limits import (
     compare_sizes,
     compare_sources,
 )
+from discovery.features.mesh.schema import IntentionRequest
+from discovery.features.mesh.state import State as MeshState
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.requests import ConfigEntryRequest
 

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from discovery.features.mesh.chain_records import HeaderModifiers
+from discovery.features.mesh.chains.records import HeaderModifiers
 from discovery.model.duration import Nanoseconds
 from discovery.model.naming import always
 

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from discovery.features.mesh.chain_records import HeaderModifiers
+from discovery.features.mesh.chains.records import HeaderModifiers
 from discovery.model.naming import always, null
 from discovery.model.records import Record, is_empty
 

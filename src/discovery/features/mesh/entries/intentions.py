@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.features.mesh.state.entry_limits import SOURCES
+from discovery.features.mesh.entry_sizes import SOURCES
 from discovery.model.naming import always
 
 from .base import (

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery.features.mesh.chain_records import Chain, ChainNode, ChainResolver, ChainRoute, ChainTarget
+from discovery.features.mesh.chains.records import Chain, ChainNode, ChainResolver, ChainRoute, ChainTarget
 from discovery.features.mesh.schema import Intention
 from discovery.features.mesh.state.api_gateways import find_unsupported, get_host, has_valid_host
 from discovery.model.config_entries import SERVICE_INTENTIONS

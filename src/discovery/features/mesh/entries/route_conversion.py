@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from discovery.features.mesh.chain_records import (
+from discovery.features.mesh.chains.records import (
     HeaderModifiers,
     RouteDestination,
     RouteHeader,

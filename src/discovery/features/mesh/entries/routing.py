@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from discovery.features.mesh.chain_records import HeaderModifiers, ResolverSubset, ServiceRoute
+from discovery.features.mesh.chains.records import HeaderModifiers, ResolverSubset, ServiceRoute
 from discovery.model.duration import Duration, Nanoseconds
 from discovery.model.naming import always, null
 from discovery.model.records import Record

@@ -11,9 +11,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.features.mesh.chain_records import RouteHTTP, RouteMatch, ServiceRoute
+from discovery.features.mesh.chains.records import RouteHTTP, RouteMatch, ServiceRoute
+from discovery.features.mesh.entry_sizes import find_size_problems, measure_entry
 from discovery.features.mesh.proxy_values import check_entry
-from discovery.features.mesh.state.entry_limits import find_size_problems, measure_entry
 from discovery.model.config_entries import FIXED_NAMES, WILDCARD, round_weight
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest

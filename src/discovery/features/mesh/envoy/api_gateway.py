@@ -34,7 +34,8 @@ from collections.abc import Iterator
 from itertools import accumulate
 from typing import Final
 
-from discovery.features.mesh.chain_records import ChainRoute, RouteMatch, ServiceRoute
+from discovery.features.mesh.chains.checker import MAX_EXPANDED_BYTES, PART_BYTES, Limit, find_excess, measure_bytes
+from discovery.features.mesh.chains.records import ChainRoute, RouteMatch, ServiceRoute
 from discovery.features.mesh.entries.api_gateway import PathMatch, RequestMatch, RouteService
 from discovery.features.mesh.entries.replies import BoundGateway, BoundListener, BoundRoute, BoundRule, ProxyChain
 from discovery.features.mesh.entries.route_conversion import convert_filters, convert_match
@@ -42,7 +43,6 @@ from discovery.features.mesh.entries.stored import to_document
 from discovery.features.mesh.entries.tls import TLSParameters
 from discovery.features.mesh.proxy_values import check_route
 from discovery.features.mesh.state.api_gateways import covers
-from discovery.features.mesh.state.chain_check import MAX_EXPANDED_BYTES, PART_BYTES, Limit, find_excess, measure_bytes
 from discovery.model.central_merge import overlay
 
 from .clusters import build_clusters, get_cluster_name

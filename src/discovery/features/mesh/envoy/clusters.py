@@ -5,7 +5,7 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import quote
 
-from discovery.features.mesh.chain_records import ChainTarget
+from discovery.features.mesh.chains.records import ChainTarget
 from discovery.features.mesh.entries.replies import ProxyChain, ProxyNode
 from discovery.features.mesh.entries.routing import LoadBalancer
 from discovery.features.mesh.entries.stored import if_set, to_document

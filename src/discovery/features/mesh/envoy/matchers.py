@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from discovery.features.mesh.chain_records import RouteHeader, RouteQueryParam
+from discovery.features.mesh.chains.records import RouteHeader, RouteQueryParam
 from discovery.features.mesh.entries.intentions import PermissionHeader
 
 from .values import Json

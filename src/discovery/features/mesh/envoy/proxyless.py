@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from discovery.features.mesh.chain_records import ChainRoute
+from discovery.features.mesh.chains.records import ChainRoute
 from discovery.features.mesh.entries.replies import ProxyChain, ProxyNode
 from discovery.features.mesh.entries.stored import if_set
 

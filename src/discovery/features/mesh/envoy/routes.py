@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.features.mesh.chain_records import ChainRoute, RouteDestination, RouteHTTP
+from discovery.features.mesh.chains.records import ChainRoute, RouteDestination, RouteHTTP
 from discovery.features.mesh.entries.gateways import IngressService
 from discovery.features.mesh.entries.replies import ProxyChain, ProxyNode
 from discovery.features.mesh.entries.routing import CookieConfig, HashPolicy, LoadBalancer, ServiceSplit

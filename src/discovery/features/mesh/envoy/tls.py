@@ -11,7 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.features.mesh.ca.identity import service_uri
-from discovery.features.mesh.chain_records import ChainTarget
+from discovery.features.mesh.chains.records import ChainTarget
 from discovery.features.mesh.entries.stored import to_document
 from discovery.features.mesh.entries.tls import TLSParameters
 from discovery.features.mesh.proxy_values import HOST_NAME, check_cipher_suites

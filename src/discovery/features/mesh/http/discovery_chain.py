@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from discovery.features.mesh.chain_records import Chain, ChainOverrides
+from discovery.features.mesh.chains.records import Chain, ChainOverrides
 from discovery.features.mesh.schema import DISCOVERY_CHAIN_GET, DiscoveryChainRequest, DiscoveryChainResponse
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import READ, documented

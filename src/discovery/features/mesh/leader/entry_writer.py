@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.features.mesh.entry_sizes import Rule, find_oversized
 from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.entry_limits import Rule, find_oversized
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
 from discovery.model.problems import refuse_added_in_steps

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.features.mesh.chains.compiler import related_services
 from discovery.features.mesh.schema import ConfigEntryChange, MeshConfiguration, needs_space
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.chain_compiler import related_services
 from discovery.features.mesh.state.intentions import fits_in_entry
 from discovery.model.commands import Command, encode_block
 from discovery.model.config_entries import (

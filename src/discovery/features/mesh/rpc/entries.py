@@ -12,13 +12,13 @@ from discovery.acl.authorizer import ALLOW_ALL
 from discovery.acl.permissions import INTENTION, SERVICE
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
-from discovery.features.mesh.chain_records import Chain, ChainOverrides
+from discovery.features.mesh.chains.compiler import NO_TRUST_DOMAIN
+from discovery.features.mesh.chains.records import Chain, ChainOverrides
+from discovery.features.mesh.entry_sizes import compare_protections
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.chain_compiler import NO_TRUST_DOMAIN
-from discovery.features.mesh.state.entry_limits import compare_protections
 from discovery.features.mesh.state.intentions import pair_key, with_defaults
 from discovery.model import requests as r
 from discovery.model.config_entries import FIXED_NAMES, SERVICE_INTENTIONS

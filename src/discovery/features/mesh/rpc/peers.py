@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from discovery.acl.permissions import SERVICE
 from discovery.features.mesh.ca.identity import trust_domain
-from discovery.features.mesh.chain_records import ChainOverrides
+from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.chains import Chains
 from discovery.model.config_entries import CHAIN_KINDS, WILDCARD

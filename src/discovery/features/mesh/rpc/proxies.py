@@ -6,8 +6,8 @@ import msgspec
 
 from discovery.acl.permissions import SERVICE
 from discovery.features.mesh import schema
+from discovery.features.mesh.entry_sizes import find_size_problems, measure_entry
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.entry_limits import find_size_problems, measure_entry
 from discovery.model import requests as r
 from discovery.model.central_merge import list_entry_names, merge_defaults
 from discovery.model.config_entries import find_protocol

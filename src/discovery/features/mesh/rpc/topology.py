@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import INTENTION, MESH, NODE, SERVICE, Access
 from discovery.features.mesh import schema
-from discovery.features.mesh.chain_records import Chain, ChainOverrides
+from discovery.features.mesh.chains.compiler import NO_TRUST_DOMAIN
+from discovery.features.mesh.chains.records import Chain, ChainOverrides
 from discovery.features.mesh.schema import Decision, EndpointHealth, Intention, Neighbour
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.chain_compiler import NO_TRUST_DOMAIN
 from discovery.features.mesh.state.intentions import DestinationRules
 from discovery.model import methods
 from discovery.model.config_entries import CHAIN_KINDS, WILDCARD

@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
+from discovery.features.mesh.chains.checker import find_excess
+from discovery.features.mesh.entry_sizes import GATEWAY, ROUTE_KINDS, measure_gateway
 from discovery.model.config_entries import HTTP_PROTOCOLS, ConfigEntry, find_protocol
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
@@ -22,9 +24,6 @@ from discovery.model.redaction import HIDDEN
 from discovery.model.support import find_gaps
 from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
 from discovery.state.tables import Topics
-
-from .chain_check import find_excess
-from .entry_limits import GATEWAY, ROUTE_KINDS, measure_gateway
 
 BOUND_GATEWAY: Final = "bound-api-gateway"
 _HTTP_ROUTE: Final = "http-route"

@@ -2,16 +2,15 @@
 
 from typing import Final
 
-from discovery.features.mesh.chain_records import Chain, ChainOverrides
+from discovery.features.mesh.chains.checker import ChainChecker, find_excess
+from discovery.features.mesh.chains.compiler import compile_chain, related_services
+from discovery.features.mesh.chains.records import Chain, ChainOverrides
 from discovery.model.config_entries import CHAIN_KINDS, GLOBAL, MALFORMED_ERRORS, PROTOCOL_KINDS, ConfigEntry
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.query import QueryResult
 from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
 from discovery.state.tables import Index, Topics
-
-from .chain_check import ChainChecker, find_excess
-from .chain_compiler import compile_chain, related_services
 
 _MAX_DATACENTER_LENGTH: Final = 256
 

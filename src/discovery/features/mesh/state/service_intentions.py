@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.features.mesh.chains.compiler import related_services
 from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.model.config_entries import CHAIN_KINDS, SERVICE_INTENTIONS, ConfigEntry
 from discovery.model.errors import InvalidRequest
@@ -22,7 +23,6 @@ from discovery.model.requests import ConfigEntryRequest
 from discovery.state.config_entries import ConfigEntries, build_content, entry_topic, has_expected_index, kind_topic
 from discovery.state.tables import Topics
 
-from .chain_compiler import related_services
 from .intentions import INTENTIONS, Intentions, pair_key, read_sources, with_defaults
 
 _DELETIONS: Final = ("delete", "delete-cas")

@@ -21,7 +21,8 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import MESH, NODE, SERVICE, Access
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.ca.identity import datacenter_host, service_host
-from discovery.features.mesh.chain_records import ChainTarget, ResolverSubset
+from discovery.features.mesh.chains.checker import find_excess
+from discovery.features.mesh.chains.records import ChainTarget, ResolverSubset
 from discovery.features.mesh.entries.base import ConfigEntry
 from discovery.features.mesh.entries.cluster import Mesh
 from discovery.features.mesh.entries.defaults import ExternalDestination, ProxyDefaults, ServiceDefaults
@@ -30,6 +31,7 @@ from discovery.features.mesh.entries.gateways import LinkedService as Link
 from discovery.features.mesh.entries.replies import BoundGateway, ProxyChain
 from discovery.features.mesh.entries.routing import ServiceResolver
 from discovery.features.mesh.entries.stored import Document, StoredEntry, if_set
+from discovery.features.mesh.entry_sizes import measure_entry
 from discovery.features.mesh.envoy import api_gateway, ingress
 from discovery.features.mesh.envoy.access_logs import add_access_logs
 from discovery.features.mesh.envoy.inputs import (
@@ -60,8 +62,6 @@ from discovery.features.mesh.envoy.terminating import build_terminating
 from discovery.features.mesh.envoy.transparent import get_destination_name, list_destination_addresses
 from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_flag, get_number, get_protocol
 from discovery.features.mesh.schema import IssuedCertificate
-from discovery.features.mesh.state.chain_check import find_excess
-from discovery.features.mesh.state.entry_limits import measure_entry
 from discovery.features.mesh.support import find_ignored_settings, find_overrides, find_refusals
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.config_entries import WILDCARD

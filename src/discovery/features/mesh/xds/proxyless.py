@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import TokenUnknown, is_lasting_refusal
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.dns.names import ServiceLookup, Zones, classify
-from discovery.features.mesh.chain_records import ChainTarget
+from discovery.features.mesh.chains.records import ChainTarget
 from discovery.features.mesh.envoy.inputs import Destination, Endpoint
 from discovery.features.mesh.envoy.proxyless import build_closed_resources, build_cluster, build_resources, get_timeout_margin
 from discovery.model.dns_name import parse_name

@@ -16,7 +16,8 @@ from discovery.dns.addresses import select_named_port
 from discovery.dns.answers import filter_healthy
 from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.ca.identity import peer_host, service_host
-from discovery.features.mesh.chain_records import Chain, ChainNode, ChainResolver, ChainTarget, ResolverSubset
+from discovery.features.mesh.chains.checker import find_excess
+from discovery.features.mesh.chains.records import Chain, ChainNode, ChainResolver, ChainTarget, ResolverSubset
 from discovery.features.mesh.entries.base import ConfigEntry
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.entries.replies import (
@@ -29,6 +30,7 @@ from discovery.features.mesh.entries.replies import (
     convert_intention,
 )
 from discovery.features.mesh.entries.stored import Document, StoredEntry, convert_entry
+from discovery.features.mesh.entry_sizes import measure_sources
 from discovery.features.mesh.envoy.clusters import list_targets, to_endpoint
 from discovery.features.mesh.envoy.inputs import (
     MESH_GATEWAY,
@@ -55,8 +57,6 @@ from discovery.features.mesh.schema import (
     IntentionQueryRequest,
     IssuedCertificate,
 )
-from discovery.features.mesh.state.chain_check import find_excess
-from discovery.features.mesh.state.entry_limits import measure_sources
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.capabilities import is_unavailable

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery.features.mesh.chain_records import ServiceRoute
+from discovery.features.mesh.chains.records import ServiceRoute
 from discovery.model.config_entries import ConfigEntry, FindEntry
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest

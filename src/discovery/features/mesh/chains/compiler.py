@@ -5,7 +5,7 @@ service and may have failover targets. The compiler refuses entries that contrad
 service-router, service-splitter, service-resolver and the discovery chain API; the order of the checks and their errors are those
 of Consul 1.8.7.
 
-A compiled chain can be far larger than its entries, so measure it with `chain_check` first.
+A compiled chain can be far larger than its entries, so measure it with `checker.py` first.
 """
 
 import struct
@@ -18,7 +18,12 @@ from typing import Any, Final, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from discovery.features.mesh.chain_records import (
+from discovery.model.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, FindEntry, find_protocol, round_weight
+from discovery.model.duration import Duration, Nanoseconds, decode_duration
+from discovery.model.errors import InvalidRequest
+from discovery.model.records import MeshGateway, TransparentProxy
+
+from .records import (
     Chain,
     ChainFailover,
     ChainNode,
@@ -33,10 +38,6 @@ from discovery.features.mesh.chain_records import (
     RouteMatch,
     ServiceRoute,
 )
-from discovery.model.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, FindEntry, find_protocol, round_weight
-from discovery.model.duration import Duration, Nanoseconds, decode_duration
-from discovery.model.errors import InvalidRequest
-from discovery.model.records import MeshGateway, TransparentProxy
 
 NO_TRUST_DOMAIN: Final = "00000000-0000-0000-0000-000000000000.consul"
 """Trust domain in the names of targets when there is no certificate authority."""

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, ParamSpec
 
-from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.model.config_entries import (
     CHAIN_KINDS,
     MALFORMED_ERRORS,
@@ -25,7 +24,7 @@ from discovery.model.service_kinds import INGRESS_GATEWAY
 from discovery.model.support import find_gaps, list_protections
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
 
-from .chain_check import (
+from .chains.checker import (
     FAILOVER,
     MAX_EXPANDED_BYTES,
     PART_BYTES,
@@ -36,9 +35,10 @@ from .chain_check import (
     list_excesses,
     measure_bytes,
 )
-from .chain_compiler import list_failover_changes, related_services
-from .chains import Chains
-from .intentions import Intentions, pair_key, with_defaults
+from .chains.compiler import list_failover_changes, related_services
+from .schema import Intention, IntentionRequest
+from .state.chains import Chains
+from .state.intentions import Intentions, pair_key, with_defaults
 
 GATEWAY: Final = "api-gateway"
 ROUTE_KINDS: Final = ("http-route", "tcp-route")

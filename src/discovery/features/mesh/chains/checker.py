@@ -2,7 +2,7 @@
 
 A *discovery chain* describes where the requests for a service go: from its router through splitters to resolvers, which select
 *targets* (sets of instances). A change to a config entry must leave all affected chains valid. The obvious way to check this is
-to compile them (`chain_compiler.py`), but a compiled chain can be far larger than its entries, and many chains can share one
+to compile them (`compiler.py`), but a compiled chain can be far larger than its entries, and many chains can share one
 large entry. Compiling them all could block the servers.
 
 Whether a target is valid depends only on its service and its subset, not on its datacenter or on the path that leads to it. So
@@ -23,14 +23,13 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery.features.mesh.chain_records import ServiceRoute
 from discovery.model.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, FindEntry, find_protocol
 from discovery.model.duration import decode_duration
 from discovery.model.errors import InvalidRequest
 from discovery.model.identifiers import fold
 from discovery.model.problems import Problem
 
-from .chain_compiler import (
+from .compiler import (
     MAX_SPLITS,
     MAX_SPLITTERS,
     SCOPE,
@@ -44,6 +43,7 @@ from .chain_compiler import (
     require_subset,
     validate_external_service,
 )
+from .records import ServiceRoute
 
 
 class Limit(NamedTuple):
