@@ -273,7 +273,7 @@ def test_deletion_that_enlarges_a_chain_is_refused(tmp_path: Path) -> None:
 
 
 def test_check_of_many_chains_is_limited(tmp_path: Path) -> None:
-    with run_agent(tmp_path, "s1", "-dev") as agent, patch("discovery.features.mesh.entry_sizes.MAX_STEPS", 100):
+    with run_agent(tmp_path, "s1", "-dev") as agent, patch("discovery.features.mesh.entries.limits.MAX_STEPS", 100):
         write(agent, HTTP, *(router([{"Service": "web"}] * 60, name) for name in "ab"))
         assert "more than 100 Routes" in request(agent, "PUT", "config", resolver())[1]
         agent.http("DELETE", "/v1/config/service-router/a")
@@ -281,7 +281,7 @@ def test_check_of_many_chains_is_limited(tmp_path: Path) -> None:
 
 
 def test_stored_routers_that_lead_to_each_other_can_be_deleted(tmp_path: Path) -> None:
-    with run_agent(tmp_path, "s1", "-dev") as agent, patch("discovery.features.mesh.entry_sizes.MAX_STEPS", 100):
+    with run_agent(tmp_path, "s1", "-dev") as agent, patch("discovery.features.mesh.entries.limits.MAX_STEPS", 100):
         with without_limits():
             write(agent, HTTP, *(router(to_services(4) * 15, name) for name in names(4)))
         for name in names(4):
@@ -294,7 +294,7 @@ def test_owner_blocks_changes_that_its_chains_use_but_no_denial(tmp_path: Path) 
         write(agent, HTTP, router(routes, "evil"))
         assert 'discovery chain "evil" has 2501 targets' in request(agent, "PUT", "config", resolver(Failover=failover(1)))[1]
         write(agent, entry("service-defaults", Protocol="http", MutualTLSMode="strict"))
-        with patch("discovery.features.mesh.entry_sizes.MAX_STEPS", 100):
+        with patch("discovery.features.mesh.entries.limits.MAX_STEPS", 100):
             assert 'such as the discovery chain "evil"' in request(agent, "PUT", "config", HTTP)[1]
             write(agent, entry("service-intentions", Sources=[{"Name": "evil", "Action": "deny"}]))
             agent.http("DELETE", "/v1/config/service-router/evil")

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery.features.mesh import schema
 from discovery.features.mesh.entries import admission
-from discovery.features.mesh.entry_sizes import Rule
+from discovery.features.mesh.entries.limits import Rule
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.capabilities import NEW_RULES
 from discovery.model.commands import RestoreChunk

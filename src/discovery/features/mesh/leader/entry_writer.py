@@ -9,11 +9,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from itertools import chain
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from discovery.features.mesh.entry_sizes import Rule, find_oversized
+from discovery.features.mesh.entry_sizes import find_oversized
 from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.config_entries import SERVICE_INTENTIONS
@@ -26,6 +26,9 @@ from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, load_module
 from discovery.telemetry import fields
+
+if TYPE_CHECKING:
+    from discovery.features.mesh.entries.limits import Rule
 
 _RESTORE_CHECK_SECONDS: Final = 0.1
 _SCAN_PAUSE_SECONDS: Final = 5.0
@@ -123,7 +126,7 @@ class EntryWriter:
         return await is_refused(state.old_rules.check_intentions(request)) or was_refused
 
 
-def _apply_rules(rules: Iterable[Rule], postponed: list[Rule] | None = None) -> Iterator[None]:
+def _apply_rules(rules: Iterable["Rule"], postponed: list["Rule"] | None = None) -> Iterator[None]:
     """Raise the error of the first problem that a change adds. `postponed`, if given, gets the rules that read intentions."""
     for rule in rules:
         if rule.reads_intentions and postponed is not None:

@@ -14,7 +14,6 @@ from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.chains.compiler import NO_TRUST_DOMAIN
 from discovery.features.mesh.chains.records import Chain, ChainOverrides
-from discovery.features.mesh.entry_sizes import compare_protections
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
@@ -61,8 +60,10 @@ def install(server: ServerContext, writer: EntryWriter, primary: PrimaryDatacent
             if replicator is None:
                 return await write_here()
             # The primary datacenter may run Consul or an earlier release. It would store the protection, and send it back.
+            limits = await load_module("discovery.features.mesh.entries.limits")
             await server.replica.finish_entry()
-            protections = compare_protections(server.store.config_entries, server.store.feature(MeshState).intentions, request)
+            intentions = server.store.feature(MeshState).intentions
+            protections = limits.compare_protections(server.store.config_entries, intentions, request)
             refuse_added(protections.after, protections.before)
             return await replicator.write(method, request, write_here)
 
