@@ -77,7 +77,7 @@ SYSTEM_SOURCES = re.compile(
 OTHER_PROCESSES = (
     "cli", "testing", "features.diagnostics", "features.history.commands", "features.mesh.proxy",
     "features.migration.from_consul", "features.migration.from_etcd", "features.migration.takeover", "features.ranges.commands",
-    "features.login.browser_login", "features.sql", "features.ui.commands",
+    "features.login.browser_login", "features.sql", "features.status.commands",
 )  # fmt: skip
 """Commands, libraries and the SQL process, which do not run in the agent; and the profiler, whose subject is the real process."""
 SYSTEM_USES = {

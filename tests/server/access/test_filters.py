@@ -15,7 +15,7 @@ import pytest
 
 from discovery.acl.identity import PermissionDenied
 from discovery.features.mesh import schema as mesh
-from discovery.features.ui import schema as ui
+from discovery.features.status import schema as ui
 from discovery.model import commands as c
 from discovery.model import methods
 from discovery.model import requests as r

@@ -2,9 +2,8 @@
 
 from typing import Final
 
+from discovery.features.status import schema
 from discovery.model.feature import Feature, KeyRead
-
-from . import schema
 
 FEATURE: Final = Feature(
     package=__name__,

@@ -7,11 +7,10 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from discovery.daemon.features import AgentContext
+from discovery.features.status.schema import INTERNAL_START_RECORDING, UI, StartRecordingRequest
 from discovery.model.errors import DiscoveryError
 from discovery.model.server_members import ALIVE, find_servers
 from discovery.telemetry import fields
-
-from .schema import INTERNAL_START_RECORDING, UI, StartRecordingRequest
 
 _log = logging.getLogger(__name__)
 

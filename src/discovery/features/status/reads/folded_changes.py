@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from discovery.acl import permissions
-from discovery.features.ui.schema import MAX_RESULTS, Burst, RecentChange, RecentChanges, RecentChangesRequest, limit_changes
+from discovery.features.status.schema import MAX_RESULTS, Burst, RecentChange, RecentChanges, RecentChangesRequest, limit_changes
 from discovery.model.deregister_everywhere import MARKER_PREFIX
 from discovery.model.identifiers import fold
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, WARNING, HealthCheck, NodeService

@@ -9,8 +9,7 @@ import pytest
 from dnslib import QTYPE
 
 from tests.cli import programs
-
-from .agents import HTTP_PORT, Agent, run_agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
 
 _ROOT = "root-secret"
 _ALL_SERVICES, _ALL_NODES = 'service_prefix "" { policy = "read" }', 'node_prefix "" { policy = "read" }'

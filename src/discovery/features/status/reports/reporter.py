@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.features.ui import schema
-from discovery.features.ui.schema import BackupState, CertificateState, ServerReport, ServerReports, ServerReportsRequest
+from discovery.features.status import schema
+from discovery.features.status.schema import BackupState, CertificateState, ServerReport, ServerReports, ServerReportsRequest
 from discovery.model.errors import DiscoveryError
 from discovery.model.identifiers import ServerId
 from discovery.model.methods import Method, Reply, Request

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
-from discovery.features.ui.schema import DEGRADED, DOWN, HealthRow, HealthRows, Problem
+from discovery.features.status.schema import DEGRADED, DOWN, HealthRow, HealthRows, Problem
 from discovery.model.identifiers import fold
 from discovery.model.query import Topic
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING, NodeService

@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
-from discovery.features.ui.reads.folded_changes import fold_changes
-from discovery.features.ui.schema import RecentChange, RecentChanges, RecentChangesRequest, merge_recent_changes
+from discovery.features.status.reads.folded_changes import fold_changes
+from discovery.features.status.schema import RecentChange, RecentChanges, RecentChangesRequest, merge_recent_changes
 from discovery.model import commands as c
 from discovery.model.records import HealthCheck, NodeService, Proxy
 from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.state.store import StateStore
-from tests.server.test_ui_reads import finish, register
+from tests.features.status.test_reads import finish, register
 from tests.support.schema import SCHEMA
 
 NOON = "2030-01-31T12:00:00Z"

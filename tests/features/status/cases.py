@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from discovery.features.ui import schema as ui
+from discovery.features.status import schema as ui
 from discovery.model import requests as r
 from tests.features.cases import INSTANCE, Case, Filter
 

@@ -7,10 +7,10 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from discovery.features.ui.reads.health_rows import NodeRowCache, RowCache, ServiceRowCache
-from discovery.features.ui.reads.reader import search_keys
-from discovery.features.ui.reads.recent_changes import list_changes
-from discovery.features.ui.schema import HealthRow, KeySearchRequest, RecentChangesRequest
+from discovery.features.status.reads.health_rows import NodeRowCache, RowCache, ServiceRowCache
+from discovery.features.status.reads.reader import search_keys
+from discovery.features.status.reads.recent_changes import list_changes
+from discovery.features.status.schema import HealthRow, KeySearchRequest, RecentChangesRequest
 from discovery.model import commands as c
 from discovery.model.records import HealthCheck, NodeService, Proxy
 from discovery.model.requests import DeregisterRequest, RegisterRequest

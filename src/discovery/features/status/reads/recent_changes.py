@@ -7,7 +7,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from discovery.acl import permissions
-from discovery.features.ui.schema import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest, RecentRestore
+from discovery.features.status.schema import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest, RecentRestore
 from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
 from discovery.state.change_feed import CHECK, KEY, KINDS, NODE, SERVICE, Transition, changes_status

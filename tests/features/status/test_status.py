@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from tests.cli import programs
-
-from .agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
 
 _ROOT = "root-secret"
 _KEEP_SERVERS = "-hcl=autopilot { cleanup_dead_servers = false }"
@@ -118,6 +117,6 @@ def test_status_watch_prints_each_change_once(tmp_path: Path, monkeypatch: pytes
                 raise KeyboardInterrupt
             steps.pop(0)()
 
-        monkeypatch.setattr("discovery.features.ui.commands.time", SimpleNamespace(sleep=run_step))
+        monkeypatch.setattr("discovery.features.status.commands.time", SimpleNamespace(sleep=run_step))
         result = programs.run_in_process("status", "-watch", "-format=json", address=f"{server.address}:{HTTP_PORT}")
     assert [json.loads(line)["Status"] for line in result.out.splitlines()] == ["well", "down", "unknown"]

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-from discovery.features.ui.schema import MetricsSample, Timing
+from discovery.features.status.schema import MetricsSample, Timing
 from discovery.server.context import ServerContext
 from discovery.tasks import runtime
 from discovery.telemetry.instruments import MILLISECONDS, WINDOW, Counter

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import KEY, NODE, SERVICE, Access
-from discovery.features.ui import schema as ui
-from discovery.features.ui.schema import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
+from discovery.features.status import schema as ui
+from discovery.features.status.schema import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry

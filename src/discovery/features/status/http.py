@@ -2,14 +2,7 @@
 
 from typing import Final
 
-from discovery.features.ui.schema import (
-    INTERNAL_NODE_HEALTH,
-    INTERNAL_RECENT_CHANGES,
-    INTERNAL_SERVICE_HEALTH,
-    INTERNAL_WRITE_ACCESS,
-    KVS_LOCKS,
-    KVS_SEARCH,
-)
+from discovery.features.ui.serving import serve
 from discovery.http.endpoints.access import anyone, handler_decides, server_decides
 from discovery.http.endpoints.event_stream import parse_change_filters
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
@@ -23,7 +16,14 @@ from discovery.model.requests import QueryOptions
 
 from . import schema as ui
 from .dns_status import DnsStatus, examine
-from .serving import serve
+from .schema import (
+    INTERNAL_NODE_HEALTH,
+    INTERNAL_RECENT_CHANGES,
+    INTERNAL_SERVICE_HEALTH,
+    INTERNAL_WRITE_ACCESS,
+    KVS_LOCKS,
+    KVS_SEARCH,
+)
 
 _DEFAULT_LIMIT: Final = 100
 _MAX_SEARCH_CHARACTERS: Final = 1024

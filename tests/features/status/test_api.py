@@ -7,9 +7,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.cli import programs
-
-from .agents import Agent, BackEnd, background, until
-from .test_acl_datacenters import MANAGEMENT, RAFT, call
+from tests.cluster.agents import Agent, BackEnd, background, until
+from tests.cluster.test_acl_datacenters import MANAGEMENT, RAFT, call
 
 
 class Agents(NamedTuple):
