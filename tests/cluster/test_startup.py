@@ -97,7 +97,8 @@ def test_plain_agent_loads_only_the_declarations_of_unused_features(agent: Agent
     assert agent.http("GET", "/v1/snapshot")
     parts = set(re.findall(r"imported discovery\.features\.(\w+\.(?!schema)\w+)", agent.log()))
     # Development mode turns on the gRPC port, the history, the mesh and the web interface.
-    assert {part.partition(".")[0] for part in parts} - {"dataplane", "history", "mesh", "peering", "ui"} == {"agent_commands"}
+    enabled = {"dataplane", "history", "mesh", "peering", "status", "ui"}
+    assert {part.partition(".")[0] for part in parts} - enabled == {"agent_commands"}
     assert not parts & {"mesh.envoy", "mesh.xds", "mesh.proxy", "peering.state", "peering.rpc"}
     assert not re.findall(r"imported (google\.protobuf|yaml) ", agent.log())
 

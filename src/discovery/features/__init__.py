@@ -24,6 +24,7 @@ from . import (
     prometheus,
     ranges,
     sql,
+    status,
     ui,
     watches,
 )
@@ -47,6 +48,7 @@ FEATURES: Final = (
     prometheus.FEATURE,
     ranges.FEATURE,
     sql.FEATURE,
+    status.FEATURE,
     ui.FEATURE,
     watches.FEATURE,
 )

@@ -2,8 +2,7 @@
 
 from typing import Final
 
-from discovery.features.ui.serving import serve
-from discovery.http.endpoints.access import anyone, handler_decides, server_decides
+from discovery.http.endpoints.access import handler_decides, server_decides
 from discovery.http.endpoints.event_stream import parse_change_filters
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
 from discovery.http.request.context import RequestContext
@@ -200,7 +199,3 @@ ROUTES: Final = without_namespaces(
         originals=("/v1/acl/token/self", "/v1/internal/acl/authorize"),
     ),
 )
-
-
-PAGES: Final = Route("/ui/", {"GET": serve, "HEAD": serve}, anyone)
-"""The files contain no data, so they need no token. `Feature.home` replaces the path."""
