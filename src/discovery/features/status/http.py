@@ -1,4 +1,4 @@
-"""`/v1/internal/ui/`: reads of our web interface that Consul does not have."""
+"""`/v1/internal/ui/`: status reads that Consul does not have."""
 
 from typing import Final
 
@@ -13,7 +13,7 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.records import Record
 from discovery.model.requests import QueryOptions
 
-from . import schema as ui
+from . import schema
 from .dns_status import DnsStatus, examine
 from .schema import (
     INTERNAL_NODE_HEALTH,
@@ -43,9 +43,9 @@ class ServiceHealthList(Record, frozen=True):
 
     index: int
     complete: bool
-    services: list[ui.HealthRow]
+    services: list[schema.HealthRow]
     removed: list[str]
-    failed_nodes: list[ui.Problem]
+    failed_nodes: list[schema.Problem]
     is_partial: bool
     omitted: OmittedRows | None = None
 
@@ -55,7 +55,7 @@ class NodeHealthList(Record, frozen=True):
 
     index: int
     complete: bool
-    nodes: list[ui.HealthRow]
+    nodes: list[schema.HealthRow]
     removed: list[str]
 
 
@@ -63,15 +63,15 @@ class RecentChangeList(Record, frozen=True):
     """Changes, newest first. Those of the keys under `unavailable_prefixes` are missing."""
 
     index: int
-    changes: list[ui.RecentChange]
+    changes: list[schema.RecentChange]
     unavailable_prefixes: list[str] | None = None
-    restore: ui.RecentRestore | None = None
+    restore: schema.RecentRestore | None = None
 
 
 class KeyMatchList(Record, frozen=True):
     """Result of a search. `truncated`: there are more matches than the limit."""
 
-    matches: list[ui.KeyMatch]
+    matches: list[schema.KeyMatch]
     truncated: bool
 
 
@@ -84,7 +84,7 @@ async def list_service_health(context: RequestContext) -> Reply:
     return await context.query_reply(body, reply)
 
 
-def _limit_rows(rows: list[ui.HealthRow], limit: int) -> tuple[list[ui.HealthRow], OmittedRows | None]:
+def _limit_rows(rows: list[schema.HealthRow], limit: int) -> tuple[list[schema.HealthRow], OmittedRows | None]:
     """Return the first `limit` rows and all later ones with a problem, and the totals of the others."""
     sizes = [row.passing for row in rows[limit:] if row.problem is None]
     kept = rows[:limit] + [row for row in rows[limit:] if row.problem is not None]
@@ -97,8 +97,8 @@ async def list_node_health(context: RequestContext) -> Reply:
     return await context.query_reply(NodeHealthList(reply.index, reply.complete, reply.rows, reply.removed), reply)
 
 
-def _build_rows_request(context: RequestContext) -> ui.HealthRowsRequest:
-    return ui.HealthRowsRequest(since=_parse_number(context, "since", 0), **context.query_options())
+def _build_rows_request(context: RequestContext) -> schema.HealthRowsRequest:
+    return schema.HealthRowsRequest(since=_parse_number(context, "since", 0), **context.query_options())
 
 
 @documented(
@@ -110,7 +110,7 @@ async def list_changes(context: RequestContext) -> Reply:
     since, limit = _parse_number(context, "since", 0), _parse_limit(context)
     filters = parse_change_filters(context)
     fold_below = filters["key_prefix"] if "fold" in context.params else None
-    request = ui.RecentChangesRequest(since=since, limit=limit, fold_below=fold_below, **filters, **context.query_options())
+    request = schema.RecentChangesRequest(since=since, limit=limit, fold_below=fold_below, **filters, **context.query_options())
     reply = await context.call(INTERNAL_RECENT_CHANGES, request)
     return await context.query_reply(
         RecentChangeList(reply.index, reply.changes, reply.unavailable or None, reply.restore), reply
@@ -122,18 +122,20 @@ async def search_keys(context: RequestContext) -> Reply:
     text, prefix = context.params.get("q"), context.params.get("prefix")
     if not 0 < len(text) <= _MAX_SEARCH_CHARACTERS:
         raise InvalidRequest(f"Invalid q: the text to search for must have 1 to {_MAX_SEARCH_CHARACTERS} characters")
-    request = ui.KeySearchRequest(text=text, prefix=prefix, limit=_parse_limit(context), **context.query_options())
+    request = schema.KeySearchRequest(text=text, prefix=prefix, limit=_parse_limit(context), **context.query_options())
     reply = await context.call(KVS_SEARCH, request)
     return await context.query_reply(KeyMatchList(reply.matches, reply.truncated), reply)
 
 
-@documented("Lists the locked keys with their sessions.", params=(*COMMON, *CONSISTENCY), reply=dict[str, list[ui.HeldLock]])
+@documented("Lists the locked keys with their sessions.", params=(*COMMON, *CONSISTENCY), reply=dict[str, list[schema.HeldLock]])
 async def list_locks(context: RequestContext) -> Reply:
     reply = await context.call(KVS_LOCKS, QueryOptions(**context.query_options()))
     return await context.query_reply({"Locks": reply.locks}, reply)
 
 
-@documented("Returns whether the token may write anything, and the default of intentions.", params=COMMON, reply=ui.WriteAccess)
+@documented(
+    "Returns whether the token may write anything, and the default of intentions.", params=COMMON, reply=schema.WriteAccess
+)
 async def read_permissions(context: RequestContext) -> Reply:
     request = QueryOptions(allow_stale=True, **context.request_fields())
     return context.json_reply(await context.call(INTERNAL_WRITE_ACCESS, request))
@@ -142,11 +144,11 @@ async def read_permissions(context: RequestContext) -> Reply:
 @documented(
     "Lists the servers with their load, zones, certificates, backups and metrics of the last hour.",
     params=(*COMMON, "samples"),
-    reply=ui.ServerReports,
+    reply=schema.ServerReports,
 )
 async def list_servers(context: RequestContext) -> Reply:
-    request = ui.ServerReportsRequest(with_samples="samples" in context.params, allow_stale=True, **context.request_fields())
-    return context.json_reply(await context.call(ui.INTERNAL_SERVER_REPORTS, request))
+    request = schema.ServerReportsRequest(with_samples="samples" in context.params, allow_stale=True, **context.request_fields())
+    return context.json_reply(await context.call(schema.INTERNAL_SERVER_REPORTS, request))
 
 
 @documented("Explains why a name is or is not in the DNS of the agent.", subpath="{name}", params=COMMON, reply=DnsStatus)
@@ -156,8 +158,8 @@ async def read_dns_status(context: RequestContext) -> Reply:
 
 def _parse_limit(context: RequestContext) -> int:
     limit = _parse_number(context, "limit", _DEFAULT_LIMIT)
-    if not 0 < limit <= ui.MAX_RESULTS:
-        raise InvalidRequest(f"Invalid limit: {limit} is not between 1 and {ui.MAX_RESULTS}")
+    if not 0 < limit <= schema.MAX_RESULTS:
+        raise InvalidRequest(f"Invalid limit: {limit} is not between 1 and {schema.MAX_RESULTS}")
     return limit
 
 

@@ -1,4 +1,4 @@
-"""RPC methods for the web interface."""
+"""RPC methods for `discovery status` and the web UI."""
 
 import asyncio
 from typing import Final
@@ -9,7 +9,7 @@ from discovery.server.context import GroupContext, ServerContext
 from discovery.state.store import StateStore
 
 from . import schema
-from .reads.reader import UiReader
+from .reads.reader import StatusReader
 from .reports.recorder import Recorder
 from .reports.reporter import Reporter
 
@@ -19,7 +19,7 @@ _MANY_INSTANCES: Final = 5000
 
 
 def install(server: ServerContext) -> None:
-    reader = UiReader(server)
+    reader = StatusReader(server)
     # The handlers filter their results themselves, before they count them.
     server.add_endpoint(schema.INTERNAL_SERVICE_HEALTH, reader.list_services, rule=Rule(), allow_stale=True)
     server.add_endpoint(schema.INTERNAL_NODE_HEALTH, reader.list_nodes, rule=Rule(), allow_stale=True)
@@ -40,13 +40,13 @@ def _install_reports(server: ServerContext) -> None:
 
 
 def install_key_reads(group: GroupContext) -> None:
-    reader = UiReader(group)
+    reader = StatusReader(group)
     group.add_endpoint(schema.INTERNAL_RECENT_CHANGES, reader.list_changes, rule=Rule(), allow_stale=True)
     group.add_endpoint(schema.KVS_LOCKS, reader.list_locks, rule=Rule(), allow_stale=True)
     group.add_endpoint(schema.KVS_SEARCH, reader.search_keys, rule=Rule(check=keys.check_list_keys), allow_stale=True)
 
 
-async def _prepare_first_visit(store: StateStore, reader: UiReader) -> None:
+async def _prepare_first_visit(store: StateStore, reader: StatusReader) -> None:
     """Build the rows of the services whenever many instances have been added, until cancelled."""
     prepared = count = 0
     while True:

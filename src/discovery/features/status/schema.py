@@ -1,4 +1,4 @@
-"""Requests and replies of the reads for the web interface. Consul does not have them. Times are in the format of RFC 3339."""
+"""Requests and replies of the status reads. Consul does not have them. Times are in the format of RFC 3339."""
 
 import heapq
 from typing import Final

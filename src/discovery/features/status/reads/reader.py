@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import KEY, NODE, SERVICE, Access
-from discovery.features.status import schema as ui
+from discovery.features.status import schema
 from discovery.features.status.schema import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
 from discovery.model.bounded_map import BoundedMap
 from discovery.model.errors import DiscoveryError
@@ -43,7 +43,7 @@ _CONTEXT_CHARACTERS: Final = 40
 class _SharedChanges(NamedTuple):
     """Reply, and the monotonic time before which it is not computed again."""
 
-    reply: ui.RecentChanges
+    reply: schema.RecentChanges
     rests_until: float
 
 
@@ -84,7 +84,7 @@ def _to_lower(text: str) -> str:
     return text.replace("\N{LATIN CAPITAL LETTER I WITH DOT ABOVE}", "i").lower()
 
 
-class UiReader:
+class StatusReader:
     def __init__(self, server: GroupContext) -> None:
         access = server.access
         self._replica = server.replica
@@ -110,13 +110,13 @@ class UiReader:
         async with cache.lock:
             await self._run(QueryOptions(), lambda: cache.read(0))
 
-    async def list_services(self, request: ui.HealthRowsRequest) -> ui.HealthRows:
+    async def list_services(self, request: schema.HealthRowsRequest) -> schema.HealthRows:
         return await self._list_rows(ServiceRowCache, request)
 
-    async def list_nodes(self, request: ui.HealthRowsRequest) -> ui.HealthRows:
+    async def list_nodes(self, request: schema.HealthRowsRequest) -> schema.HealthRows:
         return await self._list_rows(NodeRowCache, request)
 
-    async def _list_rows(self, kind: type[RowCache], request: ui.HealthRowsRequest) -> ui.HealthRows:
+    async def _list_rows(self, kind: type[RowCache], request: schema.HealthRowsRequest) -> schema.HealthRows:
         await self._wait_for_change(request, with_keys=False)
         cache = self._find_cache(kind, await self._find_authorizer(request))
         async with cache.lock:
@@ -132,7 +132,7 @@ class UiReader:
         self._caches.put(key, cache)
         return cache
 
-    async def list_changes(self, request: ui.RecentChangesRequest) -> ui.RecentChanges:
+    async def list_changes(self, request: schema.RecentChangesRequest) -> schema.RecentChanges:
         prefix = request.key_prefix
         ranged = self._store.kv.find_excluded(prefix) if includes_keys(request) and not request.is_part else []
         if not ranged:
@@ -144,17 +144,17 @@ class UiReader:
         parts = await asyncio.gather(*(self._list_ranged_changes(request, max(each, prefix, key=len)) for each in readable))
         # While keys return to the main group, it also replies for their prefix.
         own = replace(own, changes=[each for each in own.changes if not each.key.startswith(tuple(ranged))])
-        return ui.merge_recent_changes(request, [own, *parts])
+        return schema.merge_recent_changes(request, [own, *parts])
 
-    async def _list_ranged_changes(self, request: ui.RecentChangesRequest, prefix: str) -> ui.RecentChanges:
+    async def _list_ranged_changes(self, request: schema.RecentChangesRequest, prefix: str) -> schema.RecentChanges:
         part = replace(request, is_part=True, kinds=[KEY], key_prefix=prefix, since=0, min_query_index=0)
         try:
             async with asyncio.timeout(_RANGE_REPLY_SECONDS):
-                return await self._call(ui.INTERNAL_RECENT_CHANGES, part)
+                return await self._call(schema.INTERNAL_RECENT_CHANGES, part)
         except (DiscoveryError, TimeoutError):
-            return ui.RecentChanges(unavailable=[prefix])
+            return schema.RecentChanges(unavailable=[prefix])
 
-    async def _list_own_changes(self, request: ui.RecentChangesRequest) -> ui.RecentChanges:
+    async def _list_own_changes(self, request: schema.RecentChangesRequest) -> schema.RecentChanges:
         await self._wait_for_change(request, with_keys=includes_keys(request))
         authorizer, index = await self._find_authorizer(request), self._store.index
         may_read = partial(_may_read, authorizer, self._key_access)
@@ -172,22 +172,22 @@ class UiReader:
                 shared = _SharedChanges(reply, end + min(_REST_FACTOR * (end - start), _MAX_REST_SECONDS))
             self._shared_changes.put(key, shared)
         changes, restore = list(shared.reply.changes), describe_restore(self._store)
-        return self._build_reply(ui.RecentChanges, request, shared.reply.index, changes=changes, restore=restore)
+        return self._build_reply(schema.RecentChanges, request, shared.reply.index, changes=changes, restore=restore)
 
-    async def search_keys(self, request: ui.KeySearchRequest) -> ui.KeyMatches:
+    async def search_keys(self, request: schema.KeySearchRequest) -> schema.KeyMatches:
         async with self._searches.acquire():
             may_read = partial(_may_read, await self._find_authorizer(request), Access.READ, KEY)
             return await self._run(request, lambda: search_keys(self._store, request, may_read))
 
-    async def list_locks(self, request: QueryOptions) -> ui.HeldLocks:
+    async def list_locks(self, request: QueryOptions) -> schema.HeldLocks:
         async with self._searches.acquire():
             may_read = partial(_may_read, await self._find_authorizer(request), self._key_access, KEY)
             return await self._run(request, lambda: list_locks(self._store, may_read))
 
-    async def read_write_access(self, request: QueryOptions) -> ui.WriteAccess:
+    async def read_write_access(self, request: QueryOptions) -> schema.WriteAccess:
         authorizer = (await self._identities.resolve(request.token)).authorizer
         can_write = not self._identities.enabled or self._is_report_mode or authorizer.allows_any(Access.WRITE)
-        return ui.WriteAccess(can_write, self._connects_by_default(authorizer))
+        return schema.WriteAccess(can_write, self._connects_by_default(authorizer))
 
     async def _wait_for_change(self, request: QueryOptions, *, with_keys: bool) -> None:
         # A higher index than the own one belongs to a different state, so the client must not wait for it.
