@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import NamedTuple, TypeAlias, cast
 
+from discovery.cli.endpoint import EndpointError
+
 from . import surplus_arguments
 from .empty_results import EmptyResults
 from .errors import CommandError, UsageError
@@ -99,6 +101,9 @@ class Action(NamedTuple):
         except CommandError as error:
             print(error, file=sys.stderr)
             return error.code
+        except EndpointError as error:
+            print(error, file=sys.stderr)
+            return 1
         finally:
             if explanation := empty_results.explain():
                 print(explanation, file=sys.stderr)

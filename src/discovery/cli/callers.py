@@ -12,11 +12,11 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, TypeAlias
 
+from discovery.cli.endpoint import EndpointError
 from discovery.model.identifiers import fold
 from discovery.model.purposes import COUNTING_HEADER
 
 from .client import Client, Params, RequestError, Response
-from .errors import CommandError
 from .flags import program_name
 from .output import escape_unprintable, format_names, format_seconds
 
@@ -105,7 +105,7 @@ def warn_of_last_instances(client: Client, response: Response, node: str, ids: C
     """
     if COUNTING_HEADER.lower() not in response.headers:
         return
-    with suppress(RequestError, CommandError):
+    with suppress(RequestError, EndpointError):
         for warning in _LastInstances(client, ids).list_warnings(node, names):
             print(f"Warning: {escape_unprintable(warning)}", file=sys.stderr)
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from pathlib import Path
 from types import MappingProxyType
-from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, cast
 from urllib.parse import quote, urlencode
 
 from discovery.model.error_kinds import ErrorKind
@@ -28,8 +28,8 @@ from discovery.model.identifiers import join_host_port
 from discovery.model.purposes import INSPECT, PURPOSE_HEADER
 from discovery.model.redaction import hide_credentials
 
-from .empty_results import SET_TOKEN, EmptyResults
-from .endpoint import Endpoint, TlsFiles, resolve_endpoint
+from .empty_results import SET_TOKEN
+from .endpoint import Endpoint, EndpointError, TlsFiles, resolve_endpoint
 from .errors import CommandError
 from .flags import Arguments, program_name
 
@@ -107,6 +107,33 @@ class Response:
             raise RequestError(f"unexpected response, not JSON: {error}") from None
 
 
+class Advisor:
+    """Source of advice for failed requests. This base class gives none, because only the caller knows how it is configured."""
+
+    connection_refused = ""
+    """Advice if no agent listens at the address."""
+    no_failover = ""
+    """Advice if a write to one agent has failed, and must not go to another server instead."""
+
+    def explain_status(self, _client: "Client", _path: str, _error: StatusError, /) -> str:
+        """Return advice for a response with an unexpected status, or an empty string."""
+        return ""
+
+    def explain_tls_error(self, _endpoint: Endpoint, _reason: str, /) -> str:
+        """Return advice for an OpenSSL error message, or an empty string."""
+        return ""
+
+
+class ResultObserver(Protocol):
+    """Observer that finds out whether ACLs may be the reason for an empty result."""
+
+    def record(self, body: bytes, get_header: Callable[[str], str | None], token_source: str) -> None:
+        """Record the response to a read that ACLs can filter."""
+
+    def record_content(self) -> None:
+        """Record any other successful response."""
+
+
 class Client(NamedTuple):
     endpoint: Endpoint
     scope: Params = MappingProxyType({})
@@ -115,9 +142,10 @@ class Client(NamedTuple):
     count_bytes: Callable[[int], None] | None = None
     timeout_seconds: float | None = None
     """Time to wait for the connection, and for each part of the response."""
-    empty_results: EmptyResults | None = None
+    empty_results: ResultObserver | None = None
     purpose: str = INSPECT
     """Value of `PURPOSE_HEADER`. A command through which programs find services must change it, so that they count as callers."""
+    advisor: Advisor = Advisor()
 
     def with_progress(self, count_bytes: Callable[[int], None]) -> "Client":
         """Return a client that reports the size of each chunk of the files that it sends and the responses that it receives."""
@@ -188,27 +216,7 @@ class Client(NamedTuple):
             self.empty_results.record_content()
 
     def _create_status_error(self, path: str, status: int, body: bytes) -> StatusError:
-        source, advice = self.endpoint.token_source, ""
-        if status != 403 or source is None:
-            return StatusError(status, body)
-        kind = StatusError(status, body).kind
-        is_unknown, is_denied = kind is ErrorKind.TOKEN_UNKNOWN, kind in (ErrorKind.PERMISSION_DENIED, ErrorKind.TOKEN_UNCHECKED)
-        if source and (is_unknown or (path == "/v1/acl/token/self" and kind is ErrorKind.ACL_OBJECT_MISSING)):
-            advice = f"The token from {source} is unknown, deleted or expired. Set it to the SecretID of a token of this cluster."
-        elif not source and (is_unknown or (is_denied and path not in _WITHOUT_TOKEN)):
-            advice = f"No token was given. {SET_TOKEN}"
-            if self._needs_bootstrap():
-                advice = f'No token exists yet: the ACLs must be bootstrapped first. Run "{program_name()} acl bootstrap".'
-        return StatusError(status, body, advice)
-
-    def _needs_bootstrap(self) -> bool:
-        """Return whether the ACLs were never bootstrapped. The servers say so only to a request with an unknown token."""
-        probe = self.with_token(os.urandom(16).hex())
-        try:
-            probe.get("/v1/acl/policies")
-        except RequestError as error:
-            return isinstance(error, StatusError) and error.kind is ErrorKind.NEEDS_BOOTSTRAP
-        return False
+        return StatusError(status, body, self.advisor.explain_status(self, path, StatusError(status, body)))
 
     def _read_chunks(self, source: IO[bytes]) -> Iterator[bytes]:
         while chunk := source.read(_CHUNK_BYTES):
@@ -278,12 +286,12 @@ class Client(NamedTuple):
                 endpoint = endpoint.move_to(servers[0])
             url = hide_credentials(f"{endpoint.url}{target}")
             reason, advice = self._replace(endpoint=endpoint)._describe_error(error), ""
-            if isinstance(error, ssl.SSLError) and endpoint.token_source is not None:
-                advice = next((text for cause, text in _TLS_ADVICE.items() if cause in reason), "")
+            if isinstance(error, ssl.SSLError):
+                advice = self.advisor.explain_tls_error(endpoint, reason)
             if others := ", ".join(endpoint.move_to(one).url for one in servers if one != endpoint.authority):
                 reason += f". The other servers are {others}"
                 if _changes_agent(method, target):
-                    advice = advice or "This request changes only one agent. To send it to another one, set -http-addr."
+                    advice = advice or self.advisor.no_failover
             raise RequestError(f'{method.capitalize()} "{url}": {reason}', advice) from None
 
     def _describe_error(self, error: OSError) -> str:
@@ -300,9 +308,9 @@ class Client(NamedTuple):
         if isinstance(error, TimeoutError):
             return f"dial {address}: i/o timeout"
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        is_refused = isinstance(error, ConnectionRefusedError)
-        hint = ". Is an agent running there? If it listens elsewhere, set -http-addr" if is_refused else ""
-        return f"dial {address}: connect: {reason[0].lower()}{reason[1:]}{hint}"
+        if isinstance(error, ConnectionRefusedError) and self.advisor.connection_refused:
+            reason += f". {self.advisor.connection_refused}"
+        return f"dial {address}: connect: {reason[0].lower()}{reason[1:]}"
 
     def _headers(self) -> dict[str, str]:
         headers = {"User-Agent": "discovery"}
@@ -316,12 +324,47 @@ class Client(NamedTuple):
         return headers
 
 
+class CommandAdvisor(Advisor):
+    """Advice that names the flags and environment variables to set."""
+
+    connection_refused = "Is an agent running there? If it listens elsewhere, set -http-addr"
+    no_failover = "This request changes only one agent. To send it to another one, set -http-addr."
+
+    def explain_status(self, client: Client, path: str, error: StatusError, /) -> str:
+        source = client.endpoint.token_source
+        if error.status != 403 or source is None:
+            return ""
+        is_unknown = error.kind is ErrorKind.TOKEN_UNKNOWN
+        is_denied = error.kind in (ErrorKind.PERMISSION_DENIED, ErrorKind.TOKEN_UNCHECKED)
+        if source and (is_unknown or (path == "/v1/acl/token/self" and error.kind is ErrorKind.ACL_OBJECT_MISSING)):
+            return f"The token from {source} is unknown, deleted or expired. Set it to the SecretID of a token of this cluster."
+        if not source and (is_unknown or (is_denied and path not in _WITHOUT_TOKEN)):
+            if _needs_bootstrap(client):
+                return f'No token exists yet: the ACLs must be bootstrapped first. Run "{program_name()} acl bootstrap".'
+            return f"No token was given. {SET_TOKEN}"
+        return ""
+
+    def explain_tls_error(self, endpoint: Endpoint, reason: str, /) -> str:
+        if endpoint.token_source is None:
+            return ""
+        return next((text for cause, text in _TLS_ADVICE.items() if cause in reason), "")
+
+
+def _needs_bootstrap(client: Client) -> bool:
+    """Return whether the ACLs were never bootstrapped. The servers say so only to a request with an unknown token."""
+    probe = client.with_token(os.urandom(16).hex())
+    try:
+        probe.get("/v1/acl/policies")
+    except RequestError as error:
+        return isinstance(error, StatusError) and error.kind is ErrorKind.NEEDS_BOOTSTRAP
+    return False
+
+
 def create_client(args: Arguments) -> Client:
-    """Return a client for the flags of `endpoint` and the environment. Raise `CommandError`."""
+    """Return a client for the flags of `endpoint` and the environment. Raise `CommandError` or `EndpointError`."""
     scope = {name: args.text(flag) for flag, name in _SCOPE.items() if flag in args.values}
-    return Client(
-        resolve_endpoint(args), scope, stale="stale" in args.values and args.flag("stale"), empty_results=args.empty_results
-    )
+    stale = "stale" in args.values and args.flag("stale")
+    return Client(resolve_endpoint(args), scope, stale=stale, empty_results=args.empty_results, advisor=CommandAdvisor())
 
 
 @contextlib.contextmanager
@@ -474,7 +517,7 @@ def _create_tls_context(files: TlsFiles) -> ssl.SSLContext:
         if files.cert:
             context.load_cert_chain(files.cert, files.key or None)
     except (OSError, ssl.SSLError) as error:
-        raise CommandError(f"Error connecting to Consul agent: TLS files cannot be used: {error}") from None
+        raise EndpointError(f"TLS files cannot be used: {error}") from None
     if not files.verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

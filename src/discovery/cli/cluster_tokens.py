@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from discovery.acl.identities import REPLICATION_POLICY
-from discovery.cli.client import Client, RequestError, StatusError
+from discovery.cli.client import Client, CommandAdvisor, RequestError, StatusError
 from discovery.cli.cluster_files import read_setting
 from discovery.cli.commands.acl_setup import create_token
 from discovery.cli.endpoint import Endpoint, TlsFiles
@@ -43,7 +43,7 @@ def create_operator_client(operator: str, servers: Sequence[str], token: str) ->
     files = TlsFiles(f"{operator}/tls/ca.pem", cert=f"{operator}/tls/agent.pem", key=f"{operator}/tls/agent-key.pem")
     addresses = [format_https_address(host) for host in servers]
     endpoint = Endpoint(tls=files, token=token).move_to(addresses[0])._replace(servers=addresses)
-    return Client(endpoint, timeout_seconds=_TIMEOUT_SECONDS)
+    return Client(endpoint, timeout_seconds=_TIMEOUT_SECONDS, advisor=CommandAdvisor())
 
 
 def create_missing(tokens: Sequence[HostToken], servers: Sequence[str], operator: str, management: str) -> list[HostToken]:

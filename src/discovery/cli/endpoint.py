@@ -56,7 +56,13 @@ If CONSUL_HTTP_ADDR is the first of them, the others are tried when that server 
 """
 _TLS_FLAGS: Final = ("ca-file", "ca-path", "client-cert", "client-key", "tls-server-name")
 _DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
-_ERROR_PREFIX: Final = "Error connecting to Consul agent: "
+
+
+class EndpointError(Exception):
+    """Unusable address, credentials or TLS files. Unlike after a `RequestError`, a retry cannot succeed."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"Error connecting to Consul agent: {problem}")
 
 
 class TlsFiles(NamedTuple):
@@ -85,7 +91,7 @@ class Endpoint(NamedTuple):
     connect: Callable[[], socket.socket] | None = None
     """Function that opens each connection, in place of `host` and `port`. The agent's child processes use it."""
     token_source: str | None = None
-    """Flag or environment variable that has set `token`, or an empty text if none has.
+    """Name of the setting that `token` comes from, for error messages. It is empty if the user gave no token.
 
     It is None if the program chose the credentials itself.
     """
@@ -97,20 +103,20 @@ class Endpoint(NamedTuple):
         return f"{'https' if self.tls else 'http'}://{self.authority}"
 
     def move_to(self, authority: str) -> "Endpoint":
-        """Return the endpoint of another agent, with the same credentials. Raises `CommandError`."""
+        """Return the endpoint of another agent, with the same credentials. Raises `EndpointError`."""
         host, port = _split_host_port(authority, 443 if self.tls else 80)
         return self._replace(host=host, port=port, authority=authority, servers=None)
 
 
 def resolve_endpoint(args: Arguments) -> Endpoint:
-    """Return the endpoint from flags and environment. Raises `CommandError`, including for TLS flags that have no effect."""
+    """Return the endpoint from flags and environment. Raises `EndpointError`, or `CommandError` for unused TLS flags."""
     settings = _Settings(args, os.environ)
     address = settings.text("http-addr", "CONSUL_HTTP_ADDR") or _DEFAULT_ADDRESS
     scheme, separator, rest = address.partition("://")
     if not separator:
         scheme, rest = "https" if settings.boolean("CONSUL_HTTP_SSL", default=False) else "http", address
     if scheme not in ("http", "https", "unix"):
-        raise CommandError(f"{_ERROR_PREFIX}Unknown protocol scheme: {scheme}")
+        raise EndpointError(f"Unknown protocol scheme: {scheme}")
     # A command with `-grpc-addr` also uses these flags for gRPC.
     if scheme != "https" and "grpc-addr" not in args.values and (flag := next(filter(args.text, _TLS_FLAGS), "")):
         raise CommandError(f"Cannot specify -{flag} for an address without TLS! Pass -http-addr=https://HOST:PORT.")
@@ -124,7 +130,7 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
     if args.text("http-addr") or urls[:1] != [address]:
         return endpoint
     if others := [url for url in urls if not url.startswith(f"{scheme}://")]:
-        raise CommandError(f"{_ERROR_PREFIX}{others[0]} in {SERVERS_VARIABLE} does not start with {scheme}://")
+        raise EndpointError(f"{others[0]} in {SERVERS_VARIABLE} does not start with {scheme}://")
     return endpoint._replace(servers=[url.partition("://")[2].rstrip("/") for url in urls])
 
 
@@ -139,9 +145,9 @@ def _split_host_port(authority: str, default: int) -> tuple[str, int]:
         host, port = parts.hostname or "", parts.port
         host.encode("idna")
     except ValueError as error:
-        raise CommandError(f"{_ERROR_PREFIX}invalid address {authority!r}: {error}") from None
+        raise EndpointError(f"invalid address {authority!r}: {error}") from None
     if not host or parts.path or not host.isprintable() or " " in host:
-        raise CommandError(f"{_ERROR_PREFIX}invalid address {authority!r}: host and port are expected")
+        raise EndpointError(f"invalid address {authority!r}: host and port are expected")
     return host, default if port is None else port
 
 
@@ -162,7 +168,7 @@ class _Settings:
         try:
             return parse_bool(text)
         except ValueError:
-            raise CommandError(f'{_ERROR_PREFIX}could not parse {variable}: "{text}" is neither true nor false') from None
+            raise EndpointError(f'could not parse {variable}: "{text}" is neither true nor false') from None
 
     def token(self) -> tuple[str, str]:
         """Return the token and its source. Flags take precedence over the environment, and files over literal tokens."""
@@ -189,4 +195,4 @@ def _read_token_file(path: str) -> str:
     try:
         return Path(path).read_text().strip()
     except OSError as error:
-        raise CommandError(f"{_ERROR_PREFIX}Error loading token file {path} : {format_file_error('open', error)}") from None
+        raise EndpointError(f"Error loading token file {path} : {format_file_error('open', error)}") from None

@@ -48,7 +48,7 @@ from discovery.cli.cluster_files import (
 )
 from discovery.cli.cluster_tokens import HostToken, create_missing, create_operator_client, read_token
 from discovery.cli.copy_script import COPY_SCRIPT
-from discovery.cli.endpoint import SERVERS_VARIABLE
+from discovery.cli.endpoint import SERVERS_VARIABLE, EndpointError
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.generated_files import (
@@ -250,7 +250,7 @@ def _compare(cluster: Cluster, record: _Record, datacenters: Mapping[str, str]) 
     client = create_operator_client(operator, servers, "")
     try:
         comparison.compare_authority(client, f"{record.domain}-agent-ca.pem")
-    except (RequestError, CommandError) as error:
+    except (RequestError, EndpointError, CommandError) as error:
         comparison.not_compared.append(f"No server of {datacenter} can be used: {error}")
         return comparison
     own_tokens = [token for token in _list_tokens(record) if token.datacenter == datacenter]

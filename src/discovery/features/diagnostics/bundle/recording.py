@@ -14,7 +14,7 @@ from typing import Final
 
 from discovery import __version__
 from discovery.cli.client import Params, RequestError
-from discovery.cli.errors import CommandError
+from discovery.cli.endpoint import EndpointError
 from discovery.cli.output import format_json
 from discovery.config.secrets import is_secret_name
 from discovery.features.diagnostics.doctor.examine import examine
@@ -134,7 +134,7 @@ class Recording:
     def _run_source(self, record: Callable[[str], None], file: str) -> None:
         try:
             record(file)
-        except (RequestError, CommandError, OSError, ValueError) as error:
+        except (RequestError, EndpointError, OSError, ValueError) as error:
             self._errors[file] = self._target.redact(str(error))
 
     def _record_findings(self, file: str) -> None:

@@ -4,9 +4,9 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
-from discovery.cli.client import Client, RequestError, StatusError
+from discovery.cli.client import Client, CommandAdvisor, RequestError, StatusError
 from discovery.cli.commands import agent
-from discovery.cli.endpoint import AGENT_FLAGS, resolve_endpoint
+from discovery.cli.endpoint import AGENT_FLAGS, EndpointError, resolve_endpoint
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import get_status, get_type
@@ -52,7 +52,7 @@ class Target:
             self._read_agent()
         except RequestError as error:
             self.agent_error = error
-        except CommandError as error:
+        except EndpointError as error:
             # The TLS files are unusable, which the check of the certificates explains.
             self.agent_error = RequestError(f"tls: {error}")
 
@@ -186,7 +186,7 @@ def _create_client(args: Arguments, options: Options | None) -> Client:
     if options and endpoint.tls and not (endpoint.tls.ca_file or endpoint.tls.ca_path):
         https = options.tls.https
         endpoint = endpoint._replace(tls=endpoint.tls._replace(ca_file=https.ca_file, ca_path=https.ca_path))
-    return Client(endpoint, timeout_seconds=timeout.seconds)
+    return Client(endpoint, timeout_seconds=timeout.seconds, advisor=CommandAdvisor())
 
 
 def _find_http_address(options: Options) -> str:

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from discovery.cli.action import Action
 from discovery.cli.bulk_keys import KeyChange, read_exact_key, write_change
 from discovery.cli.client import Client, error_context
+from discovery.cli.endpoint import EndpointError
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import escape_unprintable, is_json, print_result
@@ -53,7 +54,7 @@ def _roll_back(args: Arguments) -> None:
             (entry, _), target = _read_entry(reader.client, key), _find_version(reader, key, args.number("index"))
         else:
             entry, target = _find_previous(reader, key)
-    except CommandError as error:
+    except (CommandError, EndpointError) as error:
         advice = f'If a backup has the key, "snapshot restore -key={escape_unprintable(shlex.quote(key))} FILE" brings it back.'
         raise CommandError(f"{error}\n{advice}") from None
     present = Content.of(entry)

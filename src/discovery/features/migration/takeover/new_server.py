@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.cli.client import Client
+from discovery.cli.client import Client, CommandAdvisor
 from discovery.cli.endpoint import Endpoint
 from discovery.cli.errors import CommandError
 from discovery.config.options import Options
@@ -29,7 +29,9 @@ class NewServer:
         self._data_dir = Path(options.data_dir)
         self.log_file = self._data_dir / "agent.log"
         self.client = Client(
-            Endpoint(socket_path=str(socket_path), authority="new-server", token=token), timeout_seconds=TIMEOUT_SECONDS
+            Endpoint(socket_path=str(socket_path), authority="new-server", token=token),
+            timeout_seconds=TIMEOUT_SECONDS,
+            advisor=CommandAdvisor(),
         )
         self._directories = [Path(each) for each in (options.data_dir, options.etcd.wal_dir) if each]
         self._foreign_paths = {path for each in self._directories for path in each.glob("*")}
