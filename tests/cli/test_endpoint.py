@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.client import _create_tls_context
-from discovery.cli.endpoint import TlsFiles
+from discovery.api_client.client import _create_tls_context
+from discovery.api_client.endpoint import TlsFiles
 
 from .programs import TIMEOUT_SECONDS, FakeAgent, Result, run, start
 

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from discovery.cli.client import ProtocolError, ResponseReader, StatusError, send_request
+from discovery.api_client.client import ProtocolError, ResponseReader, StatusError, send_request
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKS = OK + b"Transfer-Encoding: chunked\r\n\r\n1\r\na\r\n1\r\nb\r\n"

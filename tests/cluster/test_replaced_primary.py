@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from discovery.cli.client import Client
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client
+from discovery.api_client.endpoint import Endpoint
 from discovery.features.diagnostics.doctor.cluster import check_raft
 from tests.cli.programs import Result, run
 

@@ -88,7 +88,8 @@ def test_short_command_loads_few_modules(agent: Agent, command: str) -> None:
     modules = list_modules_of_command(agent, command)
     assert modules & list_installed_packages() == {"discovery"}
     assert not modules & {"asyncio", "dataclasses", "inspect", "logging", "subprocess"}
-    assert {module.split(".")[1] for module in modules if module.startswith("discovery.")} == {"__main__", "cli", "model"}
+    packages = {module.split(".")[1] for module in modules if module.startswith("discovery.")}
+    assert packages == {"__main__", "api_client", "cli", "model"}
     assert ("http.client" in modules) == (command != "version")
 
 

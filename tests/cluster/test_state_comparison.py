@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from discovery.cli.client import Client
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client
+from discovery.api_client.endpoint import Endpoint
 from discovery.features.diagnostics.doctor.cluster import check_raft
 from discovery.server.endpoints.comparison import FIRST_SECONDS
 from discovery.storage.files import LOG_FILE, SNAPSHOTS

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import NamedTuple, TypeAlias, cast
 
-from discovery.cli.endpoint import EndpointError
+from discovery.api_client.errors import EndpointError
 
 from . import surplus_arguments
 from .empty_results import EmptyResults

@@ -7,9 +7,10 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from discovery.api_client.client import Client, RequestError, Response, StatusError
 from discovery.model.url_paths import is_clean
 
-from .client import Client, RequestError, Response, StatusError, error_context
+from .client import error_context
 
 _STATUS_CONFLICT: Final = 409
 _STATUS_TOO_LARGE: Final = 413

@@ -12,11 +12,11 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, TypeAlias
 
-from discovery.cli.endpoint import EndpointError
+from discovery.api_client.client import Client, Params, RequestError, Response
+from discovery.api_client.errors import EndpointError
 from discovery.model.identifiers import fold
 from discovery.model.purposes import COUNTING_HEADER
 
-from .client import Client, Params, RequestError, Response
 from .flags import program_name
 from .output import escape_unprintable, format_names, format_seconds
 

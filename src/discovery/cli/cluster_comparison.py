@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.acl.identities import INITIAL_POLICIES
-from discovery.cli.client import Client, RequestError, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.cli.cluster_files import RECORD_FILE, is_ip
 from discovery.cli.cluster_tokens import HostToken
 from discovery.cli.flags import program_name

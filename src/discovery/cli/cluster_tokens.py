@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from discovery.acl.identities import REPLICATION_POLICY
-from discovery.cli.client import Client, CommandAdvisor, RequestError, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.api_client.endpoint import Endpoint, TlsFiles
+from discovery.cli.client import CommandAdvisor
 from discovery.cli.cluster_files import read_setting
 from discovery.cli.commands.acl_setup import create_token
-from discovery.cli.endpoint import Endpoint, TlsFiles
 from discovery.cli.recommended import format_https_address
 
 _TIMEOUT_SECONDS: Final = 10.0

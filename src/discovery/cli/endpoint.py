@@ -4,12 +4,12 @@ Source: Consul documentation, "Commands (CLI)"; the precedence of its Go client,
 """
 
 import os
-import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+from typing import Final
 
+from discovery.api_client.endpoint import Endpoint, TlsFiles
+from discovery.api_client.errors import EndpointError
 from discovery.model.go_text import parse_bool
 
 from .errors import CommandError, format_file_error
@@ -58,56 +58,6 @@ _TLS_FLAGS: Final = ("ca-file", "ca-path", "client-cert", "client-key", "tls-ser
 _DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
 
 
-class EndpointError(Exception):
-    """Unusable address, credentials or TLS files. Unlike after a `RequestError`, a retry cannot succeed."""
-
-    def __init__(self, problem: str) -> None:
-        super().__init__(f"Error connecting to Consul agent: {problem}")
-
-
-class TlsFiles(NamedTuple):
-    """Paths of the files for TLS, each empty if it is not set. Without a CA, the system's trusted certificates apply."""
-
-    ca_file: str = ""
-    ca_path: str = ""
-    cert: str = ""
-    key: str = ""
-    server_name: str = ""
-    verify: bool = True
-
-
-class Endpoint(NamedTuple):
-    """Address and credentials of an agent: either `host` and `port`, or `socket_path`. `tls` is None for plain HTTP."""
-
-    host: str = ""
-    port: int = 0
-    socket_path: str = ""
-    authority: str = ""
-    """Host and port as the user wrote them."""
-    tls: TlsFiles | None = None
-    token: str = ""
-    user: str | None = None
-    """`name:password` for basic authentication."""
-    connect: Callable[[], socket.socket] | None = None
-    """Function that opens each connection, in place of `host` and `port`. The agent's child processes use it."""
-    token_source: str | None = None
-    """Name of the setting that `token` comes from, for error messages. It is empty if the user gave no token.
-
-    It is None if the program chose the credentials itself.
-    """
-    servers: list[str] | None = None
-    """`host:port` of this endpoint and of the servers to try if it fails. The client moves the one that responds to the front."""
-
-    @property
-    def url(self) -> str:
-        return f"{'https' if self.tls else 'http'}://{self.authority}"
-
-    def move_to(self, authority: str) -> "Endpoint":
-        """Return the endpoint of another agent, with the same credentials. Raises `EndpointError`."""
-        host, port = _split_host_port(authority, 443 if self.tls else 80)
-        return self._replace(host=host, port=port, authority=authority, servers=None)
-
-
 def resolve_endpoint(args: Arguments) -> Endpoint:
     """Return the endpoint from flags and environment. Raises `EndpointError`, or `CommandError` for unused TLS flags."""
     settings = _Settings(args, os.environ)
@@ -137,18 +87,6 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
 def resolve_tls_files(args: Arguments) -> TlsFiles:
     """Return the TLS settings from flags and environment, even if the HTTP API does not use them."""
     return _Settings(args, os.environ).tls()
-
-
-def _split_host_port(authority: str, default: int) -> tuple[str, int]:
-    try:
-        parts = urlsplit(f"//{authority}")
-        host, port = parts.hostname or "", parts.port
-        host.encode("idna")
-    except ValueError as error:
-        raise EndpointError(f"invalid address {authority!r}: {error}") from None
-    if not host or parts.path or not host.isprintable() or " " in host:
-        raise EndpointError(f"invalid address {authority!r}: host and port are expected")
-    return host, default if port is None else port
 
 
 class _Settings:

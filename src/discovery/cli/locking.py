@@ -14,7 +14,8 @@ import threading
 import time
 from typing import Any, Final, Protocol
 
-from .client import Client, RequestError, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
+
 from .lock_guard import LOCK_DELAY_SECONDS, read_clock
 
 LOCK_FLAGS: Final = 0x2DDCCBC058A50C18

@@ -2,7 +2,9 @@
 
 from typing import Any, Final
 
-from .client import Client, Response, create_client, error_context
+from discovery.api_client.client import Client, Response
+
+from .client import create_client, error_context
 from .errors import CommandError
 from .flags import Arguments, Flag
 

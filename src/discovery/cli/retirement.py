@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from discovery.cli.client import RequestError, StatusError
+from discovery.api_client.client import RequestError, StatusError
 from discovery.cli.cluster_comparison import list_server_names
 from discovery.cli.cluster_files import read_setting
 from discovery.cli.cluster_tokens import create_operator_client

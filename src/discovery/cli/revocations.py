@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT
-from discovery.cli.client import Client, RequestError, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.model.error_kinds import ErrorKind
 from discovery.model.release import RELEASE_TAG
 

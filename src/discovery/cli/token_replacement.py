@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from discovery.acl.identities import INITIAL_POLICIES
+from discovery.api_client.client import Client
 from discovery.cli.certificates import replace_file
-from discovery.cli.client import Client
 from discovery.cli.cluster_files import RECORD_FILE, read_setting
 from discovery.cli.cluster_tokens import HostToken, create_host_token
 from discovery.cli.commands.acl_setup import create_token

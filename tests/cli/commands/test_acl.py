@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 from tests.cli.programs import FakeAgent, run
 
 ACCESSOR, SECRET, POLICY_ID, ROLE_ID, RULE_ID = (f"{digit * 8}-aaaa-bbbb-cccc-{digit * 12}" for digit in "12345")

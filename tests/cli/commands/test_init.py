@@ -25,7 +25,9 @@ SERVERS = ("10.0.1.10", "10.0.1.11", "db.example.com")
 def empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     # Later runs call the servers, whose addresses here are only examples.
-    monkeypatch.setattr("discovery.cli.client._connect", Mock(side_effect=OSError(errno.ENETUNREACH, "Network is unreachable")))
+    monkeypatch.setattr(
+        "discovery.api_client.client._connect", Mock(side_effect=OSError(errno.ENETUNREACH, "Network is unreachable"))
+    )
 
 
 def load_certificate(path: str) -> x509.Certificate:

@@ -47,7 +47,9 @@ def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "bin/ssh").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
     monkeypatch.chdir(tmp_path / "work")
-    monkeypatch.setattr("discovery.cli.client._connect", Mock(side_effect=OSError(errno.ENETUNREACH, "Network is unreachable")))
+    monkeypatch.setattr(
+        "discovery.api_client.client._connect", Mock(side_effect=OSError(errno.ENETUNREACH, "Network is unreachable"))
+    )
 
 
 def run_released_init(commit: str, folder: Path) -> Path:

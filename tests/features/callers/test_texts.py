@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery.api_client.client import Client, Response
+from discovery.api_client.endpoint import Endpoint
 from discovery.cli import callers
-from discovery.cli.client import Client, Response
-from discovery.cli.endpoint import Endpoint
 from discovery.features.callers import schema
 from discovery.features.callers.schema import Answer, Caller, Lack
 from discovery.model.purposes import COUNTING_HEADER

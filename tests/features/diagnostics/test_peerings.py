@@ -5,7 +5,7 @@ from typing import Any, Final, cast
 
 import pytest
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.features.diagnostics.doctor import peerings
 from discovery.features.diagnostics.doctor.findings import SUBJECTS
 from discovery.model.mesh_peers import NEW_TOKEN_ADVICE

@@ -15,7 +15,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from discovery.acl.identity import EVERYONE
-from discovery.cli.client import Params, Response
+from discovery.api_client.client import Params, Response
 from discovery.cli.errors import CommandError
 from discovery.config.options import History, Options
 from discovery.features.history import records as r

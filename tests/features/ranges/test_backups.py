@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from discovery.cli.client import Client
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client
+from discovery.api_client.endpoint import Endpoint
 from discovery.cli.errors import CommandError
 from discovery.features.migration.from_consul.takeover import refuse_ranges
 from discovery.model.snapshot_rows import ScopeRow

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 
 from discovery.acl.identity import EVERYONE, Identity
-from discovery.cli.client import Client, Response
+from discovery.api_client.client import Client, Response
 from discovery.config.options import History, Options
 from discovery.features.history import records as r
 from discovery.features.history.reading.reader import HistoryReader

@@ -6,8 +6,8 @@ from typing import Any
 
 import psycopg
 
-from discovery.cli.client import Client
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client
+from discovery.api_client.endpoint import Endpoint
 from discovery.features.sql.errors import SqlError
 from discovery.features.sql.results import Result
 from discovery.features.sql.session import Session

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from discovery.cli.client import Client
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client
+from discovery.api_client.endpoint import Endpoint
 from discovery.features.sql.engine import Database, parse
 from discovery.features.sql.engine.checkpoints import call_at_checkpoints
 from discovery.features.sql.errors import SqlError, State

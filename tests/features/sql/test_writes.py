@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from discovery.cli.client import Client, Params, RequestError, Response, StatusError
+from discovery.api_client.client import Client, Params, RequestError, Response, StatusError
 from discovery.features.sql.session import Session
 from discovery.features.sql.statements import transaction
 

@@ -7,8 +7,9 @@ from typing import Any, Final
 
 from discovery.acl.permissions import Access, Permission
 from discovery.acl.suggest import suggest
+from discovery.api_client.client import Params
 from discovery.cli.action import Action
-from discovery.cli.client import Params, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag

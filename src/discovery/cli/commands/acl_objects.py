@@ -8,6 +8,7 @@ from typing import Any, Final, TypeAlias
 
 from discovery.acl.lint import find_warnings
 from discovery.acl.rules import InvalidRules
+from discovery.api_client.client import Client, Params, StatusError
 from discovery.cli.acl_output import (
     Formatter,
     format_listed_policy,
@@ -18,7 +19,7 @@ from discovery.cli.acl_output import (
     format_token,
 )  # fmt: skip
 from discovery.cli.action import Action, Group
-from discovery.cli.client import Client, Params, StatusError, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType

@@ -5,9 +5,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from discovery.acl.identities import INITIAL_POLICIES
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.cli.acl_output import format_token
 from discovery.cli.action import Action
-from discovery.cli.client import Client, RequestError, StatusError, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType

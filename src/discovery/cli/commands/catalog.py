@@ -3,8 +3,9 @@
 import sys
 from typing import Any, Final
 
+from discovery.api_client.client import Client
 from discovery.cli.action import Action, Group
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_pairs, format_table, is_json, print_json, print_result

@@ -23,6 +23,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from discovery.acl.identities import INITIAL_POLICIES
+from discovery.api_client.client import RequestError, StatusError
+from discovery.api_client.errors import EndpointError
 from discovery.cli.action import Action
 from discovery.cli.certificates import (
     BROWSER_FILE,
@@ -30,7 +32,7 @@ from discovery.cli.certificates import (
     Authority,
     replace_file,
 )
-from discovery.cli.client import RequestError, StatusError, error_context
+from discovery.cli.client import error_context
 from discovery.cli.cluster_comparison import Comparison
 from discovery.cli.cluster_files import (
     GOSSIP_KEY_FILE,
@@ -48,7 +50,7 @@ from discovery.cli.cluster_files import (
 )
 from discovery.cli.cluster_tokens import HostToken, create_missing, create_operator_client, read_token
 from discovery.cli.copy_script import COPY_SCRIPT
-from discovery.cli.endpoint import SERVERS_VARIABLE, EndpointError
+from discovery.cli.endpoint import SERVERS_VARIABLE
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.generated_files import (

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from discovery.api_client.client import Client, RequestError
 from discovery.cli import surplus_arguments
 from discovery.cli.action import Action
-from discovery.cli.client import Client, RequestError, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType

@@ -8,6 +8,7 @@ from importlib import import_module
 from operator import itemgetter
 from typing import Any, Final
 
+from discovery.api_client.client import Client
 from discovery.cli.action import Action, Group
 from discovery.cli.bulk_keys import (
     KeyChange,
@@ -21,7 +22,7 @@ from discovery.cli.bulk_keys import (
     write_change,
     write_changes,
 )
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.escaping import escape_controls

@@ -10,9 +10,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
-from discovery.cli.client import Client, RequestError, StatusError, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

@@ -2,9 +2,10 @@
 
 from typing import Any, Final
 
+from discovery.api_client.client import Client
 from discovery.cli.action import Action
 from discovery.cli.callers import warn_of_last_instances
-from discovery.cli.client import Client, error_context
+from discovery.cli.client import error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

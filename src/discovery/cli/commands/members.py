@@ -3,8 +3,9 @@
 import sys
 from typing import Any, Final
 
+from discovery.api_client.client import RequestError
 from discovery.cli.action import Action
-from discovery.cli.client import RequestError, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, PARTITION
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType

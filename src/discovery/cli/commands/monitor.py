@@ -3,9 +3,10 @@
 import sys
 from typing import IO, Final
 
+from discovery.api_client.client import Client, Params
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
-from discovery.cli.client import Client, Params, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

@@ -4,8 +4,9 @@ import sys
 import time
 from typing import Any, Final
 
+from discovery.api_client.client import Client, RequestError
 from discovery.cli.action import Action, Group
-from discovery.cli.client import Client, RequestError, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

@@ -4,8 +4,9 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.api_client.client import Client
 from discovery.cli.action import Action
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType

@@ -4,9 +4,10 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
+from discovery.api_client.client import Client
 from discovery.cli.action import ArgumentFirstAction
 from discovery.cli.callers import warn_of_last_instances
-from discovery.cli.client import Client, error_context
+from discovery.cli.client import error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

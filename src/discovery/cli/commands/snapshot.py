@@ -16,6 +16,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
+from discovery.api_client.client import Client
 from discovery.cli.action import Action, Group
 from discovery.cli.bulk_keys import (
     KeyChange,
@@ -25,7 +26,7 @@ from discovery.cli.bulk_keys import (
     widen_prefix,
     write_changes,
 )
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name

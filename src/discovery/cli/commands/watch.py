@@ -9,9 +9,10 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
+from discovery.api_client.client import Client, RequestError
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
-from discovery.cli.client import Client, RequestError, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType

@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 from discovery.cli.errors import CommandError
 
 _PATH: Final = "/oidc/callback"

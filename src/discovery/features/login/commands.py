@@ -5,9 +5,10 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
+from discovery.api_client.client import Client
 from discovery.cli.acl_output import ROW_WIDTH, AclObject, format_metadata, format_named_list, format_rows
 from discovery.cli.action import Action
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.commands.acl_objects import DESCRIPTION, Resource, read_content, read_flag
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error

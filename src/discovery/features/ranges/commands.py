@@ -7,8 +7,9 @@ from typing import Final
 
 import msgspec
 
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.cli.action import Action, Group
-from discovery.cli.client import Client, RequestError, StatusError, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 
 from . import pg_catalog
 from .copy_format import CopyFormat

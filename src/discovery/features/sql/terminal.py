@@ -14,7 +14,8 @@ from datetime import datetime
 from decimal import Decimal
 from typing import Any, Final
 
-from discovery.cli.client import Client, create_client
+from discovery.api_client.client import Client
+from discovery.cli.client import create_client
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.cli.output import escape_unprintable, format_table, is_json, print_json, write_bytes

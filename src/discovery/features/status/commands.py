@@ -11,9 +11,10 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias
 
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.cli import callers
 from discovery.cli.action import Action
-from discovery.cli.client import Client, RequestError, StatusError, create_client
+from discovery.cli.client import create_client
 from discovery.cli.commands.operator import describe_problems
 from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.errors import CommandError

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import pytest
 
-from discovery.cli.client import Params
+from discovery.api_client.client import Params
 from discovery.features.history.commands import rollback
 from discovery.features.history.commands.reader import Reader, Row
 from discovery.features.history.commands.timeline import merge

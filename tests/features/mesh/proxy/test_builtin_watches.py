@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
-from discovery.cli.client import Client
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client
+from discovery.api_client.endpoint import Endpoint
 from discovery.features.mesh.proxy.instances import Instances
 from discovery.features.mesh.proxy.intentions import Intentions
 from discovery.features.mesh.proxy.watches import RETRY_SECONDS, Watch

@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from discovery.cli.client import Client, RequestError, Response, StatusError
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client, RequestError, Response, StatusError
+from discovery.api_client.endpoint import Endpoint
 from discovery.features.sql.engine import Connection, Database
 from discovery.features.sql.errors import SqlError, State
 from discovery.features.sql.tables import Instances, catalog_copy, catalog_tables, history, instances

@@ -11,8 +11,8 @@ from typing import Any
 import psycopg
 import pytest
 
-from discovery.cli.client import Client
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client
+from discovery.api_client.endpoint import Endpoint
 from discovery.features.sql.tables import TABLES
 from tests.cli.programs import FakeAgent
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, run_agent, until

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Final
 
 from discovery import __version__
-from discovery.cli.client import Params, RequestError
-from discovery.cli.endpoint import EndpointError
+from discovery.api_client.client import Params, RequestError
+from discovery.api_client.errors import EndpointError
 from discovery.cli.output import format_json
 from discovery.config.secrets import is_secret_name
 from discovery.features.diagnostics.doctor.examine import examine

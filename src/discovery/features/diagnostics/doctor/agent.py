@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from discovery.cli.client import RequestError, StatusError
+from discovery.api_client.client import RequestError, StatusError
 from discovery.config.tree import ConfigError
 from discovery.config.warnings import EXPECTED_SERVERS_NOTICE
 from discovery.daemon.certificate_monitor import WARNING_DAYS, Expiry, read_expiry

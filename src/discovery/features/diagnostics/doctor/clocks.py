@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from email.utils import parsedate_to_datetime
 from typing import Final
 
-from discovery.cli.client import Client, RequestError
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client, RequestError
+from discovery.api_client.endpoint import Endpoint
 
 from .findings import Finding, Findings, Level, format_names
 from .target import Target

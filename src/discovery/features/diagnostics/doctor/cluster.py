@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from discovery.cli.client import RequestError, StatusError
+from discovery.api_client.client import RequestError, StatusError
 from discovery.cli.commands.members import get_build
 from discovery.cli.commands.operator import describe_problems
 from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem

@@ -5,7 +5,7 @@ consul-dataplane learns only the addresses of the servers, and uses the same gRP
 
 from typing import Any, Final
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.agentless import SYNTHETIC_NODE_META
 from discovery.model.identifiers import join_host_port

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from discovery.cli.client import RequestError, StatusError
+from discovery.api_client.client import RequestError, StatusError
 from discovery.telemetry.logs import describe_error
 
 from . import agent, clocks, cluster, gossip, lookup, node, ports, resources, services, tokens

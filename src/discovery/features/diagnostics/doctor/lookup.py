@@ -6,7 +6,7 @@ import socket
 from typing import Final
 from urllib.parse import urlsplit
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.config.addresses import is_unspecified
 from discovery.dns.wire import HEADER, INSPECTS, MAX_UDP_BYTES, NOERROR, NXDOMAIN, RCODE, RD, SRV, encode_query, is_response_to
 from discovery.model.dns_name import explain_service_name, parse_name

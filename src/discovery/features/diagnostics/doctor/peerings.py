@@ -5,7 +5,7 @@ The servers of the *acceptor* have created the token, and those of the *dialer* 
 
 from typing import Any, Final
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.identifiers import fold, join_host_port
 from discovery.model.mesh_peers import NEW_TOKEN_ADVICE

@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from discovery.cli.client import Client, StatusError
+from discovery.api_client.client import Client, StatusError
 from discovery.config.sizes import format_size
 from discovery.model.error_kinds import UNAVAILABLE_KINDS
 

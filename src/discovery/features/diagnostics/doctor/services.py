@@ -3,7 +3,7 @@
 import time
 from typing import Final
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.model.identifiers import fold
 from discovery.model.records import PASSING
 

@@ -4,9 +4,11 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
-from discovery.cli.client import Client, CommandAdvisor, RequestError, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.api_client.errors import EndpointError
+from discovery.cli.client import CommandAdvisor
 from discovery.cli.commands import agent
-from discovery.cli.endpoint import AGENT_FLAGS, EndpointError, resolve_endpoint
+from discovery.cli.endpoint import AGENT_FLAGS, resolve_endpoint
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import get_status, get_type

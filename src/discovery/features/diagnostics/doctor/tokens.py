@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from discovery.cli.client import RequestError, StatusError
+from discovery.api_client.client import RequestError, StatusError
 from discovery.config.options import Options
 from discovery.daemon.certificate_monitor import WARNING_DAYS
 from discovery.model.acl import MAX_AUTHORIZATIONS

@@ -4,8 +4,9 @@ import sys
 import time
 from typing import Final
 
+from discovery.api_client.client import Params
 from discovery.cli.action import Action
-from discovery.cli.client import Params, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

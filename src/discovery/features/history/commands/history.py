@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from discovery.api_client.client import Params
 from discovery.cli.action import Action, Group
-from discovery.cli.client import Params
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import is_json

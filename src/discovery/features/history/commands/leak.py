@@ -16,7 +16,8 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
-from discovery.cli.client import RequestError, error_context
+from discovery.api_client.client import RequestError
+from discovery.cli.client import error_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.cli.output import escape_unprintable, format_table

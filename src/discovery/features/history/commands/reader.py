@@ -6,7 +6,8 @@ from contextlib import suppress
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
-from discovery.cli.client import Client, Params, RequestError, StatusError, create_client
+from discovery.api_client.client import Client, Params, RequestError, StatusError
+from discovery.cli.client import create_client
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final, NamedTuple
 
+from discovery.api_client.client import Client
+from discovery.api_client.errors import EndpointError
 from discovery.cli.action import Action
 from discovery.cli.bulk_keys import KeyChange, read_exact_key, write_change
-from discovery.cli.client import Client, error_context
-from discovery.cli.endpoint import EndpointError
+from discovery.cli.client import error_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import escape_unprintable, is_json, print_result

@@ -17,8 +17,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.api_client.client import Client, StatusError, list_certificates
 from discovery.cli.action import Action
-from discovery.cli.client import Client, StatusError, create_client, error_context, list_certificates
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, NAMESPACE, PARTITION, resolve_tls_files
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType, unavailable_flags

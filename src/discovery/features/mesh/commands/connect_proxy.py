@@ -6,8 +6,9 @@ from contextlib import closing
 from typing import Final
 from urllib.parse import quote
 
+from discovery.api_client.client import Client
 from discovery.cli.action import Action
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

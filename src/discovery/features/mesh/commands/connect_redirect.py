@@ -10,8 +10,9 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from discovery.api_client.client import Client
 from discovery.cli.action import Action
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, NAMESPACE, PARTITION
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType

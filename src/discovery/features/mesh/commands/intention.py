@@ -5,8 +5,9 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
+from discovery.api_client.client import Client
 from discovery.cli.action import Action, Group
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

@@ -1,6 +1,7 @@
 """Lookup of the proxy that `-sidecar-for` selects."""
 
-from discovery.cli.client import Client, error_context
+from discovery.api_client.client import Client
+from discovery.cli.client import error_context
 from discovery.cli.errors import CommandError
 from discovery.model.identifiers import fold
 

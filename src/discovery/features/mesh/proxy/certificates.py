@@ -5,7 +5,7 @@ import logging
 import ssl
 from typing import Any, Final
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 from discovery.features.mesh.ca.identity import parse_uri, service_uri, service_uri_prefix
 from discovery.features.mesh.entries.cluster import MeshTLS
 from discovery.features.mesh.entries.stored import to_record

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from discovery.cli.client import Client, Params, RequestError, StatusError
+from discovery.api_client.client import Client, Params, RequestError, StatusError
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .settings import Address, Upstream

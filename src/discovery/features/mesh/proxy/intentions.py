@@ -5,7 +5,7 @@ import logging
 from http import HTTPStatus
 from typing import Any, Final
 
-from discovery.cli.client import Client, RequestError, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.features.mesh.ca.identity import ServiceIdentity, parse_uri
 from discovery.model.config_entries import SERVICE_INTENTIONS
 from discovery.telemetry import fields

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 from discovery.features.mesh.ca.identity import ServiceIdentity, parse_uri, service_host
 from discovery.features.mesh.proxy_values import HOST_NAME
 from discovery.tasks import BackgroundTasks

@@ -8,7 +8,7 @@ from typing import Final
 
 import uvloop
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 from discovery.cli.errors import CommandError
 from discovery.daemon.open_files import raise_limit
 from discovery.tasks.event_loop import EventLoop

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.cli.client import Client, RequestError, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_number, get_protocol, get_setting
 from discovery.features.mesh.support import find_overrides, find_refusals
 from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults

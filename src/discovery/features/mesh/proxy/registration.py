@@ -4,7 +4,7 @@ import asyncio
 import logging
 from typing import Final
 
-from discovery.cli.client import Client, RequestError
+from discovery.api_client.client import Client, RequestError
 from discovery.telemetry import fields
 
 from .settings import ANY_HOST, Address

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final, TypeVar
 
-from discovery.cli.client import Client, Params, RequestError
+from discovery.api_client.client import Client, Params, RequestError
 from discovery.telemetry import fields
 
 _log = logging.getLogger("discovery.cli")

@@ -4,7 +4,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from discovery.cli.client import Client, RequestError
+from discovery.api_client.client import Client, RequestError
 from discovery.cli.errors import CommandError
 from discovery.config.options import Options
 from discovery.features.migration import CONSUL_FORMAT

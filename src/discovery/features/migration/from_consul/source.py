@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.features.migration.takeover.decision import Decision, DecisionChannel
 from discovery.features.migration.takeover.report import print_detail, print_step
 from discovery.model.agent import MemberInfo

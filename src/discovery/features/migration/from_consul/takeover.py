@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 from discovery.cli.errors import CommandError
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.difference import encode_difference

@@ -5,7 +5,7 @@ from collections import deque
 from contextlib import closing
 from typing import Final
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.cli.errors import CommandError
 from discovery.features.etcd.state.operations import Version
 

@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.cli.errors import CommandError
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.api.methods import METHODS

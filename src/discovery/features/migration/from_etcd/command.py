@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, program_name
 from discovery.config.options import Options

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Final
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.cli.errors import CommandError
 from discovery.features.etcd.files.folder import EtcdFolder
 from discovery.features.etcd.state.operations import CORRUPT

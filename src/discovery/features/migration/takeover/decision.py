@@ -8,7 +8,7 @@ from enum import StrEnum
 from functools import partial
 from typing import Final
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.cli.errors import CommandError
 
 from .new_server import NewServer

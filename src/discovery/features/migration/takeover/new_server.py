@@ -9,8 +9,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.cli.client import Client, CommandAdvisor
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client
+from discovery.api_client.endpoint import Endpoint
+from discovery.cli.client import CommandAdvisor
 from discovery.cli.errors import CommandError
 from discovery.config.options import Options
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.cli.errors import CommandError
 from discovery.model.identifiers import join_host_port
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Protocol
 
-from discovery.cli.client import RequestError
+from discovery.api_client.client import RequestError
 from discovery.cli.errors import CommandError
 from discovery.model.errors import InvalidRequest, RequestFailed
 

@@ -14,8 +14,8 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-from discovery.cli.client import Client
-from discovery.cli.endpoint import Endpoint
+from discovery.api_client.client import Client
+from discovery.api_client.endpoint import Endpoint
 from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.children.child import end_process

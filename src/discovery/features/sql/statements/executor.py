@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 
 from .. import pg_catalog
 from ..engine import Statement

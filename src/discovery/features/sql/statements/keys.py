@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
+from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.cli.bulk_keys import (
     decode_pairs,
     decode_value,
@@ -15,7 +16,6 @@ from discovery.cli.bulk_keys import (
     read_pairs,
     widen_prefix,
 )
-from discovery.cli.client import Client, RequestError, StatusError
 from discovery.model.error_kinds import REFUSAL_KINDS, UNKNOWN_TOKEN_KINDS, ErrorKind
 from discovery.model.error_texts import find_kind
 from discovery.model.errors import is_client_status

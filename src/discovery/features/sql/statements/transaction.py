@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 
 from ..errors import SqlError, State
 from .bounds import Bounds

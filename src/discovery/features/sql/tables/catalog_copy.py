@@ -3,7 +3,7 @@
 import threading
 from typing import Final, TypeVar
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 from discovery.model.identifiers import fold
 
 from ..engine import Connection

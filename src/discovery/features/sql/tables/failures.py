@@ -9,7 +9,7 @@ from contextlib import nullcontext, suppress
 from itertools import pairwise
 from typing import Final
 
-from discovery.cli.client import Client, RequestError
+from discovery.api_client.client import Client, RequestError
 from discovery.features.history.records import CATALOG, CHECKS
 from discovery.features.history.schema import AWAITS_RESULT, CHECK_STATE, MAX_START_SECONDS
 

@@ -4,7 +4,7 @@ import threading
 import time
 from typing import Final, NamedTuple
 
-from discovery.cli.client import Client, RequestError, StatusError
+from discovery.api_client.client import Client, RequestError, StatusError
 
 from ..engine import Connection
 from .definitions import TABLES, Record

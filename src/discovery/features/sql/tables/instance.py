@@ -7,7 +7,7 @@ from concurrent.futures import Future, wait
 from functools import partial
 from typing import Final, TypeVar
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 
 from ..engine import Connection, Database
 from ..errors import SqlError, State

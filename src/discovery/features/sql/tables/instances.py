@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import Final
 
-from discovery.cli.client import Client
+from discovery.api_client.client import Client
 
 from ..errors import SqlError, State
 from .instance import Instance

@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from discovery.cli.client import RequestError, StatusError
+from discovery.api_client.client import RequestError, StatusError
 
 from ..errors import SqlError, State
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from discovery.cli.client import Client, RequestError
+from discovery.api_client.client import Client, RequestError
 from discovery.telemetry.logs import fields
 
 from ..errors import SqlError
