@@ -9,8 +9,6 @@ from .errors import CommandError
 from .escaping import escape_controls
 from .flags import Arguments, Flag
 
-_STATUSES: Final = ("none", "alive", "leaving", "left", "failed")
-_TYPES: Final = {"consul": "server", "node": "client"}
 FORMAT: Final = Flag(
     "format",
     help='Output format: "pretty" for people, "json" for programs.',
@@ -22,8 +20,6 @@ JSON_FORMAT: Final = Flag(FORMAT.name, FORMAT.type, "Output format. The result i
 """Replacement for `FORMAT` in commands that always print JSON, like Consul."""
 
 _COLUMN_GAP: Final = "  "
-_MAX_NAMES: Final = 3
-_TIME_UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
 
 
 def validate_format(args: Arguments, flags: Iterable[Flag]) -> None:
@@ -70,30 +66,6 @@ def write_bytes(data: bytes) -> None:
 
 def format_pairs(pairs: dict[str, Any] | None) -> str:
     return ", ".join(f"{key}={value}" for key, value in sorted((pairs or {}).items()))
-
-
-def format_names(names: Sequence[str]) -> str:
-    """Return a text such as `a and b`, or `a, b, c and 2 more`."""
-    if len(names) > _MAX_NAMES:
-        return f"{', '.join(names[:_MAX_NAMES])} and {len(names) - _MAX_NAMES} more"
-    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
-
-
-def format_seconds(seconds: float) -> str:
-    """Return a length of time, rounded down to one unit, such as `5 min`."""
-    whole = max(0, int(seconds))
-    return next((f"{whole // size} {unit}" for unit, size in _TIME_UNITS if whole >= 2 * size), f"{whole} s")
-
-
-def get_status(member: dict[str, Any]) -> str:
-    """Return the name for the status of a member of `/v1/agent/members`."""
-    number: int = member["Status"]
-    return _STATUSES[number] if number < len(_STATUSES) else _STATUSES[0]
-
-
-def get_type(member: dict[str, Any]) -> str:
-    """Return `server`, `client` or `unknown`."""
-    return _TYPES.get(member["Tags"].get("role", ""), "unknown")
 
 
 def escape_unprintable(text: str) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery.api_client.callers import explain_lack
 from discovery.api_client.client import Client, Response
 from discovery.api_client.endpoint import Endpoint
 from discovery.cli import callers
@@ -119,6 +120,6 @@ def test_warning_does_not_wait_for_a_silent_agent(monkeypatch: pytest.MonkeyPatc
 
 def test_web_interface_explains_each_reason_as_the_commands_do() -> None:
     script = Path(schema.__file__).with_name("static").joinpath("coverage.js").read_text()
-    lines = [f'  {reason}: "{callers.explain_lack({"Reason": reason})}",' for reason in REASONS]
+    lines = [f'  {reason}: "{explain_lack({"Reason": reason})}",' for reason in REASONS]
     assert lines
     assert [line for line in lines if line not in script] == []

@@ -8,13 +8,14 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError
+from discovery.api_client.members import get_status
 from discovery.cli import surplus_arguments
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import FORMAT, get_status, is_json, print_json, print_result
+from discovery.cli.output import FORMAT, is_json, print_json, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
 from discovery.model.records import SERF_CHECK_ID

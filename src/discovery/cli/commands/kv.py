@@ -9,9 +9,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from discovery.api_client.client import Client
-from discovery.cli.action import Action, Group
-from discovery.cli.bulk_keys import (
-    KeyChange,
+from discovery.api_client.keys import (
     decode_pairs,
     decode_value,
     fits_in_path,
@@ -19,9 +17,9 @@ from discovery.cli.bulk_keys import (
     list_exact_prefix,
     read_pairs,
     widen_prefix,
-    write_change,
-    write_changes,
 )
+from discovery.cli.action import Action, Group
+from discovery.cli.bulk_keys import KeyChange, write_change, write_changes
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError

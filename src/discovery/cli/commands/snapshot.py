@@ -17,15 +17,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 from discovery.api_client.client import Client
+from discovery.api_client.keys import decode_value, read_exact_key, read_pairs, widen_prefix
 from discovery.cli.action import Action, Group
-from discovery.cli.bulk_keys import (
-    KeyChange,
-    decode_value,
-    read_exact_key,
-    read_pairs,
-    widen_prefix,
-    write_changes,
-)
+from discovery.cli.bulk_keys import KeyChange, write_changes
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error

@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
+from discovery.api_client import callers
+from discovery.api_client.callers import Json
 from discovery.api_client.client import Client, RequestError
-from discovery.cli import callers
 from discovery.cli.action import ArgumentFirstAction
-from discovery.cli.callers import Json
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, SERVER_FLAGS
 from discovery.cli.errors import CommandError

@@ -3,11 +3,11 @@
 from typing import Any, Final
 
 from discovery.api_client.client import RequestError, StatusError
+from discovery.api_client.members import get_status
 from discovery.cli.commands.members import get_build
 from discovery.cli.commands.operator import describe_problems
 from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem
 from discovery.cli.commands.operator_state import advise_repair
-from discovery.cli.output import get_status
 from discovery.config.options import Ports
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address

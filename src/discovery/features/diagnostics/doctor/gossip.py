@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-from discovery.cli.output import get_status
+from discovery.api_client.members import get_status
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.daemon import keyring

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from discovery.cli.output import get_status
+from discovery.api_client.members import get_status
 from discovery.model.identifiers import join_host_port
 from discovery.model.records import CRITICAL, SERF_CHECK_ID
 

@@ -6,12 +6,12 @@ from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.errors import EndpointError
+from discovery.api_client.members import get_status, get_type
 from discovery.cli.client import CommandAdvisor
 from discovery.cli.commands import agent
 from discovery.cli.endpoint import AGENT_FLAGS, resolve_endpoint
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
-from discovery.cli.output import get_status, get_type
 from discovery.config.addresses import UNIX_PREFIX, is_unspecified
 from discovery.config.load import LoadedConfig, load
 from discovery.config.options import Options

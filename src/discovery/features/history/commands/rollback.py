@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 
 from discovery.api_client.client import Client
 from discovery.api_client.errors import EndpointError
+from discovery.api_client.keys import read_exact_key
 from discovery.cli.action import Action
-from discovery.cli.bulk_keys import KeyChange, read_exact_key, write_change
+from discovery.cli.bulk_keys import KeyChange, write_change
 from discovery.cli.client import error_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType

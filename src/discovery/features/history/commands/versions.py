@@ -4,7 +4,7 @@ import difflib
 import hashlib
 from typing import Final, NamedTuple, Self
 
-from discovery.cli.bulk_keys import decode_value
+from discovery.api_client.keys import decode_value
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.cli.output import escape_unprintable

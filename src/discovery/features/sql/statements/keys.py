@@ -7,7 +7,7 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
 from discovery.api_client.client import Client, RequestError, StatusError
-from discovery.cli.bulk_keys import (
+from discovery.api_client.keys import (
     decode_pairs,
     decode_value,
     fits_in_path,

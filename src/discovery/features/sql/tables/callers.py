@@ -2,8 +2,8 @@
 
 from http import HTTPStatus
 
+from discovery.api_client.callers import PATH, describe_coverage
 from discovery.api_client.client import Client
-from discovery.cli.callers import PATH, describe_coverage
 
 from ..errors import SqlError, State
 from ..results import Row

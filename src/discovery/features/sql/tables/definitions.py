@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from discovery.api_client.client import Client
-from discovery.cli.output import get_status, get_type
+from discovery.api_client.members import get_status, get_type
 from discovery.model.duration import Duration
 from discovery.model.session_ttl import read_session_ttl
 

@@ -1,0 +1,77 @@
+"""Sentences about a response of `/v1/callers`, shared by several commands and by SQL.
+
+A text that says that a service has no callers must continue with `describe_coverage`.
+"""
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any, Final, TypeAlias
+
+from .wording import format_names, format_seconds
+
+Json: TypeAlias = dict[str, Any]
+PATH: Final = "/v1/callers"
+_REASONS: Final = {
+    "down": "agent is down",
+    "off": "feature is off",
+    "consul": "runs Consul",
+    "dropped": "dropped entries",
+    "silent": "does not report",
+    "gap": "did not count for a time",
+    "datacenter": "does not answer, or has the feature off",
+    "peers": "their lookups are not visible here",
+}
+
+
+def name_caller(caller: Json) -> str:
+    """Return the machine that has asked: its node, or else its address."""
+    name: str = (caller["AddressNode"] or caller["Address"]) if caller["Address"] else caller["Node"]
+    return name if caller["NodeDatacenter"] == caller["Datacenter"] else f"{name} in {caller['NodeDatacenter']}"
+
+
+def sort_by_last_use(callers: Sequence[Json]) -> list[Json]:
+    """Return the open watches first, and then the latest lookups."""
+    return sorted(callers, key=lambda caller: (caller["Open"], caller["Last"]), reverse=True)
+
+
+def format_last_use(caller: Json, answer: Json) -> str:
+    """Return a text such as `5 min ago`. The age is by the server's clock."""
+    return "now (open)" if caller["Open"] else f"{_format_span(caller['Last'], answer['To'])} ago"
+
+
+def describe_callers(answer: Json) -> str:
+    """Return the machines of an answer that has callers, and the time of the last lookup, as a part of a sentence."""
+    callers = sort_by_last_use(answer["Callers"])
+    names = format_names(list(dict.fromkeys(map(name_caller, callers))))
+    last = "a watch or stream is open" if callers[0]["Open"] else f"the last lookup was {format_last_use(callers[0], answer)}"
+    return f"{names}; {last}"
+
+
+def name_lack(lack: Json) -> str:
+    """Return the agent, the datacenter or the peers that an item of `Lacking` stands for."""
+    if lack["Reason"] == "datacenter":
+        return f"datacenter {lack['Datacenter']}"
+    return "cluster peers" if lack["Reason"] == "peers" else lack["Node"] or "a hidden node"
+
+
+def explain_lack(lack: Json) -> str:
+    reason: str = lack["Reason"]
+    return _REASONS.get(reason, reason)
+
+
+def describe_coverage(answer: Json) -> str:
+    """Return sentences with the period of an answer, and with all that it lacks."""
+    sentences = [f"The answer covers {_format_span(answer['From'], answer['To'])}, since {answer['From']}."]
+    if lacking := dict.fromkeys(f"{name_lack(lack)} ({explain_lack(lack)})" for lack in answer["Lacking"]):
+        sentences.append(f"It lacks {format_names(list(lacking))}.")
+    if answer["Hidden"]:
+        sentences.append("It lacks the services and nodes that your token may not read.")
+    if answer["Truncated"]:
+        sentences.append("It has only the latest callers, because there are too many.")
+    if len(sentences) == 1:
+        sentences.append(f"It lacks no agent{'' if answer['Complete'] else ', but its period is shorter than requested'}.")
+    return " ".join(sentences)
+
+
+def _format_span(start: str, end: str) -> str:
+    return format_seconds((datetime.fromisoformat(end) - datetime.fromisoformat(start)).total_seconds())
