@@ -88,7 +88,8 @@ def test_short_command_loads_few_modules(agent: Agent, command: str) -> None:
     modules = list_modules_of_command(agent, command)
     assert modules & list_installed_packages() == {"discovery"}
     assert not modules & {"asyncio", "dataclasses", "inspect", "logging", "subprocess"}
-    assert {module.split(".")[1] for module in modules if module.startswith("discovery.")} == {"__main__", "cli", "model"}
+    packages = {module.split(".")[1] for module in modules if module.startswith("discovery.")}
+    assert packages == {"__main__", "api_client", "cli", "model"}
     assert ("http.client" in modules) == (command != "version")
 
 
@@ -97,7 +98,8 @@ def test_plain_agent_loads_only_the_declarations_of_unused_features(agent: Agent
     assert agent.http("GET", "/v1/snapshot")
     parts = set(re.findall(r"imported discovery\.features\.(\w+\.(?!schema)\w+)", agent.log()))
     # Development mode turns on the gRPC port, the history, the mesh and the web interface.
-    assert {part.partition(".")[0] for part in parts} - {"dataplane", "history", "mesh", "peering", "ui"} == {"agent_commands"}
+    enabled = {"dataplane", "history", "mesh", "peering", "status", "ui"}
+    assert {part.partition(".")[0] for part in parts} - enabled == {"agent_commands"}
     assert not parts & {"mesh.envoy", "mesh.xds", "mesh.proxy", "peering.state", "peering.rpc"}
     assert not re.findall(r"imported (google\.protobuf|yaml) ", agent.log())
 

@@ -3,12 +3,12 @@
 from typing import Any
 
 import pytest
+from discovery.features.mesh.state.chain_check import ChainChecker
 from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
-from discovery.features.mesh.state.chain_check import ChainChecker
 from discovery.model import commands as c
 from discovery.model.errors import InvalidRequest, RequestFailed
 

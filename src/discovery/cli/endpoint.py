@@ -4,12 +4,12 @@ Source: Consul documentation, "Commands (CLI)"; the precedence of its Go client,
 """
 
 import os
-import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+from typing import Final
 
+from discovery.api_client.endpoint import Endpoint, TlsFiles
+from discovery.api_client.errors import EndpointError
 from discovery.model.go_text import parse_bool
 
 from .errors import CommandError, format_file_error
@@ -56,61 +56,17 @@ If CONSUL_HTTP_ADDR is the first of them, the others are tried when that server 
 """
 _TLS_FLAGS: Final = ("ca-file", "ca-path", "client-cert", "client-key", "tls-server-name")
 _DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
-_ERROR_PREFIX: Final = "Error connecting to Consul agent: "
-
-
-class TlsFiles(NamedTuple):
-    """Paths of the files for TLS, each empty if it is not set. Without a CA, the system's trusted certificates apply."""
-
-    ca_file: str = ""
-    ca_path: str = ""
-    cert: str = ""
-    key: str = ""
-    server_name: str = ""
-    verify: bool = True
-
-
-class Endpoint(NamedTuple):
-    """Address and credentials of an agent: either `host` and `port`, or `socket_path`. `tls` is None for plain HTTP."""
-
-    host: str = ""
-    port: int = 0
-    socket_path: str = ""
-    authority: str = ""
-    """Host and port as the user wrote them."""
-    tls: TlsFiles | None = None
-    token: str = ""
-    user: str | None = None
-    """`name:password` for basic authentication."""
-    connect: Callable[[], socket.socket] | None = None
-    """Function that opens each connection, in place of `host` and `port`. The agent's child processes use it."""
-    token_source: str | None = None
-    """Flag or environment variable that has set `token`, or an empty text if none has.
-
-    It is None if the program chose the credentials itself.
-    """
-    servers: list[str] | None = None
-    """`host:port` of this endpoint and of the servers to try if it fails. The client moves the one that responds to the front."""
-
-    @property
-    def url(self) -> str:
-        return f"{'https' if self.tls else 'http'}://{self.authority}"
-
-    def move_to(self, authority: str) -> "Endpoint":
-        """Return the endpoint of another agent, with the same credentials. Raises `CommandError`."""
-        host, port = _split_host_port(authority, 443 if self.tls else 80)
-        return self._replace(host=host, port=port, authority=authority, servers=None)
 
 
 def resolve_endpoint(args: Arguments) -> Endpoint:
-    """Return the endpoint from flags and environment. Raises `CommandError`, including for TLS flags that have no effect."""
+    """Return the endpoint from flags and environment. Raises `EndpointError`, or `CommandError` for unused TLS flags."""
     settings = _Settings(args, os.environ)
     address = settings.text("http-addr", "CONSUL_HTTP_ADDR") or _DEFAULT_ADDRESS
     scheme, separator, rest = address.partition("://")
     if not separator:
         scheme, rest = "https" if settings.boolean("CONSUL_HTTP_SSL", default=False) else "http", address
     if scheme not in ("http", "https", "unix"):
-        raise CommandError(f"{_ERROR_PREFIX}Unknown protocol scheme: {scheme}")
+        raise EndpointError(f"Unknown protocol scheme: {scheme}")
     # A command with `-grpc-addr` also uses these flags for gRPC.
     if scheme != "https" and "grpc-addr" not in args.values and (flag := next(filter(args.text, _TLS_FLAGS), "")):
         raise CommandError(f"Cannot specify -{flag} for an address without TLS! Pass -http-addr=https://HOST:PORT.")
@@ -124,25 +80,13 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
     if args.text("http-addr") or urls[:1] != [address]:
         return endpoint
     if others := [url for url in urls if not url.startswith(f"{scheme}://")]:
-        raise CommandError(f"{_ERROR_PREFIX}{others[0]} in {SERVERS_VARIABLE} does not start with {scheme}://")
+        raise EndpointError(f"{others[0]} in {SERVERS_VARIABLE} does not start with {scheme}://")
     return endpoint._replace(servers=[url.partition("://")[2].rstrip("/") for url in urls])
 
 
 def resolve_tls_files(args: Arguments) -> TlsFiles:
     """Return the TLS settings from flags and environment, even if the HTTP API does not use them."""
     return _Settings(args, os.environ).tls()
-
-
-def _split_host_port(authority: str, default: int) -> tuple[str, int]:
-    try:
-        parts = urlsplit(f"//{authority}")
-        host, port = parts.hostname or "", parts.port
-        host.encode("idna")
-    except ValueError as error:
-        raise CommandError(f"{_ERROR_PREFIX}invalid address {authority!r}: {error}") from None
-    if not host or parts.path or not host.isprintable() or " " in host:
-        raise CommandError(f"{_ERROR_PREFIX}invalid address {authority!r}: host and port are expected")
-    return host, default if port is None else port
 
 
 class _Settings:
@@ -162,7 +106,7 @@ class _Settings:
         try:
             return parse_bool(text)
         except ValueError:
-            raise CommandError(f'{_ERROR_PREFIX}could not parse {variable}: "{text}" is neither true nor false') from None
+            raise EndpointError(f'could not parse {variable}: "{text}" is neither true nor false') from None
 
     def token(self) -> tuple[str, str]:
         """Return the token and its source. Flags take precedence over the environment, and files over literal tokens."""
@@ -189,4 +133,4 @@ def _read_token_file(path: str) -> str:
     try:
         return Path(path).read_text().strip()
     except OSError as error:
-        raise CommandError(f"{_ERROR_PREFIX}Error loading token file {path} : {format_file_error('open', error)}") from None
+        raise EndpointError(f"Error loading token file {path} : {format_file_error('open', error)}") from None

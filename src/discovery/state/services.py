@@ -4,7 +4,8 @@ from msgspec.structs import replace
 
 from discovery.model.identifiers import fold
 from discovery.model.records import NodeService
-from discovery.model.service_rules import CONNECT_PROXY, find_default_port
+from discovery.model.service_kinds import CONNECT_PROXY
+from discovery.model.service_rules import find_default_port
 
 
 def connect_name(service: NodeService) -> str | None:

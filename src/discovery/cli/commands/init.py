@@ -23,6 +23,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from discovery.acl.identities import INITIAL_POLICIES
+from discovery.api_client.client import RequestError, StatusError
+from discovery.api_client.errors import EndpointError
 from discovery.cli.action import Action
 from discovery.cli.certificates import (
     BROWSER_FILE,
@@ -30,7 +32,7 @@ from discovery.cli.certificates import (
     Authority,
     replace_file,
 )
-from discovery.cli.client import RequestError, StatusError, error_context
+from discovery.cli.client import error_context
 from discovery.cli.cluster_comparison import Comparison
 from discovery.cli.cluster_files import (
     GOSSIP_KEY_FILE,
@@ -251,7 +253,7 @@ def _compare(cluster: Cluster, record: _Record, datacenters: Mapping[str, str]) 
     client = create_operator_client(operator, servers, "")
     try:
         comparison.compare_authority(client, f"{record.domain}-agent-ca.pem")
-    except (RequestError, CommandError) as error:
+    except (RequestError, EndpointError, CommandError) as error:
         comparison.not_compared.append(f"No server of {datacenter} can be used: {error}")
         return comparison
     own_tokens = [token for token in _list_tokens(record) if token.datacenter == datacenter]

@@ -16,16 +16,11 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
+from discovery.api_client.client import Client
+from discovery.api_client.keys import decode_value, read_exact_key, read_pairs, widen_prefix
 from discovery.cli.action import Action, Group
-from discovery.cli.bulk_keys import (
-    KeyChange,
-    decode_value,
-    read_exact_key,
-    read_pairs,
-    widen_prefix,
-    write_changes,
-)
-from discovery.cli.client import Client, create_client, error_context
+from discovery.cli.bulk_keys import KeyChange, write_changes
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType, program_name

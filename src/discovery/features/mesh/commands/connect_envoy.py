@@ -17,8 +17,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.api_client.client import Client, StatusError, list_certificates
 from discovery.cli.action import Action
-from discovery.cli.client import Client, StatusError, create_client, error_context, list_certificates
+from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, NAMESPACE, PARTITION, resolve_tls_files
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType, unavailable_flags
@@ -35,7 +36,7 @@ from discovery.model.extras import format_install_command
 from discovery.model.identifiers import join_host_port
 from discovery.model.naming import get_key
 from discovery.model.records import AccessLogs, NodeService, Proxy
-from discovery.model.service_rules import GATEWAYS
+from discovery.model.service_kinds import GATEWAYS
 from discovery.model.support import BOOTSTRAP_KEYS
 
 from .sidecars import find_sidecar_id
