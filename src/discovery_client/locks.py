@@ -212,7 +212,8 @@ class Contender:
                     raise
                 if not problem:
                     log.warning("cannot acquire the lock %s: %s", self._key, error)
-                index, problem = 0, f"; last error: {error}"
+                index = 0
+                problem = f"; last error: {error}"
             await self._runtime.sleep(min(pause, end - time.monotonic()))
             if time.monotonic() >= end:
                 raise TimeoutError(f"could not acquire the lock {self._key!r} within {timeout} s{problem}")

@@ -44,7 +44,8 @@ class Adapter(HTTPAdapter):
         if self._process_id != os.getpid():
             # A forked process must not use the connections of its parent.
             self.init_poolmanager(self._pool_connections, self._pool_maxsize, self._pool_block)
-            self.proxy_manager, self._process_id = {}, os.getpid()
+            self.proxy_manager = {}
+            self._process_id = os.getpid()
         url = urlsplit(request.url or "")
         port = None if (url.scheme, url.port) in (("http", 80), ("https", 443)) else url.port
         attempts = self._resolver.begin(request.method or "", url.hostname or "", port)

@@ -22,11 +22,10 @@ from . import definitions, schema
 from .definitions import SHAPES, Nested, Repetition
 from .tree import ConfigError, Document, Position, to_python
 
-_TYPO_SIMILARITY, _WEAK_SIMILARITY = 0.8, 0.6
-"""Minimum `difflib` similarities for suggesting a known key in place of an unknown one.
-
-The first is for likely typing errors. The second applies only if nothing better was found.
-"""
+_TYPO_SIMILARITY = 0.8
+"""Minimum `difflib` similarity at which an unknown key is a likely typo of a known key."""
+_WEAK_SIMILARITY = 0.6
+"""Minimum similarity for suggesting a known key if nothing better was found."""
 _MIN_PREFIX_LENGTH: Final = 3
 
 

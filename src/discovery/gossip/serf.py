@@ -188,7 +188,9 @@ class _MemberState(msgspec.Struct, eq=False):
     left_at: float = 0.0
 
     def update(self, node: Node) -> None:
-        self.address, self.tags, self.vsn = node.address, decode_tags(node.meta), node.vsn
+        self.tags = decode_tags(node.meta)
+        self.address = node.address
+        self.vsn = node.vsn
 
     def export(self) -> Member:
         return _create_member(self.name, self.address, self.tags, self.status, self.vsn)
@@ -227,8 +229,10 @@ class Serf:
         self._timers = Timers()
         self._clock = LamportClock()
         self._unix_offset = options.unix_time - now
-        self._refused_time, self._refused_at = 0, now
-        """Latest received Lamport time that was above the limit, or 0, and when it arrived."""
+        self._refused_time = 0
+        """Latest received Lamport time that was above the limit, or 0."""
+        self._refused_at = now
+        """Time at which `_refused_time` arrived."""
         self._user_events: LamportRing[bytes] = LamportRing()
         """Digests of the recent user events."""
         self._recent_events: deque[UserEventMessage] = deque()

@@ -110,7 +110,8 @@ async def count_lookup(
         finally:
             if is_due:
                 if uses is None:
-                    uses, accessor = _apply_purpose(list_uses(context), purpose), _find_accessor(context)
+                    uses = _apply_purpose(list_uses(context), purpose)
+                    accessor = _find_accessor(context)
                 if request.holds is not None:
                     hold_uses(counter, uses, request.remote, accessor or "", request.holds)
                 else:

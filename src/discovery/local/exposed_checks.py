@@ -235,7 +235,10 @@ def _find_path(spec: CheckSpec) -> ExposePath | None:
             url = parse_url(spec.http)
             path, port, protocol, has_tls = url.path or "/", url.port, "http", url.scheme == "https"
         else:
-            path, port, protocol, has_tls = _GRPC_PATH, split_address(spec.grpc.partition("/")[0])[1], "http2", spec.grpc_use_tls
+            path = _GRPC_PATH
+            port = split_address(spec.grpc.partition("/")[0])[1]
+            protocol = "http2"
+            has_tls = spec.grpc_use_tls
     except (HttpError, DialError):
         return None
     if has_tls or not 0 < port <= MAX_PORT:

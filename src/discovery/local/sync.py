@@ -379,7 +379,8 @@ class Syncer:
             self._local.discard_restored_results()
         if failed_at not in (0, self._failed_at):
             # A new leader that has not heard of this node's return deregisters it.
-            self._failed_at, self._confirm_until = failed_at, asyncio.get_running_loop().time() + _CONFIRMATION_SECONDS
+            self._failed_at = failed_at
+            self._confirm_until = asyncio.get_running_loop().time() + _CONFIRMATION_SECONDS
         missing = FoldedDict((key, None) for key in self._local.service_entries if key not in view.services)
         self._order.replace_view(view)
         if missing:

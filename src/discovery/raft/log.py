@@ -279,7 +279,8 @@ class RaftLog:
         if index > self.applied:
             raise InvariantViolated(f"compaction to {index} beyond applied in {self!r}")
         if index > self.base_index:
-            self.base_index, self.base_term = index, self.term_at(index) or 0
+            self.base_term = self.term_at(index) or 0
+            self.base_index = index
             count = max(0, index + 1 - self._first_in_memory)
             self._bytes -= sum(map(entry_size, self._entries[:count]))
             del self._entries[:count]

@@ -90,7 +90,8 @@ class _Buffer:
             else:
                 self.complete_after = max(self.complete_after, version.index)
                 break
-        self.versions, self.size = kept[::-1], self.bound.size - free_size
+        self.versions = kept[::-1]
+        self.size = self.bound.size - free_size
         while versions:
             del versions[-_STEP:]
             yield
@@ -113,7 +114,8 @@ class KeyVersions:
 
     def reset(self, index: int) -> None:
         """Drop all versions, because the state was replaced."""
-        self._followed, self._others = _Buffer(FOLLOWED, index), _Buffer(OTHERS, index)
+        self._followed = _Buffer(FOLLOWED, index)
+        self._others = _Buffer(OTHERS, index)
         self._followed_since = dict.fromkeys(self._prefixes, index)
         self._transfers: list[tuple[int, str]] = []
 

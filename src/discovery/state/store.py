@@ -215,7 +215,10 @@ class StateStore:
         if self._prepare is not None:
             self._prepare(database)
         self._database = database
-        self.kv, self.sessions, self.acl, self.origin = database.kv, database.sessions, database.acl, database.origin
+        self.kv = database.kv
+        self.sessions = database.sessions
+        self.acl = database.acl
+        self.origin = database.origin
         self.catalog, self.catalog_reads, self.coordinates = database.catalog, database.reads, database.coordinates
         self.queries, self.config_entries, self.autopilot = database.queries, database.config_entries, database.autopilot
         self._apply_kv = database.kv.apply
@@ -290,7 +293,8 @@ class StateStore:
                     keys_in_feed = self._add_keys_to_feed(keys_in_feed)
                     changes.begin(self.index)
                     session_count = len(self.sessions.table.rows)
-                    changes.time, changes.author = getattr(command, "time", ""), getattr(command, "author", None)
+                    changes.time = getattr(command, "time", "")
+                    changes.author = getattr(command, "author", None)
                     result = (self._handlers.get(type(command)) or self._add_handler(type(command)))(command)
                     if isinstance(result, Generator):
                         result = yield from result

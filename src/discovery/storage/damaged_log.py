@@ -43,8 +43,11 @@ from .errors import CorruptLog
 from .log import CHECKSUM_SUFFIX, OWNER, PAGE_SIZE, compute_entry_crc, compute_meta_crc, compute_state_crc
 from .wal import FRAME_HEADER_SIZE, HEADER_SIZE
 
-_ENTRIES_ROOT, _STATE_ROOT, _META_ROOT = 2, 3, 4
-"""Numbers of the root pages of the three tables. SQLite assigns them in the order of `log.SCHEMA`."""
+# Numbers of the root pages of the three tables. SQLite assigns them in the order of `log.SCHEMA`.
+_ENTRIES_ROOT = 2
+_STATE_ROOT = 3
+_META_ROOT = 4
+
 _TABLE_INTERIOR, _TABLE_LEAF = 5, 13
 _MAX_LOCAL: Final = PAGE_SIZE - 35
 _MIN_LOCAL: Final = (PAGE_SIZE - 12) * 32 // 255 - 23
@@ -160,7 +163,8 @@ class DamagedLog:
                     is_readable, previous = index > previous, max(index, previous)
                 elif is_readable := index == previous + 1 and len(values) == 6:
                     # The damage is in the content of this row.
-                    previous, self.last_index = index, max(self.last_index, index)
+                    previous = index
+                    self.last_index = max(self.last_index, index)
                     if values[3] == self._acknowledged:
                         self._writes = max(self._writes, self._acknowledged)
             # The number of cells may be damaged.

@@ -285,7 +285,8 @@ class LogStore:
         try:
             with closing(self._database.execute(query, (up_to, COMPACTION_STEP))) as rows:
                 while size < COMPACTION_STEP_BYTES and (row := rows.fetchone()):
-                    end, size = end + 1, size + row[0]
+                    end = end + 1
+                    size = size + row[0]
         except sqlite3.Error as error:
             raise _to_storage_error(self.path, error) from error
         self.compact(end if end > self._base_index else up_to)

@@ -126,7 +126,8 @@ def _complete(target: Remains, sources: Sequence[Remains]) -> SalvagedLog:
     while known < len(terms):
         known = len(terms)
         for source in sources:
-            own_ends, other_ends = _find_ends(terms), _find_ends(source.terms)
+            own_ends = _find_ends(terms)
+            other_ends = _find_ends(source.terms)
             # All entries of one term are from one leader.
             common = max((min(end, other_ends[term]) for term, end in own_ends.items() if term in other_ends), default=0)
             terms = {index: term for index, term in source.terms.items() if index <= common} | terms

@@ -134,7 +134,8 @@ class ResponseMemory:
         # Waiting shares get all free memory at once, so this cannot take theirs.
         if not (share.is_admitted or self._can_reserve(share.client)):
             return False
-        share.is_admitted, share.progress_at = True, asyncio.get_running_loop().time()
+        share.is_admitted = True
+        share.progress_at = asyncio.get_running_loop().time()
         if share not in self._holders:
             self._add(share, id(share), SHARE_BYTES)
             self._update_timer()

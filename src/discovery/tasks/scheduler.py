@@ -118,7 +118,9 @@ class Usage:
         busiest = heapq.nlargest(_MAX_BUSIEST, self._present.items(), key=itemgetter(1))
         self._periods.append(_Period(self._end, self._saturated_seconds, busiest))
         self._previous = self._present if now < self._end + _PERIOD_SECONDS else {}
-        self._present, self._saturated_seconds, self._end = {}, 0.0, (now // _PERIOD_SECONDS + 1) * _PERIOD_SECONDS
+        self._present = {}
+        self._saturated_seconds = 0.0
+        self._end = (now // _PERIOD_SECONDS + 1) * _PERIOD_SECONDS
 
     def _list_periods(self) -> list[_Period]:
         if (now := runtime.monotonic()) >= self._end:

@@ -93,7 +93,8 @@ class _AlertingSession(ssl.SSLObject):
 
     def attach(self, outgoing: ssl.MemoryBIO) -> None:
         """Remember the buffer that will contain the alert, and the socket of this task."""
-        self._outgoing, self._socket = outgoing, _handshaking.get(None)
+        self._outgoing = outgoing
+        self._socket = _handshaking.get(None)
 
     def do_handshake(self) -> None:
         try:

@@ -233,7 +233,8 @@ class ClientIdentityResolver:
 
     def _use(self, secret: str, known: _Known, *, is_connected: bool) -> Identity:
         """Return the identity of a token, and start watching the token for changes unless a task already does."""
-        known.is_connected, known.used_at = is_connected, self._clock()
+        known.is_connected = is_connected
+        known.used_at = self._clock()
         if known.task is None:
             known.task = self._tasks.spawn(keep_running(self._receive_changes, secret, known))
         return self._decide(known)

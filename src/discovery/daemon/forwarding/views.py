@@ -195,7 +195,9 @@ class _View:
             raise ViewInvalid("the server cannot continue at the index of the view")
         before = self._describe()
         self._keys, self.instances = keys, instances
-        self.index, self.cursor, self.received_at = update.index, update.cursor, runtime.monotonic()
+        self.index = update.index
+        self.cursor = update.cursor
+        self.received_at = runtime.monotonic()
         self.status = replace(update, nodes=[], removed=[])
         return self._describe() != before
 
@@ -374,7 +376,9 @@ class Views:
             view.waiting += 1
             stack.callback(_stop_waiting, view)
             while not (view.is_ended or token_changed.is_set()) and self._is_permitted(view, request, identity):
-                now, until, first_index = runtime.monotonic(), deadline, first_index or view.index
+                now = runtime.monotonic()
+                until = deadline
+                first_index = first_index or view.index
                 # Only a server can tell whether a higher index is from before a restore.
                 if self._can_answer(view, request, identity) and view.reply_index >= min_index:
                     unusable_since = math.inf

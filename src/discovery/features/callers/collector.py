@@ -170,7 +170,9 @@ class Collector:
         store, earlier, noted = self._require_store(), set[str](), dict[str, int]()
         while True:
             with suppress(StoreUnavailable):
-                times, now, members = await store.read_times(), int(runtime.time()), self._server.members()
+                times = await store.read_times()
+                now = int(runtime.time())
+                members = self._server.members()
                 noted = {name: time for name, time in noted.items() if now - time < r.IDLE_SECONDS}
                 lacking = {each.name: each for each in members if _is_lacking(each, times.get(fold(each.name)), now)}
                 # An agent may join before it sets its tag, and before its first report.

@@ -101,7 +101,9 @@ class Counter:
 
         # Smaller differences come from the delay of replies.
         if abs(difference) > r.CLOCK_TOLERANCE_SECONDS // 2:
-            self.record, self._start, self._offset = r.move_times(self.record, move), move(self._start), offset
+            self.record = r.move_times(self.record, move)
+            self._start = move(self._start)
+            self._offset = offset
         self.confirmed = min(now, self.record.time)
 
     def resume(self, copy: r.Record) -> None:

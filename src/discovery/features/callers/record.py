@@ -254,7 +254,8 @@ def limit(record: Record, now: int, max_shared: int = MAX_SHARED_ENTRIES, count:
     # An invented name is seldom repeated later, and a forgotten caller repeats its name.
     others.sort(key=lambda entry: (entry.last < stale, entry.last - entry.first < _REPEAT_SECONDS, -entry.last, entry.key))
     known.sort(key=lambda entries: (-max(entry.last for entry in entries), entries[0].target))
-    known, dropped = known[:MAX_KNOWN_SERVICES], chain.from_iterable(known[MAX_KNOWN_SERVICES:])
+    dropped = chain.from_iterable(known[MAX_KNOWN_SERVICES:])
+    known = known[:MAX_KNOWN_SERVICES]
     wanted = sorted(
         (entry.first, entry.target)
         for entries in known

@@ -331,7 +331,8 @@ class ExternalMonitor:
         while True:
             await asyncio.sleep(_PAUSE_SECONDS)
             if self._running:
-                keys, pauses = iter(list(self._running)), Pauses()
+                keys = iter(list(self._running))
+                pauses = Pauses()
                 await asyncio.gather(*(self._write_each(keys, pauses) for _ in range(_CONCURRENT_WRITES)))
 
     async def _write_each(self, keys: Iterable[CheckKey], pauses: Pauses) -> None:

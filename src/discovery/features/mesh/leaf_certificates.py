@@ -183,7 +183,9 @@ class LeafCertificates:
                     report_failure("certificate not renewed", error)
                 await asyncio.sleep(delay)
                 continue
-            entry.certificate, entry.issued_at, entry.received_at = certificate, runtime.monotonic(), self._clock()
+            entry.certificate = certificate
+            entry.issued_at = runtime.monotonic()
+            entry.received_at = self._clock()
             entry.renew_at = choose_renewal_time(certificate, self._rng) / 1e9
             entry.changed.set()
             entry.changed = asyncio.Event()

@@ -161,7 +161,8 @@ class Exporter:
             while True:
                 await self._has_work.wait()
                 self._has_work.clear()
-                started, pauses = runtime.monotonic(), Pauses()
+                started = runtime.monotonic()
+                pauses = Pauses()
                 if _LIST in self._outdated:
                     await self._update(_LIST)
                 for resource in [each for each in self._outdated if each != _LIST]:
@@ -272,7 +273,8 @@ class Exporter:
         try:
             instances = self._read_proxies(mesh_name) if mesh_name and self._gateways else []
         except InvalidRequest as error:
-            instances, problem = [], f"the service {name!r:.100} is exported without instances: {error.text}"
+            instances = []
+            problem = f"the service {name!r:.100} is exported without instances: {error.text}"
         if is_listed:
             instances += await self._read_instances(name)
         encoded: list[bytes] = []

@@ -86,7 +86,10 @@ class Importer:
             return
         await self._apply(response)
         if response.type_url == wire.SERVICE_LIST:
-            early, self._early, self._early_bytes, pauses = self._early, [], 0, Pauses()
+            early = self._early
+            self._early = []
+            self._early_bytes = 0
+            pauses = Pauses()
             for each in early:
                 await self._apply(each)
                 await pauses.pause_if_due()

@@ -317,7 +317,8 @@ class _Examination:
         hosts = [each.host async for batch in in_batches(endpoints) for each in batch if self._may_read(each.instance)]
         if not hosts:
             return None
-        self._is_stale, self._is_partial = True, not self._authorizer.allows_all(NODE, Access.READ)
+        self._is_stale = True
+        self._is_partial = not self._authorizer.allows_all(NODE, Access.READ)
         return _Findings(hosts=hosts, instances=len(hosts))
 
     def _may_read(self, instance: CheckServiceNode) -> bool:
@@ -365,7 +366,8 @@ class _Examination:
         service = ServiceLookup(own.service, connect=query is not None and query.service.connect, peer=self._peer)
         # With its own token, DNS may fail over to another datacenter than the caller does.
         for datacenter in dict.fromkeys(filter(None, (served_from, own.datacenter or self._datacenter))):
-            self._datacenter, self._is_partial = datacenter, self._may_hide(service)
+            self._datacenter = datacenter
+            self._is_partial = self._may_hide(service)
             known = served if datacenter == served_from or self._peer else {}
             visible = {_identify(each): each for each in own.nodes or () if datacenter == own.datacenter or self._peer}
             if self._authorizer.allows(SERVICE, Access.READ, own.service):

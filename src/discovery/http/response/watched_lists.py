@@ -73,7 +73,9 @@ class _EncodedList:
                 await pauses.pause_if_due()
             if size > MAX_BYTES:
                 return False
-        self.index, self.rows, self.encoded_rows = index, list(rows), dict(zip(map(id, rows), pieces, strict=True))
+        self.encoded_rows = dict(zip(map(id, rows), pieces, strict=True))
+        self.index = index
+        self.rows = list(rows)
         pieces[0] = b"[" + pieces[0]
         pieces[-1] += b"]"
         self.body, self.compressed = b",".join(pieces), b""

@@ -77,7 +77,8 @@ class _ReroutedProbe:
 
     async def run(self) -> Result:
         if (routed := self._environment.reroute(self._spec)) != self._routed:
-            self._routed, self._probe = routed, create_probe(routed, self._environment)
+            self._probe = create_probe(routed, self._environment)
+            self._routed = routed
         return await self._probe.run()
 
 
@@ -103,7 +104,8 @@ class _LateProbe:
             raise NotStarted(f"cannot load {self._module}: {error}") from None
         context = await self._load_context() if self._load_context else None
         if self._probe is None or context is not self._context:
-            self._context, self._probe = context, self._create(module, context)
+            self._probe = self._create(module, context)
+            self._context = context
         return await self._probe.run()
 
 

@@ -189,7 +189,8 @@ class HttpConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._received += data
         if len(self._received) > _MAX_BUFFERED_BYTES and not self._is_paused and self._transport is not None:
-            self._is_paused, self._paused_session = True, self._transport.get_extra_info("ssl_object")
+            self._is_paused = True
+            self._paused_session = self._transport.get_extra_info("ssl_object")
             self._transport.pause_reading()
         self._wake()
 

@@ -118,7 +118,8 @@ class BlockingQueries:
         try:
             while result.index <= min_index and loop.time() < deadline and watches.restores == restores:
                 # While the query waits, it must not hold a long list.
-                index, watch = result.index, watches.watch(result.topics)
+                index = result.index
+                watch = watches.watch(result.topics)
                 del result
                 response_share.get().release()
                 if min_index > self._store.index and await self._is_from_other_cluster(min_index, deadline):

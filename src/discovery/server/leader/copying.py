@@ -133,13 +133,17 @@ class Replication:
     async def _store(self, reply: Any) -> None:
         received_at = runtime.monotonic()
         await self._copier.store(reply)
-        self.index, self.last_success, self._current_at = reply.index, runtime.time_ns(), received_at
+        self.index = reply.index
+        self.last_success = runtime.time_ns()
+        self._current_at = received_at
         self.has_copied, self._is_failing = True, False
         self._warn_at.clear()
         await self._after_round()
 
     def _record_error(self, error: DiscoveryError, _seconds: float) -> None:
-        self.last_error, self.last_error_message, self._is_failing = runtime.time_ns(), error.text, True
+        self.last_error = runtime.time_ns()
+        self.last_error_message = error.text
+        self._is_failing = True
         self._errors.inc()
         now = runtime.monotonic()
         self._warn_at = {text: at for text, at in self._warn_at.items() if at > now}

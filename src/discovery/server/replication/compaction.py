@@ -105,7 +105,8 @@ class Compaction:
     def _submit_step(self) -> None:
         end = self._end
         if self._must_shrink:
-            self._must_shrink, limit = False, self._compute_copy_limit()
+            self._must_shrink = False
+            limit = self._compute_copy_limit()
             if self._applied.measure_after(end)[1] > limit:
                 # The writer need not count the entries. It can still shorten the write-ahead log.
                 limit = 0

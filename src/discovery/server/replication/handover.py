@@ -215,7 +215,8 @@ class Handover:
             # A new leader starts at zero, because the first reports that it gets are about its predecessor.
             is_calm = self._raft.leader_id == self._raft.server_id and now - due < _BUSY_SECONDS
             self._calm_checks = self._calm_checks + 1 if is_calm else 0
-            self._earlier_commit, self._checked_commit = self._checked_commit, self._raft.commit_index
+            self._earlier_commit = self._checked_commit
+            self._checked_commit = self._raft.commit_index
             times.expire(now)
             if successor := self.find_successor():
                 await self._leave(successor, Cause.FULL_DISK if self._space.is_low else Cause.SLOW_DISK, transfer)

@@ -140,7 +140,9 @@ class LogWriter:
         if self._is_full:
             self._is_full = False
             self.on_writable()
-        self._running, self.busy, self._job_seconds = False, bool(self._queued), 0
+        self._running = False
+        self.busy = bool(self._queued)
+        self._job_seconds = 0
         if self._queued:
             self._start()
         done()

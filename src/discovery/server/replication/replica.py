@@ -326,7 +326,9 @@ class Replica:
         """
         condition = self.condition
         if condition is not self._noted_condition:
-            self._noted_condition, self._condition_since, self._changed_at = condition, runtime.time(), runtime.monotonic()
+            self._noted_condition = condition
+            self._condition_since = runtime.time()
+            self._changed_at = runtime.monotonic()
             if condition.is_frozen:
                 for _ in self._store.watches.fire_all():
                     pass

@@ -268,7 +268,9 @@ class Snapshots:
             raise
         self._metrics.raft_fsm_snapshot.observe(captured - started)
         self._metrics.fsm_persist.observe(clock() - captured)
-        self._is_compacted, self._retry_at, needs_space = False, 0.0, self._needs_space()
+        self._is_compacted = False
+        self._retry_at = 0.0
+        needs_space = self._needs_space()
         self._compact(finished)
         if self._replica.snapshot == finished:
             self._last = LastSnapshot(finished.size, state, started)

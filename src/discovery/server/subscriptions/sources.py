@@ -94,7 +94,8 @@ class _StoreReader:
             unread |= selected if selection.index > self._store_index else set()
         else:
             unread |= selected.intersection(_list_touched(store, self._store_index)) if uses_feed else selected
-        self._selected, self._store_index = selected, store.index
+        self._selected = selected
+        self._store_index = store.index
         for _ in range(min(len(unread), INSTANCES_PER_STEP)):
             key = unread.pop()
             instance = reads.build_instance(key) if key in selected else None

@@ -438,7 +438,8 @@ class Forwarder(_Sender):
             try:
                 async with aclosing(self._subscriptions.subscribe(address, message)) as updates:
                     async for update in updates:
-                        index, cursor = update.index, update.cursor
+                        index = update.index
+                        cursor = update.cursor
                         yield update
                         del update
                         if runtime.monotonic() >= move_at and self._servers.first() != address:

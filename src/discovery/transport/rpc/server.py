@@ -513,7 +513,8 @@ class _MultiplexedCalls(MultiplexedConnection):
             if not self.session.can_open_stream:
                 return False
             self._is_consul = asyncio.get_running_loop().create_future()
-            self._probe_stream, self._probe_ping = self.session.open_stream(), self.session.ping()
+            self._probe_stream = self.session.open_stream()
+            self._probe_ping = self.session.ping()
             self.schedule_flush()
         with suppress(TimeoutError):
             async with asyncio.timeout(_IDENTIFY_SECONDS):

@@ -77,7 +77,9 @@ def _write_archive(path: Path, files: Mapping[str, bytes]) -> None:
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
         for name, content in sorted(files.items()):
             entry = tarfile.TarInfo(str(Path(path.name.removesuffix(_EXTENSION), name)))
-            entry.size, entry.mtime, entry.mode = len(content), int(time.time()), SECRET_MODE
+            entry.size = len(content)
+            entry.mtime = int(time.time())
+            entry.mode = SECRET_MODE
             archive.addfile(entry, io.BytesIO(content))
     write_new_file(path, buffer.getvalue(), SECRET_MODE)
 

@@ -56,7 +56,8 @@ class Database:
     def read_store(self) -> EtcdStore:
         """Return a store with the revisions, leases, users and roles, but without versions and without a key for tokens."""
         store = EtcdStore()
-        store.keyspace.revision, store.keyspace.compact_revision = self.revision, self.compact_revision
+        store.keyspace.revision = self.revision
+        store.keyspace.compact_revision = self.compact_revision
         store.leases.update((lease.id, lease) for lease in _read_rows(self.file, layout.LEASES, _decode_lease))
         self._read_auth(store.auth)
         return store

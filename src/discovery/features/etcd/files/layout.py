@@ -22,17 +22,25 @@ BUCKET: Final = struct.Struct("<Q8x")
 META: Final = struct.Struct("<III4x16sQQQ")
 """Magic number, version, page size, root bucket, page of the free list, number of pages, transaction id."""
 
-KEYS, LEASES, AUTH, USERS, ROLES, SETTINGS, MEMBERS = b"key", b"lease", b"auth", b"authUsers", b"authRoles", b"meta", b"members"
-"""Names of buckets."""
-AUTH_ENABLED, AUTH_REVISION = b"authEnabled", b"authRevision"
-"""Keys in the bucket `AUTH`."""
-APPLIED_INDEX, TERM, SCHEDULED_COMPACTION, FINISHED_COMPACTION = (
-    b"consistent_index",
-    b"term",
-    b"scheduledCompactRev",
-    b"finishedCompactRev",
-)
-"""Keys in the bucket `SETTINGS`."""
+# Names of buckets.
+KEYS = b"key"
+LEASES = b"lease"
+AUTH = b"auth"
+USERS = b"authUsers"
+ROLES = b"authRoles"
+SETTINGS = b"meta"
+MEMBERS = b"members"
+
+# Keys in the bucket `AUTH`.
+AUTH_ENABLED = b"authEnabled"
+AUTH_REVISION = b"authRevision"
+
+# Keys in the bucket `SETTINGS`.
+APPLIED_INDEX = b"consistent_index"
+TERM = b"term"
+SCHEDULED_COMPACTION = b"scheduledCompactRev"
+FINISHED_COMPACTION = b"finishedCompactRev"
+
 REVISION: Final = struct.Struct(">QcQ")
 """Revision, `_`, and the position of a change within the revision."""
 DELETION_MARK: Final = b"t"

@@ -84,7 +84,8 @@ def _decode_entry(encoded: bytes) -> list[Message]:
 def _read_records(file: Path, *, may_be_cut: bool = False) -> Iterator[bytes]:
     with file.open("rb") as frames:
         while sizes := int.from_bytes(frames.read(8), "little"):
-            size, padding = sizes % 2**56, (sizes >> 56) % 8
+            size = sizes % 2**56
+            padding = (sizes >> 56) % 8
             if size > _MAX_RECORD_BYTES or (len(encoded := frames.read(size + padding)) < size and not may_be_cut):
                 raise InvalidMessage("a record is incomplete")
             yield encoded[:size]

@@ -46,7 +46,8 @@ class GossipKeys:
 
     def attach(self, pool: GossipPool) -> None:
         """Begin to accept keys for a running pool."""
-        self._pool, self._configured = pool, pool.keyring.keys
+        self._pool = pool
+        self._configured = pool.keyring.keys
 
     async def run(self) -> None:
         """Call the servers whose keys are missing, now and in the future."""

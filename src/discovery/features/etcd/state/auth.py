@@ -76,7 +76,9 @@ class AuthState:
             raise EtcdError(errors.ROOT_USER_MISSING)
         if ROOT not in self.users[ROOT].roles:
             raise EtcdError(errors.ROOT_ROLE_MISSING)
-        self.is_enabled, self.enabled_revision, self.token_key = True, self.revision, token_key
+        self.is_enabled = True
+        self.enabled_revision = self.revision
+        self.token_key = token_key
 
     # --- Users ---
 

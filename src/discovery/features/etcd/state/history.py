@@ -35,7 +35,9 @@ class History:
 
     def copy(self) -> "History":
         copied = History()
-        copied.size, copied._chunks, copied._newest = self.size, self._chunks.copy(), self._newest.copy()
+        copied.size = self.size
+        copied._chunks = self._chunks.copy()
+        copied._newest = self._newest.copy()
         return copied
 
     def between(self, first: int, last: int) -> Iterator[Pair]:

@@ -96,7 +96,8 @@ class Loader:
                 case _LeaseRow():
                     self.store.leases[row.id] = Lease(row.id, row.ttl, row.granted_at, row.remaining)
                 case _AuthRow():
-                    auth.is_enabled, auth.revision = row.is_enabled, row.revision
+                    auth.is_enabled = row.is_enabled
+                    auth.revision = row.revision
                     auth.enabled_revision, auth.token_key = row.enabled_revision, row.token_key
                 case User():
                     auth.users[row.name] = row
@@ -107,8 +108,10 @@ class Loader:
         if summary.compact_revision > summary.revision:
             raise ValueError(f"compacted revision {summary.compact_revision} is after the current one, {summary.revision}")
         store = self.store
-        store.keyspace.revision, store.keyspace.compact_revision = summary.revision, summary.compact_revision
-        store.alarms, store.cluster_id = set(summary.alarms), summary.cluster_id
+        store.keyspace.revision = summary.revision
+        store.keyspace.compact_revision = summary.compact_revision
+        store.alarms = set(summary.alarms)
+        store.cluster_id = summary.cluster_id
         store.members = {member.member_id: member for member in summary.members}
         store.announcements = {each.member_id: each for each in summary.announcements}
 

@@ -194,7 +194,8 @@ class EtcdStore:
             case o.ImportVersions():
                 yield from import_versions(self.keyspace, self.leases, operation.versions)
             case o.ImportSummary():
-                self.cluster_id, self.keyspace.revision = operation.cluster_id, max(self.revision, operation.revision)
+                self.cluster_id = operation.cluster_id
+                self.keyspace.revision = max(self.revision, operation.revision)
                 if operation.compact_revision > self.compact_revision:
                     yield from self.keyspace.compact(operation.compact_revision)
             case o.ImportAuth():

@@ -59,7 +59,8 @@ class Reader:
         while page["More"]:
             cursor = page["Cursor"]
             page = self._request(table, {**params, "agent": self.agent, "cursor": cursor})
-            self.agent, self.start = page["Node"], max(self.start, page["Start"])
+            self.agent = page["Node"]
+            self.start = max(self.start, page["Start"])
             self.is_key_recorded = page.get("Recorded", self.is_key_recorded)
             if not cursor:
                 self.recorded_index = page.get("RecordedIndex", self.recorded_index)

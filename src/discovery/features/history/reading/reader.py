@@ -114,7 +114,8 @@ class HistoryReader:
             first = next(each for each in page if each in damaged)
             if first == page[0]:
                 raise DamagedVersion(damaged[first], self._node)
-            page, remaining = page[: page.index(first)], ids[ids.index(first) :]
+            page = page[: page.index(first)]
+            remaining = ids[ids.index(first) :]
         if ids:
             position = remaining[0] - ids.step if remaining else ids[-1]
         return HistoryReply(

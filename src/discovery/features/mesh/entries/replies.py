@@ -62,7 +62,8 @@ def convert_chain(chain: Chain) -> ProxyChain:
         try:
             nodes[key] = _convert_node(chain, node)
         except ValueError as failure:
-            nodes[key], error = ProxyNode(node.routes, node.resolver), str(failure)
+            nodes[key] = ProxyNode(node.routes, node.resolver)
+            error = str(failure)
     return ProxyChain(
         service_name=chain.service_name,
         datacenter=chain.datacenter,

@@ -157,7 +157,8 @@ async def report_oversized(server: ServerContext) -> None:
                     values = fields(kind=kind, name=name[:200], problem=excess)
                     server.log.warning("stored configuration is above a limit, delete or shrink it", extra=values)
                 await pauses.pause_if_due()
-            reported, pause_seconds = found, _SCAN_PAUSE_SECONDS + len(rows) / _SCANNED_PER_SECOND if rows else 0
+            reported = found
+            pause_seconds = _SCAN_PAUSE_SECONDS + len(rows) / _SCANNED_PER_SECOND if rows else 0
             del rows
             await asyncio.sleep(pause_seconds)
             await changed.wait()

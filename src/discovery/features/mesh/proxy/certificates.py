@@ -80,7 +80,10 @@ class Certificates:
         if not (self._roots and self._leaf):
             return
         try:
-            self.server_context, self.client_context = self._create_context(is_server=True), self._create_context(is_server=False)
+            # If either context fails to load, both keep their old value.
+            server_context = self._create_context(is_server=True)
+            self.client_context = self._create_context(is_server=False)
+            self.server_context = server_context
         except OSError as error:
             _log.error("certificates cannot be loaded, connections are refused until they change", extra=fields(error=error))
             self.is_current = False

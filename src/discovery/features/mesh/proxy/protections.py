@@ -77,7 +77,9 @@ class Protections:
         try:
             problems = list(self._apply())
         except ValueError as error:
-            self._is_closed, self.inbound_limit, problems = True, 0, [str(error)]
+            self._is_closed = True
+            self.inbound_limit = 0
+            problems = [str(error)]
         for problem in problems:
             if problem not in self._problems:
                 _log.error("connections are refused", extra=fields(reason=problem))

@@ -72,7 +72,8 @@ class Watch:
         version = (body.get("ContentHash") if self._by_hash else response.index) or None
         if version == self._version:
             self._not_before = started + RETRY_SECONDS
-        self._version, self.index = version, response.index
+        self._version = version
+        self.index = response.index
         if self._last_error:
             _log.info("request to the agent succeeded again", extra=fields(path=self._path))
             self._last_error = ""

@@ -268,7 +268,8 @@ async def _match(server: ServerContext, request: schema.IntentionQueryRequest) -
         return peers.join_results((matches.value, callers.value), matches, callers)
 
     result = await server.blocking_queries.run_request(request, read)
-    (found, callers), denies = result.value, not server.options.access.connects_by_default(ALLOW_ALL)
+    (found, callers) = result.value
+    denies = not server.options.access.connects_by_default(ALLOW_ALL)
     return server.build_reply(
         schema.IndexedIntentionMatches, request, result.index or 1, matches=found, denies_by_default=denies, peers=callers or None
     )

@@ -153,7 +153,8 @@ class ChainChecker:
         for route in (*((router or {}).get("Routes") or ()), {}):
             msgspec.convert(route, ServiceRoute, dec_hook=decode_duration)
             destination = route.get("Destination") or {}
-            name, subset = destination.get("Service") or service, destination.get("ServiceSubset") or ""
+            name = destination.get("Service") or service
+            subset = destination.get("ServiceSubset") or ""
             whole.size += self._count(route)
             if has_routing and not subset and self._visit_splitter(name):
                 starts.append(name)
@@ -277,7 +278,8 @@ class ChainChecker:
             if target in path:
                 refuse_redirect_cycle([*path, target])
             path[target] = entry
-            target, previous = find_next_target(target, entry), target
+            previous = target
+            target = find_next_target(target, entry)
             if target == previous:
                 end = self._check_end(target, entry)
                 break

@@ -409,7 +409,8 @@ class Collector:
             elif (offers := self._list_imports(target)) is None:
                 is_known = self.is_complete = False
             elif offers:
-                imported[key], gateways = offers[0], offers[0][1].endpoints
+                imported[key] = offers[0]
+                gateways = offers[0][1].endpoints
                 is_local = target.mesh_gateway.mode == "local"
                 endpoints[key] = self._pass_gateways(target, self._caller.datacenter, gateways) if is_local else gateways
             else:

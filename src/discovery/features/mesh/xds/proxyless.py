@@ -283,7 +283,8 @@ class _Session:
                 "gRPC client rejected an update, and continues without it", client=self._stream.client, error=request.error[:2000]
             )
         if request.has_resources and not self._has_resources:
-            self._has_resources, self._keeps_instances_until = True, asyncio.get_running_loop().time() + _RECONNECT_SECONDS
+            self._has_resources = True
+            self._keeps_instances_until = asyncio.get_running_loop().time() + _RECONNECT_SECONDS
         if request.type == LISTENERS and subscription.versions.keys() != set(request.subscribe):
             self._needs_listener_at = math.inf if request.subscribe else asyncio.get_running_loop().time() + _UNNAMED_SECONDS
             self._queries.changed.set()

@@ -18,8 +18,10 @@ from discovery.model.support import Finding, find_gaps, find_service_gaps
 
 from .plan import Plan
 
-_OLDEST, _NEWEST = (1, 8), (1, 16)
-"""Releases of Consul whose requests our servers are known to serve."""
+# Releases of Consul whose requests our servers are known to serve.
+_OLDEST = (1, 8)
+_NEWEST = (1, 16)
+
 _SHOWN_NAMES: Final = 10
 _DEFAULT_PORTS: Final = Ports()
 _REPLACE: Final = 'Replace them by "discovery agent" first, which works with Consul\'s servers'
@@ -126,7 +128,9 @@ def _check_proxies(members: list[MemberInfo], conversion: Conversion) -> Iterato
     with_consul = {fold(member.name) for member in members if member.status == ALIVE and CAPABILITIES_TAG not in member.tags}
     has_peers = any(loss.startswith(PEERING_LOSS) for loss in conversion.losses)
     for row in sections["services"]:
-        kind, proxy, name = row.service.kind, row.service.proxy, f"{row.service.id} on {row.node}"
+        kind = row.service.kind
+        proxy = row.service.proxy
+        name = f"{row.service.id} on {row.node}"
         defaults = ("service-defaults", fold(proxy.destination_service_name)), ("proxy-defaults", "global")
         mode = next(filter(None, (proxy.mode, *(entries.get(key, {}).get("Mode") for key in defaults))), "")
         needs_our_agent = kind in ("mesh-gateway", "api-gateway") or (kind == "connect-proxy" and mode == "transparent")

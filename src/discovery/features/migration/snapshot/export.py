@@ -130,7 +130,8 @@ class Export:
         ]
         self._size, self._key_count = len(self._encode_header()) + sum(map(len, self._records)), 0
         for records in self._encode_keys():
-            self._size, self._key_count = self._size + len(records), self._key_count + 1
+            self._size = self._size + len(records)
+            self._key_count = self._key_count + 1
 
     def describe(self) -> str:
         """Describe what Consul takes over, and what not."""

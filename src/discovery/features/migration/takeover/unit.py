@@ -17,7 +17,9 @@ def describe_unit_override(arguments: Sequence[str], config_paths: Sequence[Path
     """Return the lines for `systemctl edit` that run an agent with `arguments` as the current user in this directory."""
     user, group = str(os.getuid()), str(os.getgid())
     with suppress(KeyError):
-        user, group = pwd.getpwuid(os.getuid()).pw_name, grp.getgrgid(os.getgid()).gr_name
+        account = pwd.getpwuid(os.getuid())
+        group = grp.getgrgid(os.getgid()).gr_name
+        user = account.pw_name
     lines = ["[Service]", f"User={user}", f"Group={group}", f"WorkingDirectory={os.getcwd().replace('%', '%%')}"]
     # The files of the old server decide where this one writes.
     lines.append("ProtectSystem=full")

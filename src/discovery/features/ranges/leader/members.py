@@ -58,7 +58,8 @@ class Members:
         now, total = runtime.monotonic(), self._group.metrics.raft_apply.total
         then, earlier = self._counted
         if now - then >= _RATE_SECONDS:
-            self._counted, self._write_rate = (now, total), round((total - earlier) / (now - then), 1)
+            self._counted = (now, total)
+            self._write_rate = round((total - earlier) / (now - then), 1)
         return self._write_rate
 
     def _list_members(self) -> tuple[MemberReport, ...]:

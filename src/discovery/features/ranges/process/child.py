@@ -82,7 +82,8 @@ class RangeProcess:
 
     async def _serve(self, channel: Channel) -> None:
         self._inherited[0].close()
-        self._channel, tasks = channel, BackgroundTasks()
+        self._channel = channel
+        tasks = BackgroundTasks()
         channel.send(self._settings)
         channel.send(self._assignment)
         try:

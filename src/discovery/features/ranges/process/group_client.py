@@ -218,7 +218,8 @@ class _Target:
                 self.address, self._found_at = outcome, runtime.monotonic()
                 return outcome
             reasons.append(outcome.reason)
-        self.address, self.failure = Address(""), "; ".join(sorted(reasons)) or "none of its replicas is known"
+        self.address = Address("")
+        self.failure = "; ".join(sorted(reasons)) or "none of its replicas is known"
         self.search_failed_at = runtime.monotonic()
         return self.address
 
@@ -235,7 +236,8 @@ class _Target:
         else:
             failure = NoLeader(str(error))
         if isinstance(failure, NoLeader | OutcomeUnknown) and address == self.address:
-            self.address, self.failure = Address(""), str(error) if isinstance(error, NoReply) else f"{address}: not the leader"
+            self.address = Address("")
+            self.failure = str(error) if isinstance(error, NoReply) else f"{address}: not the leader"
         return failure
 
     async def wait_for(self, call: Awaitable[T], address: Address, check_seconds: float) -> T:

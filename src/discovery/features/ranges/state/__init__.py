@@ -210,7 +210,8 @@ class State(FeatureState):
             yield from self._core.sessions.destroy(command.session_id)
 
     def _set_max_size(self, command: s.SetMaxSize) -> None:
-        self._owner.max_size, self._owner.is_full = command.max_size, command.is_full
+        self._owner.max_size = command.max_size
+        self._owner.is_full = command.is_full
 
     # --- Restores -----------------------------------------------------------------------------------------------------
 
@@ -262,8 +263,12 @@ class State(FeatureState):
         owner = self._owner
         if section == "range_group":
             (row,) = rows
-            owner.ownership, owner.max_size, owner.is_full = row.ownership, row.max_size, row.is_full
-            owner.status, owner.move, owner.delays = row.status, row.move, row.delays
+            owner.ownership = row.ownership
+            owner.max_size = row.max_size
+            owner.is_full = row.is_full
+            owner.status = row.status
+            owner.move = row.move
+            owner.delays = row.delays
             owner.install()
         elif section == "range_changed_keys":
             owner.changed_keys += rows

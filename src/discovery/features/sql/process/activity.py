@@ -16,7 +16,8 @@ class Activity:
         self.set_idle()
 
     def set_active(self) -> None:
-        self.state, self.change_time = "active", datetime.now(UTC)
+        self.change_time = datetime.now(UTC)
+        self.state = "active"
         self._timeout_seconds = 0.0
 
     def set_idle(self) -> None:
@@ -24,7 +25,8 @@ class Activity:
         session = self._session
         self._is_in_transaction = session.is_in_block
         state = "idle in transaction (aborted)" if session.status == FAILED else "idle in transaction"
-        self.state, self.change_time = state if session.is_in_block else "idle", datetime.now(UTC)
+        self.change_time = datetime.now(UTC)
+        self.state = state if session.is_in_block else "idle"
         self.application_name = session.settings["application_name"]
         self._timeout_seconds = session.idle_timeout_seconds
         self._idle_since = time.monotonic()

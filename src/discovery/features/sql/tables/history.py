@@ -117,7 +117,9 @@ class HistoryCopy:
                 connection.load(self._name, self._table.to_rows(page["Rows"]))
             if page["Start"]:
                 self._remove_before(page["Start"])
-        self._cursor, self.agent, self.start = page["Cursor"], page.get("Node", ""), page["Start"]
+        self._cursor = page["Cursor"]
+        self.agent = page.get("Node", "")
+        self.start = page["Start"]
         stopped_seconds: int | None = page.get("StoppedSeconds")
         self._complete_time = time.monotonic() - (stopped_seconds or 0)
         return stopped_seconds

@@ -61,7 +61,9 @@ class Tokens:
         if previous := self._recent.get(token) or self._older.get(token):
             verified.used_at = previous.used_at
         if now - self._rotated_at > self._ttl_seconds:
-            self._recent, self._older, self._rotated_at = {}, self._recent, now
+            self._older = self._recent
+            self._recent = {}
+            self._rotated_at = now
         self._recent[token] = verified
         return verified
 

@@ -169,7 +169,8 @@ class HttpConnection(BaseConnection):
             return
         request = self._request = self._gateway.parse(lines)
         head, target, size = request.head, request.target, request.head.content_length
-        self._is_http_1_0, self._keep_alive = head.is_http_1_0, head.keep_alive
+        self._is_http_1_0 = head.is_http_1_0
+        self._keep_alive = head.keep_alive
         self._deadline = math.inf
         if isinstance(target, Endpoint) and target.method.streams_requests:
             self._call = StreamCall(self, target)
