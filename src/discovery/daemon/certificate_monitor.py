@@ -59,7 +59,9 @@ class Expiry(msgspec.Struct, frozen=True):
 
     def suggest_action(self) -> str:
         """Return what the operator must do when the certificate is due."""
-        return _RENEW_ISSUED if self.file == _ISSUED else _REPLACE if self.is_authority else _RENEW
+        if self.file == _ISSUED:
+            return _RENEW_ISSUED
+        return _REPLACE if self.is_authority else _RENEW
 
     def find_due_action(self) -> str:
         """Return what the operator must do now, or an empty text."""

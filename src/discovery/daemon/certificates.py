@@ -230,7 +230,12 @@ def _read_for_checks(options: Options, loaded: LoadedConfig) -> CheckContexts:
     if not options.enable_agent_tls_for_checks:
         return CheckContexts()
     rpc = options.tls.internal_rpc
-    authorities = [Path(rpc.ca_file)] if rpc.ca_file else list_certificate_files(Path(rpc.ca_path)) if rpc.ca_path else []
+    if rpc.ca_file:
+        authorities = [Path(rpc.ca_file)]
+    elif rpc.ca_path:
+        authorities = list_certificate_files(Path(rpc.ca_path))
+    else:
+        authorities = []
     contexts = CheckContexts(AgentTls(ca_files=tuple(map(str, authorities)), cert_file=rpc.cert_file, key_file=rpc.key_file))
     try:
         contexts.create_all()

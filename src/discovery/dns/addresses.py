@@ -27,7 +27,9 @@ BOTH: Final = (_V4, _V6)
 
 def selectable_families(query_type: int) -> Families:
     """Return the address families (IPv4, IPv6) among which a node's or service's address is chosen for this query type."""
-    return (_V4,) if query_type == A else (_V6,) if query_type == AAAA else BOTH
+    if query_type == A:
+        return (_V4,)
+    return (_V6,) if query_type == AAAA else BOTH
 
 
 def returned_families(query_type: int) -> Families:

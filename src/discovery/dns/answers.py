@@ -345,7 +345,9 @@ def _srv_weight(instance: CheckServiceNode) -> int:
 
 
 def _clamp_uint16(number: int) -> int:
-    return 0 if number < 0 else 0xFFFF if number > 0xFFFF else number
+    if number < 0:
+        return 0
+    return 0xFFFF if number > 0xFFFF else number
 
 
 # --- Name servers and reverse names ----------------------------------------------------------------------------------

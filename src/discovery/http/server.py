@@ -291,7 +291,9 @@ class HttpServer:
             start = status_line if reply.cache_policy.stale else status_line + reply.leader_headers
             cached = CachedResponse(start, rest + large_body, reply.cache_policy, reply.index, reply.sample, request.uses)
         data = status_line + date_header() + reply.leader_headers + rest
-        return EncodedResponse(data, keep_alive, (large_body,) if large_body else reply.parts if with_body else (), cached)
+        if large_body:
+            return EncodedResponse(data, keep_alive, (large_body,), cached)
+        return EncodedResponse(data, keep_alive, reply.parts if with_body else (), cached)
 
     async def _process(self, request: HttpRequest, found: FoundRoute | Reply | None) -> Reply | StreamResponse:
         """Check the access rule, call the handler of `request`, and return its reply.

@@ -639,7 +639,12 @@ class Syncer:
             return self._tokens.name_setting(request.token, "agent")
         if entry is None or entry.token:
             return REGISTRATION_TOKEN
-        slot = "agent" if key == NODE_MAINTENANCE else "config_file_service_registration" if entry.source == FILE else "default"
+        if key == NODE_MAINTENANCE:
+            slot = "agent"
+        elif entry.source == FILE:
+            slot = "config_file_service_registration"
+        else:
+            slot = "default"
         return self._tokens.name_setting(request.token, slot)
 
     def _log_synced_node(self) -> None:

@@ -84,9 +84,12 @@ class Duration(int):
         sign = "-" if self < 0 else ""
         if value == 0:
             return "0s"
+        if value < 10**3:
+            return sign + _format_decimal(value, 1) + "ns"
+        if value < 10**6:
+            return sign + _format_decimal(value, 10**3) + "µs"
         if value < 10**9:
-            unit, size = ("ns", 1) if value < 10**3 else ("µs", 10**3) if value < 10**6 else ("ms", 10**6)
-            return sign + _format_decimal(value, size) + unit
+            return sign + _format_decimal(value, 10**6) + "ms"
         hours, rest = divmod(value, 3600 * 10**9)
         minutes, rest = divmod(rest, 60 * 10**9)
         text = _format_decimal(rest, 10**9) + "s"

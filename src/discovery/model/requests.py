@@ -68,7 +68,9 @@ class QueryOptions(Request, frozen=True, kw_only=True):
 
     def name_consistency(self) -> str:
         """Return the value of `QueryMeta.consistency_level` for this request."""
-        return "stale" if self.allow_stale else "consistent" if self.require_consistent else "leader"
+        if self.allow_stale:
+            return "stale"
+        return "consistent" if self.require_consistent else "leader"
 
 
 class QueryMeta(Record, frozen=True, kw_only=True):

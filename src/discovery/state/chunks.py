@@ -45,6 +45,6 @@ def _sort(rows: dict[Any, T], matches: Callable[[T], bool]) -> Chunks[T]:
     while batch := sorted(islice(keys, _SORTED_AT_ONCE)):
         batches.append(batch)
         yield []
-    ordered = merge(*batches) if len(batches) > 1 else iter(batches[0] if batches else ())
+    ordered = iter(batches[0]) if len(batches) == 1 else merge(*batches)
     while chunk := list(islice(ordered, _CHUNK_SIZE)):
         yield [row for key in chunk if matches(row := rows[key])]

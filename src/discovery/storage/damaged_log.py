@@ -328,5 +328,10 @@ def _parse_record(record: bytes) -> list[Any]:
             continue
         size = (serial_type - 12) // 2 if serial_type >= 12 else _INTEGER_SIZES[serial_type]
         value, start = record[start : start + size], start + size
-        values.append(int.from_bytes(value, signed=True) if serial_type < 12 else value.decode() if serial_type % 2 else value)
+        if serial_type < 12:
+            values.append(int.from_bytes(value, signed=True))
+        elif serial_type % 2:
+            values.append(value.decode())
+        else:
+            values.append(value)
     return values

@@ -89,7 +89,12 @@ def _list_samples(kind: Kind, child: Value) -> Iterator[tuple[str, dict[str, str
     The values of a summary are multiplied by the instrument's `scale`. Those of other kinds are not.
     """
     if not isinstance(child, Sample):
-        yield "", {}, child.total if isinstance(child, Counter) else child.value if isinstance(child, Gauge) else child
+        if isinstance(child, Counter):
+            yield "", {}, child.total
+        elif isinstance(child, Gauge):
+            yield "", {}, child.value
+        else:
+            yield "", {}, child
         return
     if kind == "histogram" and isinstance(child, Histogram):
         yield from (("_bucket", {"le": bound}, count) for bound, count in child.buckets())

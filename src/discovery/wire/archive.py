@@ -260,7 +260,12 @@ def _parse_header(block: bytes) -> tarfile.TarInfo:
 
 def _check_gzip_header(start: bytes) -> None:
     if not is_compressed(start):
-        reason = "EOF" if not start else "unexpected EOF" if len(start) < len(_GZIP_HEADER) else "gzip: invalid header"
+        if not start:
+            reason = "EOF"
+        elif len(start) < len(_GZIP_HEADER):
+            reason = "unexpected EOF"
+        else:
+            reason = "gzip: invalid header"
         raise InvalidRequest(f"failed to decompress snapshot: {reason}")
 
 

@@ -29,8 +29,9 @@ def _list_peers(args: Arguments) -> None:
         state, voter = "leader" if server["Leader"] else "follower", str(server["Voter"]).lower()
         protocol, index = server["ProtocolVersion"] or "<=1", server.get("LastIndex", 0)
         lag = max(0, leader_index - index)
+        unit = "commit" if lag == 1 else "commits"
         # Only the leader knows the indexes of the others, and Consul 1.8 reports none.
-        trails = "-" if server["Leader"] or not leader_index else f"{lag} commit{'' if lag == 1 else 's'}"
+        trails = "-" if server["Leader"] or not leader_index else f"{lag} {unit}"
         rows.append([server["Node"], server["ID"], server["Address"], state, voter, protocol, str(index), trails])
     print_result(args, format_table(rows), configuration)
     for server in configuration["Servers"]:

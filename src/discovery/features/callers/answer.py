@@ -176,7 +176,8 @@ class _Builder:
         rows: dict[object, s.Caller] = {}
         for entry in filter(self._selects, record.entries):
             is_open = entry.is_open and not reason and not is_gone
-            last = cluster.now if is_open else min(max(entry.last, counted_until if entry.is_open else 0), cluster.now)
+            open_until = counted_until if entry.is_open else 0
+            last = cluster.now if is_open else min(max(entry.last, open_until), cluster.now)
             if last < self._oldest:
                 continue
             if self._request.unused:
@@ -277,7 +278,12 @@ class _Builder:
 
     def finish(self) -> Generator[None, None, s.ReadReply]:
         request, cluster = self._request, self._cluster
-        names = self._used if request.origin else set(cluster.applications) - self._used if request.unused else set()
+        if request.origin:
+            names = self._used
+        elif request.unused:
+            names = set(cluster.applications) - self._used
+        else:
+            names = set()
         visible = sorted(cluster.services.get(name, name) for name in names if self._sees_service(name))
         self._is_hidden |= len(visible) < len(names)
         if self._concerns_peers(visible):
@@ -314,7 +320,13 @@ class _Builder:
         request, exported = self._request, self._cluster.exported
         if request.origin or request.node:
             return False
-        names = unused if request.unused else [request.service] if request.service else exported
+        names: Collection[str]
+        if request.unused:
+            names = unused
+        elif request.service:
+            names = [request.service]
+        else:
+            names = exported
         return any((WILDCARD in exported or to_key(name) in exported) and self._sees_service(name) for name in names)
 
 

@@ -141,7 +141,8 @@ def _find_address(pod: Any, *, host_network: bool) -> str:
     """Return the address of a pod, or an empty string if it has none or is not ready."""
     status, metadata = pod.get("status", {}), pod["metadata"]
     is_ready = all(each["status"] == "True" for each in status.get("conditions", ()) if each["type"] == "Ready")
-    host: str = status.get("hostIP" if host_network else "podIP", "") if is_ready and status.get("phase") == "Running" else ""
+    address_field = "hostIP" if host_network else "podIP"
+    host: str = status.get(address_field, "") if is_ready and status.get("phase") == "Running" else ""
     wanted = metadata.get("annotations", {}).get(_PORT_ANNOTATION)
     if not host or not wanted:
         return host

@@ -161,8 +161,16 @@ def _read_report(client: Client) -> _Json:
     nodes = _describe_nodes(health.get("FailedNodes", []), services)
     found = {service["Status"] for service in services}
     is_degraded = DEGRADED in found or nodes or peers or (cluster and cluster["UnhealthyServers"])
+    if unknown:
+        status = _UNKNOWN
+    elif DOWN in found or closed:
+        status = DOWN
+    elif is_degraded:
+        status = DEGRADED
+    else:
+        status = _WELL
     return {
-        "Status": _UNKNOWN if unknown else DOWN if DOWN in found or closed else DEGRADED if is_degraded else _WELL,
+        "Status": status,
         "Unknown": unknown,
         "Cluster": cluster,
         "TotalServices": len(rows) + health.get("Omitted", {}).get("Services", 0),

@@ -262,7 +262,13 @@ class _Examination:
 
     async def _look_up(self, token: str | None = None) -> list[LookupResult]:
         """Return the results of DNS for each type of record that the name can have. Without `token`, they are the real ones."""
-        types = (PTR,) if isinstance(self._lookup, ReverseLookup) else (A, AAAA) if self._name else ()
+        types: tuple[int, ...]
+        if isinstance(self._lookup, ReverseLookup):
+            types = (PTR,)
+        elif self._name:
+            types = (A, AAAA)
+        else:
+            types = ()
         lookups = (self._dns.look_up(Query(0, RD, self._name, each), token=token) for each in types)
         return await self._context.wait_for_servers(asyncio.gather(*lookups))
 
@@ -676,7 +682,8 @@ async def _explain_selector(lookup: ServiceLookup, instances: Sequence[CheckServ
             names.update(service.tags if lookup.tag else (port.name for port in service.ports or ()))
     listed = ", ".join(each[:_MAX_OUTPUT_CHARACTERS] for each in heapq.nsmallest(_MAX_LISTED, names))
     listed += f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-    step = f"the {cause}s are: {listed}" if names else f"the instances have no {'tags' if lookup.tag else 'named ports'}"
+    missing = "tags" if lookup.tag else "named ports"
+    step = f"the {cause}s are: {listed}" if names else f"the instances have no {missing}"
     return Obstacle(cause, f"no instance has the {cause} {lookup.tag or lookup.port_name}", step)
 
 

@@ -118,8 +118,10 @@ async def _query_instances(context: RequestContext, *, connect: bool = False, in
         items = await apply_filter(context.params.get("filter"), CheckServiceNode, reply.nodes)
         if gateway_tags:
             items = [item async for batch in in_batches(items) for item in batch if _matches(item, gateway_tags, {})]
+        if only_passing:
+            return await _select_passing(items)
         # The list of the reply is emptied after the response, so a shared selection needs a copy.
-        return await _select_passing(items) if only_passing else Selection(list(items) if is_shared else items)
+        return Selection(list(items) if is_shared else items)
 
     if key is not None:
         selection = await context.api.watched_lists.select_once(key, reply.nodes, reply.index, select)

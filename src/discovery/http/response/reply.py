@@ -88,7 +88,12 @@ class Reply(msgspec.Struct, gc=False):
             self.body, self.parts, self.compressible = b"", parts, False
             return
         is_long = sum(map(len, parts)) >= _LONG_BODY_BYTES
-        self.body = b"" if is_long else parts[0] if len(parts) == 1 else b"".join(parts)
+        if is_long:
+            self.body = b""
+        elif len(parts) == 1:
+            self.body = parts[0]
+        else:
+            self.body = b"".join(parts)
         self.parts = parts if is_long else ()
 
 

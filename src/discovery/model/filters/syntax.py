@@ -205,5 +205,10 @@ def _format_syntax_error(text: str, error: "UnexpectedInput") -> str:
     before = text[:offset]
     column = offset - (before.rfind("\n") + 1) + 1
     expected = sorted(_TERMINALS.get(name, f'"{name.lower()}"') for name in allowed)
-    listed = expected[0] if len(expected) == 1 else ", ".join(expected[:-1]) + f" or {expected[-1]}" if expected else "nothing"
+    if len(expected) == 1:
+        listed = expected[0]
+    elif expected:
+        listed = ", ".join(expected[:-1]) + f" or {expected[-1]}"
+    else:
+        listed = "nothing"
     return f"{before.count(chr(10)) + 1}:{column} ({offset}): no match found, expected: {listed}"

@@ -136,7 +136,9 @@ class Guard:
         call = self._identify_now(token)
         keys = {entry.key for entry in entries if entry is not None}
         hidden = keys if call is None else {key for key in keys if not sees_key(call, key)}
-        return [None if entry is None or entry.key in hidden else entry for entry in entries] if hidden else entries
+        if not hidden:
+            return entries
+        return [None if entry is None or entry.key in hidden else entry for entry in entries]
 
     def _identify_now(self, token: str, request: Any = None) -> Call | None:
         """Return the request with the identity of its token, or None if this server cannot resolve the token from its own state.

@@ -36,8 +36,13 @@ def install(service: AclService) -> None:
 def _show(row: TokenRow) -> LegacyToken | None:
     """Return a token in the form of the ACL API before Consul 1.4, or None if that form cannot represent the token."""
     # The copy in a secondary datacenter has no type.
-    kind = row.legacy_type or (MANAGEMENT if GLOBAL_MANAGEMENT.id in row.policies else CLIENT if row.legacy_rules else "")
-    if not kind:
+    if row.legacy_type:
+        kind = row.legacy_type
+    elif GLOBAL_MANAGEMENT.id in row.policies:
+        kind = MANAGEMENT
+    elif row.legacy_rules:
+        kind = CLIENT
+    else:
         return None
     return LegacyToken(
         id=row.secret,

@@ -94,7 +94,13 @@ class ServerKeys:
         replica, first, router = self._replica, requests[0], self._dispatcher.key_router
         if router is not None and all(router.takes(methods.KVS_GET, each) for each in requests):
             return await router.call_many(methods.KVS_GET, requests)
-        consistency: Consistency = "stale" if first.allow_stale else "consistent" if first.require_consistent else "leader"
+        consistency: Consistency
+        if first.allow_stale:
+            consistency = "stale"
+        elif first.require_consistent:
+            consistency = "consistent"
+        else:
+            consistency = "leader"
         if consistency == "leader" and replica.leader_address and self._is_follower():
             outcomes = await self._leader_link.call_many(replica.leader_address, methods.KVS_GET, requests)
         else:

@@ -348,6 +348,12 @@ class Autopilot:
 
     def _build_state(self, observation: Observation, *, zones: bool) -> r.AutopilotServer:
         status = observation.status
+        if status.leader:
+            role = "leader"
+        elif status.voter:
+            role = "voter"
+        else:
+            role = "non-voter"
         return r.AutopilotServer(
             id=observation.server.id,
             name=status.name,
@@ -361,7 +367,7 @@ class Autopilot:
             stable_since=_format_time(observation.stable_since),
             redundancy_zone=status.zone,
             read_replica=not status.may_vote,
-            status="leader" if status.leader else "voter" if status.voter else "non-voter",
+            status=role,
             meta=observation.meta,
             node_type=_node_type(status, zones=zones),
         )

@@ -1258,7 +1258,12 @@ class Replica:
     def stats(self) -> Mapping[str, Any]:
         """Return the `raft` section of `consul info`."""
         raft = self._raft
-        contact = "0" if self.is_leader else f"{self.last_contact() * 1000:.3f}ms" if self._had_leader else "never"
+        if self.is_leader:
+            contact = "0"
+        elif self._had_leader:
+            contact = f"{self.last_contact() * 1000:.3f}ms"
+        else:
+            contact = "never"
         others = [server for server in raft.configuration.servers if server.voter and server.id != self.server_id]
         members = " ".join(
             f"{{Suffrage:{'Voter' if server.voter else 'Nonvoter'} ID:{server.id} Address:{server.address}}}"

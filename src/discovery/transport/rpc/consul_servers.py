@@ -82,7 +82,12 @@ async def _apply_by_id(send: Send, request: Document) -> None:
     wanted = [intention[field] or "default" for field in fields]
     found = next((each["ID"] for each in reply["Matches"][0] or () if [each.get(field) for field in fields] == wanted), "")
     if found or not is_deletion:
-        operation = "delete" if is_deletion else "update" if found else "create"
+        if is_deletion:
+            operation = "delete"
+        elif found:
+            operation = "update"
+        else:
+            operation = "create"
         await send("Intention.Apply", forms.to_go({**request, "Op": operation, "Intention": {**intention, "ID": found}}))
 
 

@@ -33,7 +33,8 @@ def check_lookup(target: Target) -> Findings:
     host, port, agent_host = urls[0].hostname or "", urls[0].port or 0, target.client.endpoint.host
     is_local = bool(target.options or target.client.endpoint.socket_path or target.find_data_dir())
     if is_unspecified(host):
-        host = ("::1" if ":" in host else "127.0.0.1") if is_local else agent_host
+        loopback = "::1" if ":" in host else "127.0.0.1"
+        host = loopback if is_local else agent_host
     elif not is_local and _is_loopback(host) and not _is_loopback(agent_host):
         yield Finding(Level.SKIPPED, "The agent serves DNS only to its own machine.", "Run this command there.")
         return

@@ -22,7 +22,12 @@ _PRESENT_VALUES: Final = "The current value of a key remains, and is recorded ag
 def _erase(args: Arguments) -> None:
     is_prefix, is_check = args.flag("recurse"), args.flag("check")
     key = "" if is_prefix and list(args.positional) == ["/"] else parse_key(args)
-    subject = escape_unprintable(f'all keys that begin with "{key}"' if is_prefix else f'the key "{key}"') if key else "ALL keys"
+    if not key:
+        subject = "ALL keys"
+    elif is_prefix:
+        subject = escape_unprintable(f'all keys that begin with "{key}"')
+    else:
+        subject = escape_unprintable(f'the key "{key}"')
     if is_check and args.texts("forget"):
         raise CommandError("Error! -check changes nothing, so it cannot be used with -forget")
     if not (is_check or args.flag("yes")):

@@ -213,12 +213,18 @@ class Followers:
         is_resuming, prefixes = True, [part] if part else self._prefixes
         is_before_erasures = bool(self._writer.executed.erasures)
         while prefixes:
+            if position is None:
+                since = start_time
+            elif position.loss:
+                since = FOREVER
+            else:
+                since = 0
             request = r.KeyChangesRequest(
                 min_query_index=position.index if position else 0,
                 max_query_time=_NO_WAIT if is_resuming or is_before_erasures else self._wait_ns,
                 prefixes=prefixes,
                 is_part=bool(part),
-                start_time=start_time if position is None else FOREVER if position.loss else 0,
+                start_time=since,
             )
             current_at = self._current_at
             reply = await self._source.read_keys(request)

@@ -289,7 +289,12 @@ def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogR
     rows, registered_at = r.CatalogRows(), 0
     for transition in (part for whole in transitions for part in _split_move(whole)):
         old, new = transition.old, transition.new
-        action = r.CREATED if old is None else r.DELETED if new is None else r.MODIFIED
+        if old is None:
+            action = r.CREATED
+        elif new is None:
+            action = r.DELETED
+        else:
+            action = r.MODIFIED
         row, changed_at = new or old, _parse_time(transition.time)
         if isinstance(row, HealthCheck):
             old_status = old.status if isinstance(old, HealthCheck) else ""
@@ -335,7 +340,12 @@ def _describe_state(
 
 
 def _describe_object(change: ObjectChange) -> r.ObjectRow:
-    action = r.CREATED if not change.existed else r.MODIFIED if change.exists else r.DELETED
+    if not change.existed:
+        action = r.CREATED
+    elif change.exists:
+        action = r.MODIFIED
+    else:
+        action = r.DELETED
     kind, _, name, source = change.object
     row = r.ObjectRow(time=_parse_time(change.time), state_index=change.index, action=action, kind=kind, name=name, source=source)
     return row.with_author(change.author)

@@ -102,7 +102,9 @@ def _leeway(configured: Duration, default: float) -> float:
 
 def _read_audience(claims: Mapping[str, Any]) -> list[Any]:
     audience = claims.get("aud")
-    return audience if isinstance(audience, list) else [] if audience is None else [audience]
+    if isinstance(audience, list):
+        return audience
+    return [] if audience is None else [audience]
 
 
 def _check_audience(audience: Sequence[Any], allowed: Sequence[str], *, is_strict: bool) -> None:

@@ -251,8 +251,14 @@ def _assign(cluster: str, endpoints: list[Endpoint]) -> Json:
 
 
 def build_endpoint(endpoint: Endpoint) -> Json:
+    if not endpoint.is_healthy:
+        health = "UNHEALTHY"
+    elif endpoint.is_last_resort:
+        health = "DEGRADED"
+    else:
+        health = "HEALTHY"
     return {
         "endpoint": {"address": build_address(endpoint.host, endpoint.port)},
-        "health_status": ("DEGRADED" if endpoint.is_last_resort else "HEALTHY") if endpoint.is_healthy else "UNHEALTHY",
+        "health_status": health,
         "load_balancing_weight": endpoint.weight,
     }

@@ -81,7 +81,9 @@ def build_gateway_tls(parameters: TLSParameters, protocol: str, secrets: Iterabl
 
 def build_external_tls(name: str, ca_file: str, cert_file: str, key_file: str) -> Json:
     """Return a transport socket for a server outside the mesh. Without `name`, it accepts any certificate of the authority."""
-    names = [{"san_type": "IP_ADDRESS" if is_ip_address(name) else "DNS", "matcher": {"exact": name}}] if name else []
+    names = []
+    if name:
+        names.append({"san_type": "IP_ADDRESS" if is_ip_address(name) else "DNS", "matcher": {"exact": name}})
     context = _build_context(TLSParameters(tls_max_version=_CLIENT_MAX_VERSION), secrets=())
     context["validation_context"] = {"trusted_ca": {"filename": ca_file}, "match_typed_subject_alt_names": names}
     if cert_file:

@@ -363,7 +363,9 @@ class _TopologyReader:
         intention = rules.find_deciding((_NAMESPACE, source))
         if not self._sees(intention, source, destination):
             return None
-        return _to_decision(intention) if intention else Decision(action="allow" if self._allows_by_default else "deny")
+        if intention:
+            return _to_decision(intention)
+        return Decision(action="allow" if self._allows_by_default else "deny")
 
     def _sees(self, intention: Intention | None, source: str, destination: str) -> bool:
         """Return whether `Intention.Match` would show the token an intention of this connection."""
@@ -429,7 +431,9 @@ def _to_decision(intention: Intention) -> Decision:
 
 
 def _find_state(check: HealthCheck | None) -> str:
-    return PASSING if check is None else CRITICAL if check.status == CRITICAL else WARNING
+    if check is None:
+        return PASSING
+    return CRITICAL if check.status == CRITICAL else WARNING
 
 
 def _rank_check(check: HealthCheck | None) -> int:

@@ -60,7 +60,13 @@ class Deadlines:
                 if replica.id not in survey.reports:
                     server = survey.get_server(replica.server)
                     since = self._silent_since[replica.id, server.is_up] = previous.get((replica.id, server.is_up), now)
-                    yield _Wait(replica, since, 0.0 if server.is_removed else open_seconds if server.is_up else repair_after)
+                    if server.is_removed:
+                        limit_seconds = 0.0
+                    elif server.is_up:
+                        limit_seconds = open_seconds
+                    else:
+                        limit_seconds = repair_after
+                    yield _Wait(replica, since, limit_seconds)
 
     def _follow_newcomers(self, survey: Survey, now: float, repair_after: float) -> Iterator[_Wait]:
         """Yield the newcomers of ranges with a leader. The wait continues if one fails and starts again without progress."""

@@ -46,6 +46,12 @@ def _find_obstacle(survey: Survey, view: RangeView) -> str:
 
 def _build_prefix(survey: Survey, prefix: RangedPrefix) -> PrefixStatus:
     views = [view for view in survey.list_ranges(prefix.prefix) if view.row.span and not view.row.phase]
+    if prefix.deleting:
+        state = control.DELETING
+    elif views:
+        state = control.READY
+    else:
+        state = control.CREATING
     return PrefixStatus(
         prefix=prefix.prefix,
         depth=prefix.depth,
@@ -53,7 +59,7 @@ def _build_prefix(survey: Survey, prefix: RangedPrefix) -> PrefixStatus:
         max_size=prefix.max_size,
         split_size=prefix.split_size,
         size=sum(view.figures.size for view in views) if all(view.has_figures for view in views) else None,
-        state=control.DELETING if prefix.deleting else control.READY if views else control.CREATING,
+        state=state,
     )
 
 

@@ -41,11 +41,11 @@ def choose(overloads: Overloads, name: str, arguments: Sequence[Value]) -> tuple
     is_operator = not name[0].isalpha() and name[0] != "_"
     bound = (_bind(overload, types) for overload in overloads.get(name, ()))
     best = max(filter(None, bound), key=lambda overload: _rate(overload.parameters, types, is_operator), default=None)
-    described = (
-        f"operator {f' {name} '.join(types if len(types) > 1 else ['', *types]).strip()}"
-        if is_operator
-        else f"function {name}({', '.join(types)})"
-    )
+    if is_operator:
+        operands = types if len(types) > 1 else ["", *types]
+        described = "operator " + f" {name} ".join(operands).strip()
+    else:
+        described = f"function {name}({', '.join(types)})"
     if best is None:
         raise SqlError(State.UNDEFINED_FUNCTION, f"{described} does not exist or is not supported", "A cast may help.")
     if best.template is None:

@@ -140,12 +140,12 @@ def _expand_grouped_sets(node: exp.Select, scope: Scope) -> list[str]:
     """Move calls such as `unnest` to `FROM` if the query groups by them, which DuckDB does not allow."""
     group, calls = node.args.get("group"), {}
     for key in group.expressions if group else ():
-        outputs = [
-            each
-            for number, each in enumerate(node.expressions, 1)
-            if key.name
-            == (str(number) if key.is_int else get_column_name(each) if not find_field(scope.fields, key.name) else None)
-        ]
+        if key.is_int:
+            outputs = [each for number, each in enumerate(node.expressions, 1) if key.name == str(number)]
+        else:
+            outputs = [
+                each for each in node.expressions if not find_field(scope.fields, key.name) and key.name == get_column_name(each)
+            ]
         for root in (key, *outputs):
             for each in root.walk(prune=lambda inner: isinstance(inner, exp.Query)):
                 if get_function_name(each) in SET_FUNCTIONS:

@@ -157,9 +157,12 @@ class Insert(Write):
             raise SqlError(State.SYNTAX_ERROR, "syntax error: expected VALUES or a query")
         # sqlglot reads the columns after an alias as a part of it.
         alias = get_target(self._tree).args.get("alias")
-        listed = [
-            name.name for name in (target.expressions if isinstance(target, exp.Schema) else alias.columns if alias else ())
-        ]
+        if isinstance(target, exp.Schema):
+            listed = [name.name for name in target.expressions]
+        elif alias:
+            listed = [name.name for name in alias.columns]
+        else:
+            listed = []
         source = source.copy()
         _coerce_source(source, listed or [column.name for column in KV_COLUMNS])
         count = len(self._build_query([exp.Star()], [_name_source(source, ())])[1])

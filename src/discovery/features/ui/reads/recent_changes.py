@@ -99,7 +99,9 @@ def is_selected(transition: Transition, request: RecentChangesRequest, may_read:
 
 def _find_service_name(transition: Transition) -> str:
     row = transition.new or transition.old
-    return row.service if isinstance(row, NodeService) else row.service_name if isinstance(row, HealthCheck) else ""
+    if isinstance(row, NodeService):
+        return row.service
+    return row.service_name if isinstance(row, HealthCheck) else ""
 
 
 def describe_transition(transition: Transition) -> RecentChange:
@@ -125,4 +127,6 @@ def describe_transition(transition: Transition) -> RecentChange:
 
 
 def name_action(*, is_new: bool, exists: bool) -> str:
-    return "created" if is_new else "modified" if exists else "deleted"
+    if is_new:
+        return "created"
+    return "modified" if exists else "deleted"
