@@ -326,7 +326,9 @@ class Replica:
         """
         condition = self.condition
         if condition is not self._noted_condition:
-            self._noted_condition, self._condition_since, self._changed_at = condition, runtime.time(), runtime.monotonic()
+            self._noted_condition = condition
+            self._condition_since = runtime.time()
+            self._changed_at = runtime.monotonic()
             if condition.is_frozen:
                 for _ in self._store.watches.fire_all():
                     pass
@@ -1256,7 +1258,12 @@ class Replica:
     def stats(self) -> Mapping[str, Any]:
         """Return the `raft` section of `consul info`."""
         raft = self._raft
-        contact = "0" if self.is_leader else f"{self.last_contact() * 1000:.3f}ms" if self._had_leader else "never"
+        if self.is_leader:
+            contact = "0"
+        elif self._had_leader:
+            contact = f"{self.last_contact() * 1000:.3f}ms"
+        else:
+            contact = "never"
         others = [server for server in raft.configuration.servers if server.voter and server.id != self.server_id]
         members = " ".join(
             f"{{Suffrage:{'Voter' if server.voter else 'Nonvoter'} ID:{server.id} Address:{server.address}}}"
