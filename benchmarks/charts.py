@@ -9,9 +9,11 @@ from html import escape
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.framework.paths import ROOT
+
 RESULTS = Path(__file__).with_name("results.json")
 FLEET_RESULTS = Path(__file__).with_name("fleet-results.json")
-IMAGES = Path(__file__).parents[1] / "docs/images"
+IMAGES = ROOT / "docs/images"
 
 _WIDTH, _TOP, _ROW_HEIGHT, _BARS_RIGHT, _CHARACTER_WIDTH = 760, 66, 38, 620, 7
 # The chart has its own background, so it is readable even if the page and the system differ in their themes.

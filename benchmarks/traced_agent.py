@@ -25,6 +25,7 @@ from types import FrameType
 from typing import Any, Final, TypeVar
 
 import uvloop
+from tests.framework.paths import ROOT
 
 from discovery.__main__ import main
 from discovery.daemon.children.supervisor import Supervisor
@@ -186,7 +187,7 @@ def _trace_range_processes() -> None:
         create(supervisor, *arguments)
         if supervisor._module == _RANGE_PROCESS:
             supervisor._module = __spec__.name
-            supervisor._environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1]), "CALLBACK_RANGES": "1"}
+            supervisor._environment = {**os.environ, "PYTHONPATH": str(ROOT), "CALLBACK_RANGES": "1"}
 
     supervisor_class: Any = Supervisor
     supervisor_class.__init__ = create_traced

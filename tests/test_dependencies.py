@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from discovery.model import extras
+from tests.framework.paths import ROOT
 
-ROOT = Path(__file__).parent.parent
 LOCK_FILES = sorted(path.stem for path in (ROOT / "requirements").glob("*.lock"))
 CONFIGURATION = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXTRAS = CONFIGURATION["project"]["optional-dependencies"]
@@ -112,6 +112,6 @@ def test_no_message_or_page_installs_the_project_by_name() -> None:
     for command in ("pip install -U discovery", "pipx install 'discovery-agent'", "install `discovery[etcd]`"):
         assert INSTALL_BY_NAME.search(command)
     patterns: tuple[str, ...] = ("*.md", "docs/*.*", "src/discovery/**/*.py", "examples/**/*.md", "examples/**/*.py", "config/*")
-    patterns += ("scripts/*", "scripts/suites/*", "scripts/support/*")
+    patterns += ("scripts/*", "scripts/*/*")
     files = [path for pattern in patterns for path in ROOT.glob(pattern) if path.is_file()]
     assert [path for path in files if INSTALL_BY_NAME.search(path.read_text())] == []

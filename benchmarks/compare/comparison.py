@@ -18,12 +18,12 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.framework.paths import ROOT
 from tests.transport.peers import find
 
 from .servers import FAILURES
 
 AddFigure = Callable[[str, float], None]
-ROOT = Path(__file__).parents[2]
 EARLIER = "earlier"
 """Column of the commit that `--commit` names."""
 

@@ -5,12 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.paths import ROOT
+
 from .agents import fresh_address, until
 from .test_init_datacenters import Start, init
 from .test_init_datacenters import start as start
 from .test_service_gauges import scrape
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 CONDITIONAL = {
     "consul_replication_errors",
     "consul_replication_lag_seconds",

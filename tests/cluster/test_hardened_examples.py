@@ -13,11 +13,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.paths import ROOT
+
 from .agents import Agent, until
 
 pytestmark = pytest.mark.processes("other programs")
 
-EXAMPLES = Path(__file__).parents[2] / "config"
+EXAMPLES = ROOT / "config"
 EXAMPLE_SERVERS = '["10.0.0.11", "10.0.0.12", "10.0.0.13"]'
 
 

@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 import pytest
 import yaml
 
+from tests.framework.paths import ROOT
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
 
@@ -21,7 +22,7 @@ from .test_tls_agents import SERVER_NAME, files
 
 pytestmark = pytest.mark.processes("other programs")
 
-FOLDER = Path(__file__).parents[2] / "monitoring"
+FOLDER = ROOT / "monitoring"
 RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
 OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers|health_service")

@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from discovery.cli.commands.init import INIT
+from tests.framework.paths import ROOT
 from tests.support.namespaces import moved_into
 
 from .agents import Agent
 from .network import can_create_namespaces
 
-PRODUCTION_FILE = Path(__file__).parents[1] / "config" / "production.hcl"
+PRODUCTION_FILE = ROOT / "tests/config/production.hcl"
 SERVERS, CLIENT = ("10.0.1.10", "10.0.1.11", "10.0.1.12"), "10.0.1.13"
 
 pytestmark = [

@@ -7,11 +7,12 @@ import pytest
 from discovery.cli.recommended import Cluster, format_configuration, format_prometheus
 from discovery.config.load import Sources, load
 from discovery.features import FEATURES
+from tests.framework.paths import ROOT
 
 from .helpers import MACHINE
 
 KEY = ("cg8StVXbQJ0gPvMd9o7yrg==",)
-EXAMPLES = Path(__file__).parents[2] / "config"
+EXAMPLES = ROOT / "config"
 CLUSTER = Cluster(("10.0.0.11", "10.0.0.12", "10.0.0.13"))
 
 

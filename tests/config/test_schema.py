@@ -2,7 +2,6 @@
 
 import re
 from functools import cache
-from pathlib import Path
 
 import pytest
 
@@ -10,10 +9,9 @@ from discovery.config import schema
 from discovery.config.options import Options
 from discovery.config.schema import Effect
 from discovery.model.value_types import ValueType
+from tests.framework.paths import SOURCE
 
 from .helpers import BASE, by_key, load_fragments, read_error
-
-PACKAGE = Path(__file__).parents[2] / "src" / "discovery"
 
 COMPUTED_KEYS = {
     "advertise_addr_ipv4", "advertise_addr_ipv6", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6", "bootstrap",
@@ -25,7 +23,7 @@ COMPUTED_KEYS = {
 
 @cache
 def read_sources(*patterns: str) -> str:
-    return "\n".join(file.read_text() for pattern in patterns for file in PACKAGE.glob(pattern))
+    return "\n".join(file.read_text() for pattern in patterns for file in SOURCE.glob(pattern))
 
 
 def test_every_option_has_a_key_with_its_type() -> None:

@@ -12,11 +12,13 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+from tests.framework.paths import ROOT
+
 from .client import Server
-from .scenario_files import FOLDER, SETS, Scenario, ScenarioError, load_scenarios
+from .scenario_files import SETS, Scenario, ScenarioError, load_scenarios
 from .suite import STATUS_REASON, check, judge, read_intended_differences, record, run_server
 
-OUTPUT = FOLDER.parent.parent / "build/conformance"
+OUTPUT = ROOT / "build/conformance"
 
 
 def parse_options() -> argparse.Namespace:

@@ -1,15 +1,15 @@
 """py-consul against our agent: one short case, and its own integration tests, unchanged."""
 
 import subprocess
-from pathlib import Path
 
 import consul
 import pytest
 
 from tests.cluster.agents import Agent, until
+from tests.framework.paths import ROOT
 from tests.support.namespaces import package_registries
 
-SUITE = Path(__file__).parents[2] / "scripts/suites/py-consul-suite"
+SUITE = ROOT / "scripts/suites/py-consul-suite"
 EXIT_CODE_UNAVAILABLE = 77
 """Exit code of the script if the suite cannot be started."""
 TIMEOUT_SECONDS = 1200.0

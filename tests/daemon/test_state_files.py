@@ -23,6 +23,7 @@ from discovery.model.identifiers import ServerId
 from discovery.storage.disk import Disk
 from discovery.storage.files import LOG_FILE, atomic_write
 from discovery.storage.log import LogStore
+from tests.framework.paths import SOURCE
 from tests.local.helpers import simulate
 from tests.local.test_persist import start_local_state
 
@@ -75,10 +76,9 @@ def test_content_is_synced_before_it_gets_its_name(tmp_path: Path, monkeypatch: 
 
 
 def test_no_file_is_written_in_place() -> None:
-    source = Path(keyring.__file__).parents[1]
     writers = {
-        str(file.relative_to(source))
-        for file in source.rglob("*.py")
+        str(file.relative_to(SOURCE))
+        for file in SOURCE.rglob("*.py")
         if ".write_" in (text := file.read_text())
         for node in ast.walk(ast.parse(text))
         if isinstance(node, ast.Attribute) and node.attr in ("write_text", "write_bytes")

@@ -12,9 +12,9 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 from tests.cluster.agents import until
+from tests.framework.paths import ROOT
 from tests.support.ports import free_port
 
-ROOT = Path(__file__).parent.parent.parent
 WAIT_SECONDS = 120
 # No worker may be killed because the machine is slow.
 UVICORN = "uvicorn --port {port} --no-access-log --timeout-worker-healthcheck 120"

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.network import can_create_namespaces
+from tests.framework.paths import ROOT
 from tests.transport.peers import find
 
-ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 CLUSTER_PAGE = DOCS / "running-a-cluster.md"
 CREDENTIALS_PAGE = DOCS / "credentials.md"

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.network import network
+from tests.framework.paths import ROOT
 
 from .pages import (
     CLUSTER_PAGE,
     CREDENTIALS_PAGE,
     RECOVERY_SECTION,
-    ROOT,
     add_programs_to_path,
     needs_namespaces,
     read_sections,

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.network import network
+from tests.framework.paths import ROOT
 
-from .pages import CLUSTER_PAGE, DATACENTERS_PAGE, ROOT, add_programs_to_path, needs_namespaces, read_sections, run_commands
+from .pages import CLUSTER_PAGE, DATACENTERS_PAGE, add_programs_to_path, needs_namespaces, read_sections, run_commands
 from .test_running_a_cluster import prepare_machines
 
 pytestmark = [pytest.mark.long, needs_namespaces]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .pages import ROOT
+from tests.framework.paths import ROOT
 
 
 @pytest.mark.parametrize("fails", [False, True])

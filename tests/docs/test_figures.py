@@ -6,7 +6,9 @@ import re
 import pytest
 from benchmarks.charts import IMAGES, RESULTS, Figure, draw_charts, read_figures
 
-from .pages import DOCS, ROOT
+from tests.framework.paths import ROOT
+
+from .pages import DOCS
 
 FIGURES = [figure for run in json.loads(RESULTS.read_text())["runs"] for figure in read_figures(RESULTS, run)]
 README = (ROOT / "README.md").read_text()

@@ -11,8 +11,9 @@ import pytest
 
 from tests.cluster.network import network
 from tests.dns.resolvers import Dnsmasq, SystemdResolved, Unbound
+from tests.framework.paths import ROOT
 
-from .pages import CLUSTER_PAGE, DOCS, ROOT, add_programs_to_path, needs_namespaces, run_commands
+from .pages import CLUSTER_PAGE, DOCS, add_programs_to_path, needs_namespaces, run_commands
 
 pytestmark = needs_namespaces
 

@@ -17,9 +17,10 @@ import pytest
 
 from discovery import __version__
 from tests.cluster.network import Network, network
+from tests.framework.paths import ROOT
 from tests.transport.peers import needs
 
-from .pages import CLUSTER_PAGE, CONTINUATIONS, DOCS, ROOT, add_programs_to_path, needs_namespaces, read_sections, run_commands
+from .pages import CLUSTER_PAGE, CONTINUATIONS, DOCS, add_programs_to_path, needs_namespaces, read_sections, run_commands
 
 pytestmark = [pytest.mark.long, needs_namespaces, needs("chromium")]
 

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from .pages import CLUSTER_PAGE, CREDENTIALS_PAGE, DOCS, RECOVERY_PAGE, ROOT, read_commands
+from tests.framework.paths import ROOT
+
+from .pages import CLUSTER_PAGE, CREDENTIALS_PAGE, DOCS, RECOVERY_PAGE, read_commands
 
 _FOLDERS = ("src", "tests", "scripts", "benchmarks", "docs", "examples", "packaging", "config", "monitoring")
 _FILES = [

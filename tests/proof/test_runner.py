@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-_ROOT = Path(__file__).parents[2]
+from tests.framework.paths import ROOT
+
 _SETUP = """#!/usr/bin/env bash
 echo setup >>build/ran
 [ ! -e build/offline ] && mkdir -p build/programs && PROGRAMS=$PWD/build/programs exec "${@:2}"
@@ -41,7 +42,7 @@ class Project:
         command = 'echo {0} >>build/ran; test -d "$PROGRAMS"; [ ! -e build/{0} ] || . build/{0}' + suffix
         steps = f"[Step(name, minutes, {command!r}.format(name)) for name, minutes in dict(first=1, second=20, third=1).items()]"
         code = f"from tests.proof.runner import Step, main; raise SystemExit(main({steps}, './setup'))"
-        environment = os.environ | {"PYTHONPATH": str(_ROOT), "SECRET": "hidden-value"}
+        environment = os.environ | {"PYTHONPATH": str(ROOT), "SECRET": "hidden-value"}
         program = [sys.executable, "-S", "-c", code, *arguments]
         return subprocess.run(program, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=60)
 

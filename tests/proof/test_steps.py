@@ -5,12 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.framework.paths import ROOT
 from tests.fuzz.target import TARGETS
 from tests.support.shares import Share
 
 from .steps import STEPS
-
-_ROOT = Path(__file__).parents[2]
 
 
 def _selects(words: list[str], nodeid: str) -> bool:
@@ -26,20 +25,20 @@ def _selects(words: list[str], nodeid: str) -> bool:
 def test_each_long_test_is_in_exactly_one_step() -> None:
     steps = {step.name: shlex.split(step.command)[3:] for step in STEPS if step.name.startswith("long-")}
     used = set[str]()
-    for file in [*(path.relative_to(_ROOT) for path in (_ROOT / "tests").rglob("test_*.py")), "tests/new/test_new.py"]:
+    for file in [*(path.relative_to(ROOT) for path in (ROOT / "tests").rglob("test_*.py")), "tests/new/test_new.py"]:
         is_divided = any(words[0] == str(file) for words in steps.values())
         for number in range(100 if is_divided else 1):
             names = [name for name, words in steps.items() if _selects(words, f"{file}::test_{number}")]
             assert len(names) == 1, (file, names)
             used.update(names)
     assert used == steps.keys()
-    assert [word for words in steps.values() for word in words if word[0] != "-" and not (_ROOT / word).exists()] == []
+    assert [word for words in steps.values() for word in words if word[0] != "-" and not (ROOT / word).exists()] == []
 
 
 def test_share_selects_tests_in_pytest() -> None:
     file = "tests/proof/test_runner.py"
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", file, "--share=1/2"]
-    nodeids = [line for line in subprocess.check_output(command, cwd=_ROOT, text=True).splitlines() if "::" in line]
+    nodeids = [line for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines() if "::" in line]
     assert nodeids
     assert all(Share("1/2").contains(nodeid, [file]) for nodeid in nodeids)
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from tests.framework.paths import ROOT
+
 LISTED = re.compile(r"^(\d+)\. ", re.MULTILINE)
 COVERED = re.compile(r"@covers\(([\d, ]+)\)")
 TABLE_ROW = re.compile(r"^\| ([\d, –-]+) \|", re.MULTILINE)
@@ -29,7 +30,7 @@ def covered() -> set[int]:
 
 
 def listed_elsewhere() -> set[int]:
-    page = (ROOT / "benchmarks" / "test-results.md").read_text()
+    page = (ROOT / "benchmarks/test-results.md").read_text()
     section = page.partition("## Raft requirements tested elsewhere")[2].partition("\n## ")[0]
     return {number for match in TABLE_ROW.findall(section) for number in numbers(match)}
 

@@ -9,9 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
+from tests.framework.paths import ROOT
 from tests.support.namespaces import package_registries
 
-from .builds import PROJECT, require, require_debian
+from .builds import require, require_debian
 from .debian_root import run
 
 _QEMU: Final = "qemu-aarch64"
@@ -31,7 +32,7 @@ def create_environment(folder: Path) -> Path:
         system = threads.submit(_unpack_python, root, mirror)
         _install_wheels(libraries)
         system.result()
-    (libraries / "discovery.pth").write_text(f"{PROJECT / 'src'}\n")
+    (libraries / "discovery.pth").write_text(f"{ROOT / 'src'}\n")
     (environment / "pyvenv.cfg").write_text(f"home = {root}/usr/bin\n")
     python = environment / "bin/python"
     python.parent.mkdir()
@@ -54,5 +55,5 @@ def _unpack_python(root: Path, mirror: str) -> None:
 def _install_wheels(libraries: Path) -> None:
     """Install what `scripts/release` does. This fails if a locked version has no wheel for arm64."""
     options = ["--only-binary=:all:", f"--python-version={_PYTHON_VERSION}", *(f"--platform={tag}" for tag in _PLATFORMS)]
-    locks = [f"--requirement={PROJECT}/requirements/{name}.lock" for name in ("cloud", "release")]
+    locks = [f"--requirement={ROOT}/requirements/{name}.lock" for name in ("cloud", "release")]
     run(sys.executable, "-m", "pip", "install", "--require-hashes", "--no-deps", f"--target={libraries}", *options, *locks)

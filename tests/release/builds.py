@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.paths import ROOT
 from tests.support.namespaces import package_registries
 
 from .debian_root import bootstrap, find_mirror, run
 
-PROJECT = Path(__file__).parents[2]
-PACKAGING = PROJECT / "packaging"
+PACKAGING = ROOT / "packaging"
 PROGRAM = Path(sys.executable).with_name("discovery")
 IMAGE_REPOSITORY = "registry.example/team/discovery"
 RELEASE_PYTHON = (shutil.which("python3.11") or "python3") if Path(sys.base_prefix, "conda-meta").exists() else sys.executable
@@ -32,7 +32,7 @@ def prepare_targets(build: Path, suite: str, mirror: str) -> None:
     """Create a Debian system in `root`. The one in `installers` also has Python, rpm, and the agent's libraries in `/wheels`."""
     bootstrap(build / "root", suite, mirror)
     bootstrap(build / "installers", suite, mirror, "python3-venv", "rpm")
-    lock = PROJECT / "requirements/agent.lock"
+    lock = ROOT / "requirements/agent.lock"
     run(sys.executable, "-m", "pip", "wheel", "--requirement", lock, "--wheel-dir", build / "installers/wheels")
 
 
@@ -55,7 +55,7 @@ def build_release(folder: Path) -> None:
             "env",
             f"PYTHON={RELEASE_PYTHON}",
             f"IMAGE_REPOSITORY={IMAGE_REPOSITORY}",
-            PROJECT / "scripts/release",
+            ROOT / "scripts/release",
             folder / "dist",
         )
         targets.result()

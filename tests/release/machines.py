@@ -17,11 +17,12 @@ from typing import Any, Final
 
 import pytest
 
+from tests.framework.paths import ROOT
 from tests.support.namespaces import moved_into, package_registries
 from tests.upgrade.releases import export_commit
 
 from . import PREVIOUS_COMMIT
-from .builds import PROJECT, RELEASE_PYTHON, require, require_debian
+from .builds import RELEASE_PYTHON, require, require_debian
 from .debian_root import bootstrap, run
 from .kubelets import wait_for
 
@@ -60,7 +61,7 @@ def prepare_system(folder: Path) -> None:
     export_commit(PREVIOUS_COMMIT, source)
     with package_registries(), ThreadPoolExecutor() as threads:
         system = threads.submit(bootstrap, folder / "root", suite, mirror, *_PACKAGES, *_TOOLS)
-        for name, project in (("current", PROJECT), ("previous", source)):
+        for name, project in (("current", ROOT), ("previous", source)):
             run("env", f"PYTHON={RELEASE_PYTHON}", project / "scripts/release", "--deb", folder / name)
         system.result()
 

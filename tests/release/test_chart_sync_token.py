@@ -6,17 +6,18 @@ from pathlib import Path
 from typing import Final
 
 from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
+from tests.framework.paths import ROOT
 from tests.transport.peers import needs
 
 pytestmark = [needs("curl"), needs("jq")]
 
-SCRIPT: Final = Path(__file__).parents[2] / "packaging/helm/discovery/files/sync-token.sh"
-ROOT, FIRST, SECOND = (f"00000000-0000-4000-8000-00000000000{digit}" for digit in "123")
+SCRIPT: Final = ROOT / "packaging/helm/discovery/files/sync-token.sh"
+ROOT_TOKEN, FIRST, SECOND = (f"00000000-0000-4000-8000-00000000000{digit}" for digit in "123")
 SETTINGS: Final = f"""acl {{
   enabled = true
   default_policy = "deny"
   tokens {{
-    initial_management = "{ROOT}"
+    initial_management = "{ROOT_TOKEN}"
   }}
 }}
 """
@@ -42,13 +43,13 @@ def has_token(server: Agent, secret: str) -> bool:
 
 def test_job_does_not_create_a_deleted_token_again(tmp_path: Path) -> None:
     with run_agent(tmp_path, "s1", "-dev", f"-hcl={SETTINGS}") as server:
-        until(lambda: has_token(server, ROOT), "the management token")
+        until(lambda: has_token(server, ROOT_TOKEN), "the management token")
         run_job(server, tmp_path, FIRST)
         token = server.http("GET", f"/v1/acl/token/self?token={FIRST}")
         assert [policy["Name"] for policy in token["Policies"]] == ["kubernetes-sync"]
         assert "exists" in run_job(server, tmp_path, FIRST)
 
-        server.http("DELETE", f"/v1/acl/token/{token['AccessorID']}?token={ROOT}")
+        server.http("DELETE", f"/v1/acl/token/{token['AccessorID']}?token={ROOT_TOKEN}")
         # Each run writes the policy, and must keep the record in it for the next one.
         for _ in range(2):
             output = run_job(server, tmp_path, FIRST)

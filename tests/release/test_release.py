@@ -30,10 +30,11 @@ from tests.features.cloud_join.test_kubernetes import write_kubeconfig
 from tests.features.mesh.xds.proxies import subscribe
 from tests.features.ranges.cluster import RangeCluster, run_ranges
 from tests.features.sql.agents import SqlAgent
+from tests.framework.paths import ROOT
 from tests.test_dependencies import normalize, read_lock
 from tests.transport.certificates import Authority
 
-from .builds import IMAGE_REPOSITORY, PACKAGING, PROJECT, RELEASE_PYTHON, require
+from .builds import IMAGE_REPOSITORY, PACKAGING, RELEASE_PYTHON, require
 from .debian_root import DebianRoot, run
 
 ARCHIVE = f"discovery-{__version__}-linux-{platform.machine()}.tar.gz"
@@ -104,7 +105,7 @@ def test_release_names_missing_programs_before_any_work(tmp_path: Path) -> None:
     for program in ("bash", "dirname", "sed", "uname", "objdump", "strip", "dpkg-deb", "dpkg-query"):
         (tmp_path / program).symlink_to(str(shutil.which(program)))
     environment = {"PATH": str(tmp_path), "PYTHON": sys.executable}
-    done = subprocess.run([PROJECT / "scripts/release", tmp_path / "dist"], env=environment, capture_output=True, text=True)
+    done = subprocess.run([ROOT / "scripts/release", tmp_path / "dist"], env=environment, capture_output=True, text=True)
     assert done.returncode == 1
     assert done.stderr.startswith("Missing programs: rpmbuild helm.")
     assert not (tmp_path / "dist").exists()
@@ -114,19 +115,19 @@ def test_debian_package_needs_neither_helm_nor_rpm(tmp_path: Path) -> None:
     for program in ("bash", "dirname", "sed", "uname"):
         (tmp_path / program).symlink_to(str(shutil.which(program)))
     environment = {"PATH": str(tmp_path), "PYTHON": sys.executable}
-    done = subprocess.run([PROJECT / "scripts/release", "--deb"], env=environment, capture_output=True, text=True)
+    done = subprocess.run([ROOT / "scripts/release", "--deb"], env=environment, capture_output=True, text=True)
     assert done.stderr == "Missing programs: objdump strip dpkg-deb dpkg-query. Install Debian's packages binutils and dpkg.\n"
 
 
 def test_release_refuses_a_folder_with_files(dist: Path) -> None:
-    done = subprocess.run([PROJECT / "scripts/release", dist], capture_output=True, text=True, check=False)
+    done = subprocess.run([ROOT / "scripts/release", dist], capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "is not empty" in done.stderr
 
 
 def test_archives_contain_all_modules_and_data_files(dist: Path) -> None:
-    paths = [path for path in (PROJECT / "src/discovery").rglob("[!.]*") if path.is_file() and "__pycache__" not in path.parts]
-    expected = {str(path.relative_to(PROJECT / "src")) for path in paths}
+    paths = [path for path in (ROOT / "src/discovery").rglob("[!.]*") if path.is_file() and "__pycache__" not in path.parts]
+    expected = {str(path.relative_to(ROOT / "src")) for path in paths}
     with zipfile.ZipFile(dist / WHEEL) as wheel, tarfile.open(dist / ARCHIVE) as archive, tarfile.open(dist / SOURCE) as source:
         assert not expected - set(wheel.namelist())
         assert not expected - {name.removeprefix("discovery/_internal/") for name in archive.getnames()}
@@ -137,7 +138,7 @@ def test_archives_contain_all_modules_and_data_files(dist: Path) -> None:
 def test_library_builds_from_its_source_archive(dist: Path, tmp_path: Path) -> None:
     run("tar", "-C", tmp_path, "--strip-components=1", "-xzf", dist / LIBRARY_SOURCE)
     run(sys.executable, "-c", "import setuptools.build_meta as backend; backend.build_wheel('dist')", folder=tmp_path)
-    modules = {f"discovery_client/{path.name}" for path in (PROJECT / "src/discovery_client").glob("*.py")}
+    modules = {f"discovery_client/{path.name}" for path in (ROOT / "src/discovery_client").glob("*.py")}
     with zipfile.ZipFile(tmp_path / "dist" / LIBRARY) as built, zipfile.ZipFile(dist / LIBRARY) as released:
         assert modules < set(built.namelist()) == set(released.namelist())
 
@@ -210,9 +211,7 @@ def test_bill_has_the_versions_of_python_and_both_openssls(dist: Path, contents:
 
 def test_bill_lists_the_libraries_of_the_web_interface(dist: Path, contents: Path) -> None:
     listed = {name: component["version"] for name, component in read_components(dist, "npm").items()}
-    assert (
-        listed.items() <= json.loads((PROJECT / "scripts/support/ui-packages/package.json").read_text())["dependencies"].items()
-    )
+    assert listed.items() <= json.loads((ROOT / "scripts/support/ui-packages/package.json").read_text())["dependencies"].items()
     static = contents / "_internal/discovery/features/ui/static"
     # hooks.js is part of Preact.
     scripts = {path.stem for path in static.glob("vendor/*.js")} - {"hooks"}
@@ -456,7 +455,7 @@ def test_package_runs_a_server_and_preserves_its_data(dist: Path, root: DebianRo
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     require("systemd-analyze")
     unit = tmp_path / "discovery.service"
-    unit.write_text((PROJECT / "packaging/discovery.service").read_text().replace("/usr/bin/discovery", sys.executable))
+    unit.write_text((ROOT / "packaging/discovery.service").read_text().replace("/usr/bin/discovery", sys.executable))
     done = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True, check=True)
     assert unit.name not in done.stderr
 

@@ -13,12 +13,13 @@ import pytest
 from tests.cluster.agents import until
 from tests.features.ranges.cluster import RangeCluster
 from tests.features.sql.agents import SQL_PORT, SqlAgent
+from tests.framework.paths import ROOT
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
 
 from .debian_root import run
 
-UNIT_FILE = Path(__file__).parents[2] / "packaging/discovery.service"
+UNIT_FILE = ROOT / "packaging/discovery.service"
 UNIT = dict(re.findall(r"(?m)^(\w+)=(.*)$", UNIT_FILE.read_text()))
 PROGRAM = [sys.executable, "-B", "-m", "discovery"]
 LOOPBACK_TEMPLATE = '{{ GetAllInterfaces | include "network" "127.0.0.0/8" | limit 1 | attr "address" }}'

@@ -6,7 +6,6 @@ import random
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,6 +13,7 @@ from hypothesis import strategies as st
 from discovery.model import commands as c
 from discovery.model.errors import RequestFailed
 from discovery.state.store import StateStore
+from tests.framework.paths import ROOT
 from tests.support.schema import SCHEMA, decode_block
 
 from .commands import commands
@@ -112,10 +112,9 @@ def random_command(rng: random.Random) -> c.Command:
 
 
 def test_hash_seed_does_not_affect_the_state() -> None:
-    root = Path(__file__).parent.parent.parent
     digests = set()
     for seed in ("0", "1", "424242"):
-        command = [sys.executable, "-c", PROGRAM, str(root), str(root / "src")]
+        command = [sys.executable, "-c", PROGRAM, str(ROOT), str(ROOT / "src")]
         run = subprocess.run(command, env={**os.environ, "PYTHONHASHSEED": seed}, capture_output=True, text=True, check=True)
         digests.add(run.stdout.strip())
     assert digests == {digest_of_random_log()}

@@ -8,9 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.framework.paths import ROOT
 from tests.storage.rig import entry, needs_strace, read_log, small_disk
-
-ROOT = Path(__file__).parent.parent.parent
 
 
 def appender(directory: Path, seed: int, limit: int | None = None) -> list[str]:

@@ -3,7 +3,6 @@
 import inspect
 from collections.abc import Generator
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, NoReturn
 from unittest import mock
 
@@ -11,23 +10,24 @@ import pytest
 
 from tests.cluster import agents
 from tests.cluster.agents import BackEnd
+from tests.framework.paths import ROOT
 
 REASONS: Final = ("signals", "crashes", "disks", "memory", "child processes", "browsers", "other programs", "real clock")
 """Arguments of the mark `processes`. "real clock" is for a client or server in the test that cannot wait in virtual time."""
 
 FOLDERS: Final = {
-    "consul_clients": "other programs",
-    "discovery_client": "other programs",
-    "features/etcd": "other programs",
-    "features/mesh/proxy": "child processes",
-    "features/mesh/xds": "other programs",
-    "features/ranges": "child processes",
-    "features/sql": "child processes",
-    "features/ui": "browsers",
-    "peers": "other programs",
-    "programs": "other programs",
-    "release": "other programs",
-    "upgrade": "other programs",
+    "tests/consul_clients": "other programs",
+    "tests/discovery_client": "other programs",
+    "tests/features/etcd": "other programs",
+    "tests/features/mesh/proxy": "child processes",
+    "tests/features/mesh/xds": "other programs",
+    "tests/features/ranges": "child processes",
+    "tests/features/sql": "child processes",
+    "tests/features/ui": "browsers",
+    "tests/peers": "other programs",
+    "tests/programs": "other programs",
+    "tests/release": "other programs",
+    "tests/upgrade": "other programs",
 }
 """Reason by folder, if all its tests have the mark `processes`. A test that uses `both_back_ends` is an exception."""
 
@@ -46,7 +46,7 @@ def _has_reason(test: pytest.Function) -> bool:
         assert mark.args, f"{test.nodeid}: the mark `processes` needs a reason from {REASONS}"
         assert set(mark.args) <= set(REASONS), f"{test.nodeid}: {mark.args} is not in {REASONS}"
         return True
-    is_in_folder = any(test.path.is_relative_to(Path(__file__).parents[1] / folder) for folder in FOLDERS)
+    is_in_folder = any(test.path.is_relative_to(ROOT / folder) for folder in FOLDERS)
     return is_in_folder and "both_back_ends" not in test.fixturenames
 
 

@@ -24,8 +24,8 @@ from typing import Any, Final
 import pytest
 
 from discovery.config.schema import DEPRECATED_KEYS, Effect, known_keys
+from tests.framework.paths import ROOT
 
-_ROOT: Final = Path(__file__).parents[2]
 _MERGING_LINE: Final = "    settings = replace_deprecated_keys(merged)\n"
 """Line of `config/load.py` after which all sources are merged, and each key has its current name."""
 _ADJUSTING_LINE: Final = "        settings = settings | adjust(settings)\n"
@@ -41,10 +41,10 @@ def list_applied_keys() -> list[str]:
 def find_marked_tests() -> Mapping[str, list[str]]:
     """Return the tests with the mark `effect_of` by setting, such as `{"domain": ["tests/dns/test_x.py::test_y"]}`."""
     found: dict[str, list[str]] = {}
-    for path in sorted((_ROOT / "tests").rglob("test_*.py")):
+    for path in sorted((ROOT / "tests").rglob("test_*.py")):
         if "effect_of" not in path.read_text():
             continue
-        file = path.relative_to(_ROOT)
+        file = path.relative_to(ROOT)
         for name, test in vars(importlib.import_module(".".join(file.with_suffix("").parts))).items():
             if name.startswith("test_"):
                 for setting in set(_list_settings(getattr(test, "pytestmark", ()))):
@@ -63,7 +63,7 @@ def _list_settings(marks: Iterable[Any]) -> Iterator[str]:
 
 def _is_key_noticed(source: Path, key: str) -> bool:
     """Return whether a test of `key` fails if the copy of the source in the folder `source` ignores the key."""
-    text = (_ROOT / "src/discovery/config/load.py").read_text()
+    text = (ROOT / "src/discovery/config/load.py").read_text()
     changed = source / "discovery/config/load.py"
     for line in (_MERGING_LINE, _ADJUSTING_LINE):
         assert line in text, "config/load.py has changed. Adapt the lines at the top of this file."
@@ -75,7 +75,7 @@ def _is_key_noticed(source: Path, key: str) -> bool:
     options = ["-qx", "--tb=line", "-p", "no:cacheprovider", "-o", f"pythonpath={source} .", "--effect-of", key]
     command = [sys.executable, "-m", "pytest", *options, *find_marked_tests()[key]]
     environment = os.environ | {"PYTHONPATH": str(source), "PYTHONHASHSEED": "0"}
-    result = subprocess.run(command, cwd=_ROOT, env=environment, capture_output=True, text=True, check=False)
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED), result.stdout + result.stderr
     # The last line counts the results. The one before it names the test that has failed.
     print(f"{key}: {result.stdout.splitlines()[-3 if result.returncode else -1]}", flush=True)
@@ -92,7 +92,7 @@ def main() -> int:
     if unmarked := [key for key in keys if key not in find_marked_tests()]:
         parser.error(f"no test has the mark effect_of for {', '.join(unmarked)}")
     with tempfile.TemporaryDirectory() as folder:
-        source = shutil.copytree(_ROOT / "src", Path(folder) / "src")
+        source = shutil.copytree(ROOT / "src", Path(folder) / "src")
         unnoticed = [key for key in keys if not _is_key_noticed(source, key)]
     print(f"Seed {arguments.seed}. The tests noticed {len(keys) - len(unnoticed)} of {len(keys)} ignored keys.")
     for key in unnoticed:

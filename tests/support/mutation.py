@@ -25,7 +25,8 @@ import pytest
 from hypothesis import Phase, settings
 from mutmut.mutation import file_mutation, mutators
 
-from tests.support.mutation_areas import AREAS, SLOW_TESTS, SOURCE, TESTS, expand
+from tests.framework.paths import ROOT, SOURCE
+from tests.support.mutation_areas import AREAS, SLOW_TESTS, expand
 
 OUTPUT = Path("build/mutate")
 KILLED, TIMED_OUT, SURVIVED, NOT_RUN = "killed", "timed out", "survived", "not run by a test"
@@ -244,7 +245,7 @@ class Runner:
 
 def run_area(area: str, only_survivors: bool) -> None:
     options = ["-qq", "-s", "--timeout=0", "--assert=plain", "-p", "no:cacheprovider", f"--basetemp={OUTPUT / area}"]
-    options += ["-k", f"not ({' or '.join(SLOW_TESTS)})", *map(str, expand(TESTS, AREAS[area].tests))]
+    options += ["-k", f"not ({' or '.join(SLOW_TESTS)})", *map(str, expand(ROOT, AREAS[area].tests))]
     status = pytest.main(options, [Runner(area, only_survivors)])
     sys.stdout.flush()
     os._exit(status)

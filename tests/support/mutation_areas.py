@@ -3,50 +3,72 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-TESTS = Path(__file__).resolve().parents[1]
-SOURCE = TESTS.parent / "src/discovery"
-
 
 @dataclass(frozen=True)
 class Area:
-    """Patterns of files below `SOURCE` and `TESTS`, separated by spaces."""
+    """Glob patterns: `sources` relative to `src/discovery`, and `tests` relative to the repository."""
 
-    sources: str
-    tests: str
+    sources: list[str]
+    tests: list[str]
 
 
 AREAS = {
-    "acl": Area("acl/*.py", "acl/test_*.py server/access/test_decisions.py"),
+    "acl": Area(["acl/*.py"], ["tests/acl/test_*.py", "tests/server/access/test_decisions.py"]),
     "access": Area(
-        "server/access/ca*.py server/access/entries.py server/access/guard.py server/access/keys.py "
-        "server/access/transactions.py",
-        "server/access/test_decisions.py server/access/test_reads.py",
+        [
+            "server/access/ca*.py",
+            "server/access/entries.py",
+            "server/access/guard.py",
+            "server/access/keys.py",
+            "server/access/transactions.py",
+        ],
+        ["tests/server/access/test_decisions.py", "tests/server/access/test_reads.py"],
     ),
     "tokens": Area(
-        "server/access/*token*.py server/access/port.py server/access/resolver.py server/access/sources.py",
-        "server/access/test_resolver.py server/access/test_credentials.py server/access/test_token_use.py "
-        "server/endpoints/test_acl.py",
+        ["server/access/*token*.py", "server/access/port.py", "server/access/resolver.py", "server/access/sources.py"],
+        [
+            "tests/server/access/test_resolver.py",
+            "tests/server/access/test_credentials.py",
+            "tests/server/access/test_token_use.py",
+            "tests/server/endpoints/test_acl.py",
+        ],
     ),
     "store": Area(
-        "state/kv.py state/session.py state/txn.py state/graveyard.py",
-        "state/test_kv.py state/test_session.py state/test_txn.py state/test_indexes.py state/test_watches.py "
-        "state/test_cascades.py features/ranges/test_state.py",
+        ["state/kv.py", "state/session.py", "state/txn.py", "state/graveyard.py"],
+        [
+            "tests/state/test_kv.py",
+            "tests/state/test_session.py",
+            "tests/state/test_txn.py",
+            "tests/state/test_indexes.py",
+            "tests/state/test_watches.py",
+            "tests/state/test_cascades.py",
+            "tests/features/ranges/test_state.py",
+        ],
     ),
     "endpoints": Area(
-        "http/endpoints/kv.py http/endpoints/session.py", "http/endpoints/test_kv.py http/endpoints/test_session_txn.py"
+        ["http/endpoints/kv.py", "http/endpoints/session.py"],
+        ["tests/http/endpoints/test_kv.py", "tests/http/endpoints/test_session_txn.py"],
     ),
     "rpc": Area(
-        "server/endpoints/kv.py server/endpoints/session.py server/execution/lock_delays.py",
-        "server/endpoints/test_keys_and_sessions.py server/endpoints/test_lock_delays.py",
+        ["server/endpoints/kv.py", "server/endpoints/session.py", "server/execution/lock_delays.py"],
+        ["tests/server/endpoints/test_keys_and_sessions.py", "tests/server/endpoints/test_lock_delays.py"],
     ),
     "caches": Area(
-        "http/fastpath/response_cache.py http/fastpath/cached_queries.py http/request/read_cache.py",
-        "http/fastpath/test_cached_*.py http/fastpath/test_blocking_queries.py http/fastpath/test_permissions.py "
-        "http/request/test_read_cache.py",
+        ["http/fastpath/response_cache.py", "http/fastpath/cached_queries.py", "http/request/read_cache.py"],
+        [
+            "tests/http/fastpath/test_cached_*.py",
+            "tests/http/fastpath/test_blocking_queries.py",
+            "tests/http/fastpath/test_permissions.py",
+            "tests/http/request/test_read_cache.py",
+        ],
     ),
     "sharing": Area(
-        "server/execution/shared_results.py daemon/**/shared_queries.py daemon/**/views.py",
-        "server/endpoints/test_shared_results.py daemon/**/test_shared_queries.py daemon/**/test_views.py",
+        ["server/execution/shared_results.py", "daemon/forwarding/shared_queries.py", "daemon/forwarding/views.py"],
+        [
+            "tests/server/endpoints/test_shared_results.py",
+            "tests/daemon/forwarding/test_shared_queries.py",
+            "tests/daemon/forwarding/test_views.py",
+        ],
     ),
 }
 # Parts of the names of tests that are left out. A survivor would wait for each of them.
@@ -62,10 +84,10 @@ SLOW_TESTS = [
 ]
 
 
-def expand(folder: Path, patterns: str) -> list[Path]:
+def expand(folder: Path, patterns: list[str]) -> list[Path]:
     """Return the files that match the patterns. Raise `FileNotFoundError` for a pattern without any."""
     paths = []
-    for pattern in patterns.split():
+    for pattern in patterns:
         if not (found := sorted(folder.glob(pattern))):
             raise FileNotFoundError(f"No file matches {folder / pattern}. Correct the pattern in {__file__}.")
         paths += found

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.framework.paths import ROOT
+
 LISTED_FILE = "tests/config/test_read.py"
 TEST = "import pytest\ndef test_passes(): pass\ndef test_skips(): pytest.skip({!r})\n"
 MODULE = "import pytest\npytest.importorskip('no_such_module')\n"

@@ -7,20 +7,17 @@ import re
 import threading
 from collections.abc import AsyncIterator, Callable
 from functools import cache
-from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
-from discovery import tasks
 from discovery.daemon import memory_limit
 from discovery.local.checks import alias, periodic
 from discovery.local.checks.result import Result, passing
 from discovery.local.checks.ttl import TtlCheck
 from discovery.tasks import BackgroundTasks, keep_running, start_task, stop_agent_on_failure, supervise
 from discovery.tasks.runtime import Runtime, use_runtime
-
-SOURCE = Path(tasks.__file__).parent.parent
+from tests.framework.paths import SOURCE
 
 Events = asyncio.Queue[str]
 
@@ -179,7 +176,7 @@ async def test_remote_alias_becomes_critical_and_keeps_running(events: Events) -
 @cache
 def parse_agent() -> list[tuple[str, ast.Module]]:
     """Return the files of the agent that may start tasks or timers. Commands end with the traceback of a failure."""
-    excluded = ("cli/", "client/", "features/mesh/proxy/", "testing/", "tasks/")
+    excluded = ("cli/", "features/mesh/proxy/", "testing/", "tasks/")
     files = [path for path in SOURCE.rglob("*.py") if not str(path.relative_to(SOURCE)).startswith(excluded)]
     texts = {str(path.relative_to(SOURCE)): path.read_text() for path in files}
     return [(file, ast.parse(text)) for file, text in texts.items() if re.search("asyncio|loop|task|timer", text)]

@@ -17,6 +17,7 @@ from discovery.model.feature import Feature, Metric
 from discovery.telemetry import TRACE, Counter, Family, Gauge, Histogram, LogOptions, Logs, Metrics, Sample, fields, parse_level
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from tests.cluster.virtual_time import ManualClock
+from tests.framework.paths import SOURCE
 from tests.local.helpers import simulate
 from tests.support.schema import SCHEMA
 
@@ -74,8 +75,7 @@ def test_first_scrape_has_all_series_with_their_types() -> None:
 
 def test_every_series_is_used() -> None:
     """Check that no declared series stays zero forever."""
-    source = Path(__file__).parents[2] / "src" / "discovery"
-    code = "".join(file.read_text() for file in source.rglob("*.py") if file != source / "telemetry" / "metrics.py")
+    code = "".join(file.read_text() for file in SOURCE.rglob("*.py") if file != SOURCE / "telemetry" / "metrics.py")
     instruments = [name for name, value in vars(Metrics()).items() if isinstance(value, Counter | Gauge | Family)]
     assert len(instruments) > 80
     assert [name for name in instruments if f".{name}" not in code] == []

@@ -15,8 +15,7 @@ from dnslib import DNSRecord
 
 from discovery.testing import ApiError, StartFailed, run_agent
 from tests.cluster.agents import until
-
-ROOT = Path(__file__).parents[2]
+from tests.framework.paths import ROOT
 
 
 @pytest.fixture(autouse=True)

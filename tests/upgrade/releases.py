@@ -16,9 +16,9 @@ import pytest
 
 import discovery
 from tests.cluster.agents import Agent, until
+from tests.framework.paths import ROOT
 
-_ROOT = Path(__file__).parents[2]
-_BUILDS = _ROOT / "build/releases"
+_BUILDS = ROOT / "build/releases"
 
 FILES = Path(__file__).parent / "previous"
 DATA_DIR = FILES / "data-dir.tar.gz"
@@ -60,9 +60,9 @@ CURRENT = Release(discovery.__version__, Path(discovery.__file__).parents[1])
 def export_commit(commit: str, folder: Path, *paths: str) -> None:
     """Write `paths` of a commit, or all its files, into `folder`. Skip the test if the git history is not available."""
     probe = ["git", "cat-file", "-e", commit]
-    if not shutil.which("git") or subprocess.run(probe, cwd=_ROOT, capture_output=True, check=False).returncode:
+    if not shutil.which("git") or subprocess.run(probe, cwd=ROOT, capture_output=True, check=False).returncode:
         pytest.skip(f"commit {commit} of an earlier release is missing; use a full git clone, or run git fetch --unshallow")
-    archive = subprocess.check_output(["git", "archive", commit, *paths], cwd=_ROOT)
+    archive = subprocess.check_output(["git", "archive", commit, *paths], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
 
 

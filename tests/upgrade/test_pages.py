@@ -2,7 +2,8 @@
 
 import re
 
-from tests.docs.pages import DOCS, ROOT
+from tests.docs.pages import DOCS
+from tests.framework.paths import ROOT
 from tests.support.schema import SCHEMA
 
 

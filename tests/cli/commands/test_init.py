@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 
 from discovery.cli.commands.init import INIT
 from tests.config.helpers import load_fragments
+from tests.framework.paths import ROOT
 
 SERVERS = ("10.0.1.10", "10.0.1.11", "db.example.com")
 
@@ -109,7 +110,7 @@ def test_servers_and_clients_have_the_recommended_settings() -> None:
 def test_prometheus_gets_the_tested_rules_and_the_dashboard() -> None:
     assert INIT(SERVERS) == 0
     (pattern,) = yaml.safe_load(Path("prometheus/prometheus.yml").read_text())["rule_files"]
-    tested = Path(__file__).parents[3] / "monitoring"
+    tested = ROOT / "monitoring"
     rules = {path.name for path in Path("prometheus").glob(pattern)}
     assert rules == set(yaml.safe_load((tested / "alert-tests.yml").read_text())["rule_files"])
     for name in (*rules, "dashboard.json"):
@@ -364,5 +365,5 @@ def test_run_that_does_not_fit_the_directory_changes_nothing(
 
 @pytest.mark.timeout(400)
 def test_secure_demo_resolves_a_service_without_manual_steps() -> None:
-    output = subprocess.check_output([sys.executable, Path(__file__).parents[3] / "scripts/support/demo_secure.py"], text=True)
+    output = subprocess.check_output([sys.executable, ROOT / "scripts/support/demo_secure.py"], text=True)
     assert "web.service.consul A 127.0.0.14" in output

@@ -9,6 +9,7 @@ import pytest
 
 from discovery.__main__ import load_schema
 from discovery.cli.commands import validate
+from tests.framework.paths import ROOT
 from tests.transport.certificates import Authority
 
 SERVER = 'data_dir = "d"\nbind_addr = "127.0.0.1"\nnode_name = "n"\nserver = true\nbootstrap_expect = 3\n'
@@ -134,7 +135,7 @@ def test_missing_certificate_is_an_error_only_for_the_reload(
     for flags in ((), ("-partial",)):
         code, _, err = run(capsys, *flags, str(file))
         assert (code, "/gone can't be used: no such file or directory" in err) == (0, True)
-    unit = (Path(__file__).parents[3] / "packaging/discovery.service").read_text()
+    unit = (ROOT / "packaging/discovery.service").read_text()
     (reload_flags,) = re.findall(r"ExecReload=\S+ validate (.*) /etc/discovery", unit)
     code, _, err = run(capsys, *reload_flags.split(), str(file))
     assert (code, "/gone" in err) == (1, True)

@@ -13,6 +13,7 @@ from discovery.features.etcd.api.gateway import to_json
 from discovery.features.etcd.api.gateway.from_json import ObjectSplitter, decode_request
 from discovery.features.etcd.api.methods import METHODS
 from discovery.wire.grpc import GrpcError, Status
+from tests.framework.paths import ROOT
 
 
 def example(descriptor, choice: int, depth: int = 0) -> dict:
@@ -29,7 +30,7 @@ def example(descriptor, choice: int, depth: int = 0) -> dict:
 
 
 def test_generated_files_are_current(tmp_path):
-    subprocess.run([sys.executable, Path(__file__).parents[3] / "scripts/support/etcd_messages.py", tmp_path], check=True)
+    subprocess.run([sys.executable, ROOT / "scripts/support/etcd_messages.py", tmp_path], check=True)
     for name in ("etcd.binpb", "__init__.pyi"):
         assert (tmp_path / name).read_bytes() == Path(messages.__file__).with_name(name).read_bytes()
 

@@ -14,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
 from tests.cluster.agents import SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, Cluster, fresh_address, running, until
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
+from tests.framework.paths import ROOT
 
 from .helpers import ETCD_PORT, Client, etcd_flag, run_real_etcd
 from .test_configuration_file import Member, run_members
@@ -125,7 +126,7 @@ def test_metrics_have_the_types_labels_and_buckets_of_etcd(agent: Agent, real_et
 
 
 def test_metrics_include_the_series_of_the_raft_alerts(agent: Agent) -> None:
-    used = set(re.findall(r"\braft_\w+", (Path(__file__).parents[3] / "monitoring/raft-alerts.yml").read_text()))
+    used = set(re.findall(r"\braft_\w+", (ROOT / "monitoring/raft-alerts.yml").read_text()))
     assert used
     assert used <= {series.partition("{")[0] for series in scrape(agent.address)}
 

@@ -7,7 +7,6 @@ import signal
 import subprocess
 import sys
 from datetime import datetime
-from pathlib import Path
 
 import pytest
 
@@ -15,6 +14,7 @@ from discovery.features.sql import commands
 from discovery.features.sql.tables import TABLES
 from tests.cli.programs import FakeAgent, Result, run_in_process
 from tests.cluster.agents import Agent
+from tests.framework.paths import ROOT
 
 TEXT = 'ä,"b"\n\x1b[2J'
 
@@ -60,7 +60,7 @@ def test_query_returns_rows(address: str, statement: str, rows: list) -> None:
 @pytest.mark.parametrize("table", TABLES)
 def test_table_has_the_documented_columns(table: str) -> None:
     columns = ", ".join(f"`{column.name}`" for column in TABLES[table].columns)
-    assert f"| `{table}` | {columns} |" in (Path(__file__).parents[3] / "docs/sql.md").read_text()
+    assert f"| `{table}` | {columns} |" in (ROOT / "docs/sql.md").read_text()
 
 
 def test_status_times_are_shown_only_on_request(agent: Agent, address: str) -> None:

@@ -8,7 +8,6 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from unittest.mock import ANY
 
 import pytest
@@ -18,8 +17,8 @@ from discovery.features.sql import pg_catalog
 from discovery.features.sql.engine import Connection, Database, Statement, parse_tree
 from discovery.features.sql.tables import TABLES
 from discovery.features.sql.types import Interval
+from tests.framework.paths import ROOT
 
-ROOT = Path(__file__).parents[3]
 PAGE = dict(re.findall(r"^## (.*?)\n.*?```sql\n(.*?)```", (ROOT / "docs/sql-queries.md").read_text(), re.MULTILINE | re.DOTALL))
 DASHBOARD = json.loads((ROOT / "monitoring/history-dashboard.json").read_text())
 PANELS = {panel["title"]: panel["targets"][0]["rawSql"] for panel in DASHBOARD["panels"]}

@@ -1,12 +1,10 @@
 """Browser tab that tests operate with the keyboard."""
 
-from pathlib import Path
-
 from playwright.sync_api import ConsoleMessage, Locator, Page, expect
 
 from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.paths import ROOT
 
-ROOT = Path(__file__).parents[3]
 _AXE = ROOT / "scripts/support/ui-packages/node_modules/axe-core/axe.min.js"
 _FIND_VIOLATIONS = """async (options) => {
     const { violations } = await axe.run({ resultTypes: ["violations"], ...options });

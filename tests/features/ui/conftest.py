@@ -9,9 +9,10 @@ from playwright.sync_api import BrowserContext, expect, sync_playwright
 
 from tests.cluster.agents import Agent, run_agent
 from tests.cluster.protections import storing_protections
+from tests.framework.paths import ROOT
 from tests.support.namespaces import package_registries
 
-from .browser import ROOT, Tab
+from .browser import Tab
 from .example import fail_database, fill_shop
 from .example_mesh import fill_mesh
 from .past import Past, run_shop_with_past

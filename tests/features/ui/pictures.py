@@ -11,8 +11,9 @@ from tempfile import TemporaryDirectory
 from playwright.sync_api import sync_playwright
 
 from tests.cluster.agents import Agent, run_agent, until
+from tests.framework.paths import ROOT
 
-from .browser import ROOT, Tab
+from .browser import Tab
 from .example import fail_database, fill_shop
 from .example_mesh import fill_mesh
 from .past import HISTORY, MINUTE, Past, write_past

@@ -8,8 +8,9 @@ import pytest
 from playwright.sync_api import Route, expect
 
 from tests.cluster.agents import Agent, run_agent
+from tests.framework.paths import ROOT
 
-from .browser import ROOT, Tab
+from .browser import Tab
 from .example import TIMEOUT_OUTPUT, instance, register
 
 _PAGES = {

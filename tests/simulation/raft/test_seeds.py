@@ -9,10 +9,10 @@ import sys
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import pytest
 
+from tests.framework.paths import ROOT
 from tests.simulation.raft.__main__ import simulate
 from tests.simulation.raft.mutants import MUTANTS
 
@@ -98,12 +98,11 @@ def test_seed_repeats_the_same_run_in_any_process() -> None:
         "from tests.simulation.raft.cluster import SimulatedCluster; c = SimulatedCluster(7, 3000);"
         " c.run(); print(c.trace_hash, c.step, c.time)"
     )
-    root = Path(__file__).parents[3]
     outcomes = {
         subprocess.run(
             [sys.executable, "-c", program],
-            cwd=root,
-            env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": f"{root / 'src'}:{root}"},
+            cwd=ROOT,
+            env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": f"{ROOT / 'src'}:{ROOT}"},
             capture_output=True,
             check=True,
             text=True,

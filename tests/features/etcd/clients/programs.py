@@ -10,10 +10,11 @@ import venv
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.framework.paths import ROOT
 from tests.support.namespaces import package_registries
 
-GO_MODULE = Path(__file__).parent / "go_client"
-PYTHON_CLIENTS = Path(__file__).parent / "python"
+GO_MODULE = ROOT / "tests/features/etcd/clients/go_client"
+PYTHON_CLIENTS = ROOT / "tests/features/etcd/clients/python"
 CACHE = Path.home() / ".cache/discovery-etcd-clients"
 
 

@@ -9,17 +9,17 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Final
 
 import grpc
 from google.protobuf.wrappers_pb2 import StringValue
 
 from tests.cluster.agents import until
+from tests.framework.paths import ROOT
 
 from .proxies import Mesh
 
-PROGRAMS: Final = Path(__file__).parents[3] / "consul_clients" / "grpc_client"
+PROGRAMS: Final = ROOT / "tests/consul_clients/grpc_client"
 GRPCIO: Final = (sys.executable, str(PROGRAMS / "main.py"))
 
 

@@ -4,10 +4,10 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
+from tests.framework.paths import ROOT
 from tests.support.tiers import split_cases
 
 from .__main__ import simulate
@@ -39,7 +39,7 @@ def test_seed_repeats_its_run_in_another_process() -> None:
     def count_events(hash_seed: str) -> str:
         command = [sys.executable, "-m", __package__, "--seeds", "2"]
         environment = os.environ | {"PYTHONHASHSEED": hash_seed}
-        output = subprocess.check_output(command, cwd=Path(__file__).parents[4], env=environment, text=True)
+        output = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
         return output.splitlines()[-1]
 
     assert count_events("1") == count_events("2")

@@ -16,6 +16,7 @@ from discovery.cli.endpoint import Endpoint
 from discovery.features.sql.tables import TABLES
 from tests.cli.programs import FakeAgent
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, run_agent, until
+from tests.framework.paths import ROOT
 
 from ..agents import MANAGEMENT_TOKEN, SqlAgent, run_secure_agent, run_sql_agent
 from ..sessions import find_state, open_session
@@ -68,7 +69,7 @@ def test_empty_result_of_callers_comes_with_what_the_table_covers(own_agent: Sql
 
 
 def test_documented_query_finds_the_service_without_callers(own_agent: SqlAgent) -> None:
-    page = (Path(__file__).parents[4] / "docs/sql.md").read_text()
+    page = (ROOT / "docs/sql.md").read_text()
     [query] = re.findall(r"```sql\n([^`]*FROM callers[^`]*)```", page)
     for name in ("Asked", "unasked"):
         own_agent.http("PUT", "/v1/agent/service/register", {"Name": name})
