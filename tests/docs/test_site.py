@@ -14,9 +14,10 @@ from discovery.config import schema
 from discovery.http.openapi.document import build_document
 from discovery.http.router import list_routes
 from discovery.model.support import GAPS
+from tests.framework.paths import ROOT
 from tests.transport.peers import needs
 
-from .pages import DOCS, ROOT
+from .pages import DOCS
 
 SEARCHES = dict(re.findall(r"(?m)^([^#\n].*) -> (.+)$", Path(__file__).with_name("searches.txt").read_text()))
 
@@ -86,11 +87,11 @@ def test_links_show_titles_instead_of_file_names(site: Path) -> None:
 
 def test_links_from_and_to_the_records_in_benchmarks_have_a_target() -> None:
     """The build of the site checks neither the links in these files nor the anchors of links to them."""
-    records = ROOT / "benchmarks"
-    for page in (*records.glob("*.md"), *DOCS.glob("*.md")):
+    records = [*(ROOT / "benchmarks").rglob("*.md"), ROOT / "benchmarks/test-results.md"]
+    for page in (*records, *DOCS.glob("*.md")):
         for path, anchor in re.findall(r"\]\(([\w./-]*)(?:#([\w-]+))?\)", page.read_text()):
             target = (page.parent / path).resolve() if path else page
-            if records in (page.parent, target.parent):
+            if page in records or target in records:
                 assert target.is_file(), (page, path)
                 headings = re.findall(r"(?m)^#+ (.*)", target.read_text())
                 anchors = [re.sub(r"[^\w-]", "", heading.lower().replace(" ", "-")) for heading in headings]

@@ -20,7 +20,7 @@ class _Group:
     """Long tests below `paths`, without those that an earlier group has."""
 
     name: str
-    paths: str
+    paths: list[str]
     minutes: float
     """Duration of each share."""
     shares: int = 1
@@ -29,36 +29,44 @@ class _Group:
 
 _GROUPS: Final = (
     # `scripts/test` explains why these run alone.
-    _Group("suites", "consul_clients/test_go_client.py consul_clients/test_py_consul_suite.py", 10, is_parallel=False),
-    _Group("upgrade", "upgrade", 10),
-    _Group("machine", "release/test_machine.py", 20, shares=3),
-    _Group("arm", "release/test_arm.py", 5),
+    _Group(
+        "suites",
+        ["tests/consul_clients/test_go_client.py", "tests/consul_clients/test_py_consul_suite.py"],
+        10,
+        is_parallel=False,
+    ),
+    _Group("upgrade", ["tests/upgrade"], 10),
+    _Group("machine", ["tests/release/test_machine.py"], 20, shares=3),
+    _Group("arm", ["tests/release/test_arm.py"], 5),
     # Each further step with files of this folder builds the release again.
-    _Group("operations", "release/test_operations.py release/test_kubernetes_install.py", 20),
-    _Group("chart", "release/test_kubernetes_page.py release/test_chart_options.py release/test_chart_sync.py", 20),
-    _Group("release", "release", 20),
-    _Group("pages", "docs", 20),
-    _Group("cluster", "cluster", 15, shares=4),
-    _Group("programs", "consul_clients programs discovery_client", 15),
-    _Group("consul", "peers differential conformance", 15),
-    _Group("security", "security", 15, shares=2),
-    _Group("etcd", "features/etcd", 15),
-    _Group("mesh", "features/mesh features/peering", 15),
-    _Group("ranges", "features/ranges", 15),
-    _Group("features", "features", 15),
-    _Group("fleets", "simulation/fleet/test_fleets.py", 15, shares=8),
-    _Group("raft", "simulation storage", 20),
-    _Group("rest", "", 15),
+    _Group("operations", ["tests/release/test_operations.py", "tests/release/test_kubernetes_install.py"], 20),
+    _Group(
+        "chart",
+        ["tests/release/test_kubernetes_page.py", "tests/release/test_chart_options.py", "tests/release/test_chart_sync.py"],
+        20,
+    ),
+    _Group("release", ["tests/release"], 20),
+    _Group("pages", ["tests/docs"], 20),
+    _Group("cluster", ["tests/cluster"], 15, shares=4),
+    _Group("programs", ["tests/consul_clients", "tests/programs", "tests/discovery_client"], 15),
+    _Group("consul", ["tests/peers", "tests/differential", "tests/conformance"], 15),
+    _Group("security", ["tests/security"], 15, shares=2),
+    _Group("etcd", ["tests/features/etcd"], 15),
+    _Group("mesh", ["tests/features/mesh", "tests/features/peering"], 15),
+    _Group("ranges", ["tests/features/ranges"], 15),
+    _Group("features", ["tests/features"], 15),
+    _Group("fleets", ["tests/simulation/fleet/test_fleets.py"], 15, shares=8),
+    _Group("raft", ["tests/simulation", "tests/storage"], 20),
+    _Group("rest", ["tests"], 15),
 )
 
 
 def _list_long_tests() -> Iterator[Step]:
     earlier: list[str] = []
     for group in _GROUPS:
-        paths = [f"tests/{path}" for path in group.paths.split()] or ["tests"]
-        ignored = [f"--ignore={old}" for old in earlier if any(old.startswith(f"{path}/") for path in paths)]
-        earlier += paths
-        command = " ".join(["scripts/test", "--marked" if group.is_parallel else "-m", "long", *paths, *ignored])
+        ignored = [f"--ignore={old}" for old in earlier if any(old.startswith(f"{path}/") for path in group.paths)]
+        earlier += group.paths
+        command = " ".join(["scripts/test", "--marked" if group.is_parallel else "-m", "long", *group.paths, *ignored])
         if group.shares == 1:
             yield Step(f"long-{group.name}", group.minutes, command)
         else:

@@ -17,7 +17,8 @@ from .kubelets import Kubernetes, Namespace
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Give each test enough time for the build, which counts for the first one that needs it."""
     for item in items:
-        if item.path.parent == Path(__file__).parent and {"build", "podman", "kubernetes"} & {*getattr(item, "fixturenames", ())}:
+        fixtures = set(getattr(item, "fixturenames", ()))
+        if item.path.is_relative_to(Path(__file__).parent) and {"build", "podman", "kubernetes"} & fixtures:
             item.add_marker(pytest.mark.timeout(1800), append=False)
 
 
