@@ -14,14 +14,11 @@ from functools import partial
 from pathlib import Path
 
 from tests.cluster.agents import Agent, fresh_address, until
+from tests.framework.consul import statuses
 
 ALIVE, FAILED = 1, 4
 KILLED = 5
 PAUSE = 5.0
-
-
-def statuses(agent: Agent) -> dict[str, int]:
-    return {member["Name"]: member["Status"] for member in agent.http("GET", "/v1/agent/members")}
 
 
 def print_time_until(what: str, probe: Callable[[], bool], since: float) -> None:

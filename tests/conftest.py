@@ -21,6 +21,23 @@ from tests.support.skips import SkipCheck
 from tests.support.slowest_files import LongestFirst, SlowestFiles
 from tests.support.steady_clock import use_steady_clock
 
+# pytest shows the values in a failed assertion only for test files and these helpers.
+pytest.register_assert_rewrite(
+    "tests.features.mesh.fields.sites",
+    "tests.features.ranges.stores",
+    "tests.features.sql.postgres",
+    "tests.framework.acls",
+    "tests.framework.datacenters",
+    "tests.framework.doctor",
+    "tests.framework.metrics",
+    "tests.framework.smoke",
+    "tests.framework.tls",
+    "tests.security.cost.streams",
+    "tests.security.entries",
+    "tests.server.rig",
+    "tests.state.fixed_log",
+)
+
 # Every run tests the same examples, and `pytest --hypothesis-profile=explore` new ones. They have no
 # deadline, because the machine may be busy.
 settings.register_profile("same", derandomize=True, deadline=None)

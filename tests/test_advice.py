@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from .test_architecture import SOURCE
+from tests.framework.paths import SOURCE
 
 RISKY_STEP = re.compile(
     r"""["`](discovery[ ])?(operator[ ]recover|range[ ]recover|operator[ ]state[ ]repair|snapshot[ ]restore(?![ ]-(only|key)))

@@ -7,13 +7,11 @@ import tokenize
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from graphlib import TopologicalSorter
-from pathlib import Path
 
 import pytest
 
 from discovery.features import FEATURES
-
-SOURCE = Path(__file__).parent.parent / "src" / "discovery"
+from tests.framework.paths import SOURCE
 
 PACKAGES: dict[str, set[str]] = {
     "model": set(),

@@ -1,33 +1,22 @@
 """Lock files: complete, with hashes, and consistent with pyproject.toml and with the imports of the agent."""
 
-import ast
 import re
 import shlex
 import sys
 import tomllib
 from importlib.metadata import packages_distributions
 from itertools import chain
-from pathlib import Path
 
 import pytest
 
 from discovery.model import extras
 from tests.framework.paths import ROOT
+from tests.framework.repository import list_imports, normalize, read_lock
 
 LOCK_FILES = sorted(path.stem for path in (ROOT / "requirements").glob("*.lock"))
 CONFIGURATION = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXTRAS = CONFIGURATION["project"]["optional-dependencies"]
 EXTRA_OF_FEATURE = {"cloud_join": "cloud", "etcd": "etcd", "kubernetes_sync": "cloud", "mesh": "mesh", "sql": "sql"}
-
-
-def normalize(name: str) -> str:
-    return re.sub(r"[-_.]+", "-", name).lower()
-
-
-def read_lock(name: str) -> dict[str, str]:
-    """Return the version of each package in a lock file."""
-    pins = re.findall(r"^([^#\s=]+)==([^\s;]+)", (ROOT / f"requirements/{name}.lock").read_text(), re.MULTILINE)
-    return {normalize(package): version for package, version in pins}
 
 
 @pytest.mark.parametrize("name", LOCK_FILES)
@@ -59,17 +48,6 @@ def test_lock_files_contain_the_packages_of_the_project() -> None:
     }
     for name, requirements in needed.items():
         assert list_names(requirements) <= read_lock(name).keys(), f"{name}.lock is outdated, run scripts/lock"
-
-
-def list_imports(path: Path) -> set[str]:
-    """Return the top-level packages that a file imports, without the standard library and our own."""
-    imported: set[str] = set()
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Import):
-            imported |= {alias.name.split(".")[0] for alias in node.names}
-        elif isinstance(node, ast.ImportFrom) and not node.level and node.module:
-            imported.add(node.module.split(".")[0])
-    return imported - sys.stdlib_module_names - {"discovery", "_typeshed"}
 
 
 def test_agent_imports_only_packages_that_production_installs() -> None:

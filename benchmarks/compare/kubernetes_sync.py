@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.cluster.agents import Agent, run_agent, until
 from tests.features.kubernetes_sync.api_server import run_api_server
 from tests.features.kubernetes_sync.manifests import Manifest, endpoints, service
-from tests.features.kubernetes_sync.test_with_agents import METRICS, read_metric
+from tests.framework.metrics import METRICS, read_sync_metric
 
 from benchmarks.measuring import read_cpu_seconds, read_proc_figure
 
@@ -32,7 +32,7 @@ def create_slice(number: int, size: int) -> Manifest:
 
 def read_usage(client: Agent, server: Agent) -> list[float]:
     seconds = [read_cpu_seconds(agent.process.pid) if agent.process else 0.0 for agent in (client, server)]
-    return [time.perf_counter(), *seconds, read_metric(client, "writes") if client.process else 0.0]
+    return [time.perf_counter(), *seconds, read_sync_metric(client, "writes") if client.process else 0.0]
 
 
 @contextlib.contextmanager

@@ -1,5 +1,6 @@
 """Naive evaluation of rules, written from the documentation, and random rules to compare it with."""
 
+import os
 import re
 from random import Random
 
@@ -11,6 +12,7 @@ PATTERNS = ("*", "a*", "*b", "*/*", "a*b*c", "*a*a*")
 RESOURCES = (ACL, KEY, MESH, NODE, OPERATOR, SERVICE)
 LEVELS = (Access.DENY, Access.READ, Access.WRITE)
 STRENGTH = (Access.DENY, Access.WRITE, Access.LIST, Access.READ)
+RULE_SETS = int(os.environ.get("ACL_RULE_SETS", "3000"))
 
 
 def random_rule(random: Random) -> Rule:

@@ -3,7 +3,6 @@
 Set ACL_RULE_SETS=100000 for a longer run.
 """
 
-import os
 from itertools import permutations, product
 from random import Random
 
@@ -16,8 +15,8 @@ from discovery.acl.permissions import ACL, INTENTION, KEY, KEYRING, MESH, NODE, 
 from discovery.acl.rules import InvalidRules, parse
 
 from . import reference_evaluator as reference
+from .reference_evaluator import RULE_SETS
 
-RULE_SETS = int(os.environ.get("ACL_RULE_SETS", "3000"))
 READ, LIST, WRITE = Access.READ, Access.LIST, Access.WRITE
 
 

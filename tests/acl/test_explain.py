@@ -11,7 +11,7 @@ from discovery.acl.rules import parse
 from discovery.model.acl_explanation import Explanation, RuleOrigin
 
 from . import reference_evaluator as reference
-from .test_authorizer import RULE_SETS
+from .reference_evaluator import RULE_SETS
 
 WRITE = Access.WRITE
 

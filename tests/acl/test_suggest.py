@@ -7,7 +7,7 @@ from discovery.acl.permissions import ACL, INTENTION, KEY, MESH, NODE, OPERATOR,
 from discovery.acl.rules import Rule, parse
 from discovery.acl.suggest import suggest
 
-from .test_authorizer import RULE_SETS
+from .reference_evaluator import RULE_SETS
 
 READ, LIST, WRITE = Access.READ, Access.LIST, Access.WRITE
 

@@ -166,3 +166,7 @@ class FakeAgent:
                 """Log nothing, because `requests` contains all requests."""
 
         return Handler
+
+
+def read_working_directory() -> dict[str, bytes]:
+    return {str(path): path.read_bytes() if path.is_file() else b"" for path in Path().rglob("*")}

@@ -3,14 +3,12 @@
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.cluster.agents import Agent
 from tests.features.login.providers import Signer
-
-from .programs import Result, run_in_process
+from tests.framework.acls import Operator
 
 SETTINGS = 'acl { enabled = true default_policy = "deny" } audit { enabled = true }'
 
@@ -23,22 +21,6 @@ def protected_agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]
         yield started.ready()
     finally:
         started.kill()
-
-
-class Operator:
-    """Runs commands on an agent with a token."""
-
-    def __init__(self, agent: Agent, token: str = "") -> None:
-        self.address, self.token = f"{agent.address}:{HTTP_PORT}", token
-
-    def run(self, *arguments: str, folder: Path | None = None, code: int = 0) -> Result:
-        variables = {"CONSUL_HTTP_TOKEN": self.token}
-        result = run_in_process(*arguments, address=self.address, variables=variables, folder=folder)
-        assert result.code == code, result
-        return result
-
-    def read(self, *arguments: str) -> Any:
-        return json.loads(self.run(*arguments, "-format=json").out)
 
 
 @pytest.fixture(scope="module")

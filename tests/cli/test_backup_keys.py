@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent
-from tests.peers.test_consul import run_agent
+from tests.framework.consul import run_agent
 
 from .programs import Result, run_in_process
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent
-from tests.peers.test_consul import ConsulAgent, run_agent
+from tests.framework.consul import ConsulAgent, run_agent
 from tests.transport.peers import needs
 
 from .programs import run_in_process

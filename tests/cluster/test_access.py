@@ -5,24 +5,13 @@ import json
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 from dnslib import RCODE
 
-from .agents import Agent, BackEnd, Cluster, background, running, until
+from tests.framework.acls import ACL, MANAGEMENT, RECOVERY, SERVER_ACL, create_token, manage
 
-MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
-RECOVERY = "recovery-secret"
-ACL = f"""
-acl {{
-  enabled = true
-  default_policy = "deny"
-  enable_token_persistence = true
-  tokens {{ agent_recovery = "{RECOVERY}" }}
-}}
-"""
-SERVER_ACL = f'acl {{ tokens {{ initial_management = "{MANAGEMENT}" agent = "{MANAGEMENT}" }} }}'
+from .agents import Agent, BackEnd, Cluster, background, running, until
 
 
 @contextlib.contextmanager
@@ -45,18 +34,6 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with run_cluster(tmp_path_factory.mktemp("access")) as started:
         yield started
-
-
-def manage(agent: Agent, method: str, path: str, body: object = None) -> Any:
-    return agent.http(method, f"{path}?token={MANAGEMENT}", body)
-
-
-def create_token(agent: Agent, name: str, rules: str) -> tuple[str, str]:
-    """Create a token with a policy of its own. Return its accessor and its secret."""
-    manage(agent, "PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
-    token = manage(agent, "PUT", "/v1/acl/token", {"Policies": [{"Name": name}]})
-    assert isinstance(token, dict)
-    return token["AccessorID"], token["SecretID"]
 
 
 def status(agent: Agent, method: str, path: str, token: str = "", body: object = None) -> int:

@@ -6,9 +6,10 @@ from typing import Any
 import pytest
 
 from tests.cli.programs import run_in_process
+from tests.framework.acl_api import BEARER, JWT, UNKNOWN, call
+from tests.framework.acls import MANAGEMENT
 
 from .agents import HTTP_PORT, Agent, until
-from .test_acl_api import BEARER, JWT, MANAGEMENT, UNKNOWN, call
 
 SETTINGS = 'acl { enabled = true default_policy = "deny" }'
 

@@ -1,10 +1,8 @@
 """Access control lists in several datacenters: the others replicate policies, and send changes to the primary one."""
 
 import contextlib
-import json
 from collections.abc import Iterator
 from functools import partial
-from typing import Any
 from unittest.mock import ANY
 
 import pytest
@@ -12,23 +10,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
+from tests.framework.acls import MANAGEMENT, call, succeeds
 
-from .agents import Agent, fresh_address, until
-
-MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
-RAFT = "-hcl=performance { raft_multiplier = 1 }"
-
-
-def call(agent: Agent, method: str, path: str, body: Any = None, token: str = MANAGEMENT) -> Any:
-    """Send a request with a token. Return the status and the decoded body."""
-    separator = "&" if "?" in path else "?"
-    data = json.dumps(body).encode() if body is not None else None
-    status, _, reply = agent.status_of(method, f"/v1/{path}{separator}token={token}", data)
-    return status, json.loads(reply) if status == 200 and reply else reply.decode()
-
-
-def succeeds(agent: Agent, method: str, path: str, token: str) -> bool:
-    return call(agent, method, path, token=token)[0] == 200
+from .agents import SHORT_TIMEOUTS, Agent, fresh_address, until
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +32,7 @@ def datacenters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent
             Agent(
                 folder,
                 f"s{number}",
-                *("-server", "-bootstrap", f"-datacenter=dc{number}", RAFT),
+                *("-server", "-bootstrap", f"-datacenter=dc{number}", SHORT_TIMEOUTS),
                 f'-hcl=acl {{ enabled = true default_policy = "deny" {rest}',
                 *(f"-retry-join-wan={addresses[0]}", "-retry-interval-wan=1s"),
                 address=address,

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from tests.features.login.providers import Signer
+from tests.framework.acls import MANAGEMENT, call
 
-from .agents import Agent, background, current_back_end, run_agent, until
-from .test_acl_datacenters import MANAGEMENT, RAFT, call
+from .agents import SHORT_TIMEOUTS, Agent, background, current_back_end, run_agent, until
 from .virtual_agents import disk_of, run_virtual_agents
 
 ACL = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'
@@ -30,7 +30,7 @@ DELAYS = [step * WRITE_SECONDS / 2 for step in range(8)]
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Agent]:
-    with run_virtual_agents(0), run_agent(tmp_path, "s1", "-server", "-bootstrap", RAFT, ACL) as agent:
+    with run_virtual_agents(0), run_agent(tmp_path, "s1", "-server", "-bootstrap", SHORT_TIMEOUTS, ACL) as agent:
         until(lambda: call(agent, "PUT", "acl/auth-method", METHOD)[0] == 200, "the leader to accept changes")
         disk_of(agent).slow(WRITE_SECONDS)
         yield agent

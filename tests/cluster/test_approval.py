@@ -17,7 +17,7 @@ from discovery.features.migration.takeover.unit import describe_unit_override
 from discovery.model.duration import Duration
 from discovery.telemetry import LogOptions, Logs
 from tests.cli.programs import Result, run_in_process
-from tests.local.test_definitions import INVALID_CHECKS, INVALID_SERVICES
+from tests.framework.invalid_definitions import INVALID_CHECKS, INVALID_SERVICES
 from tests.support.schema import SCHEMA
 
 from .agents import HTTP_PORT, Agent, fresh_address, until

@@ -7,11 +7,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS
+from tests.framework.tls import SERVER_NAME, VERIFY
 from tests.transport.certificates import Authority
 
 from .agents import TIMEOUT_SECONDS, Agent, Cluster, background, current_back_end, running, until
-from .test_auto_encrypt import VERIFY
-from .test_tls_agents import SERVER_NAME
 
 
 def send_requests(agent: Agent, value: bytes) -> None:

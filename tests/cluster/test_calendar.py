@@ -12,10 +12,9 @@ import pytest
 
 from discovery.features.mesh.ca.certificates import create_key
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS
+from tests.framework.tls import create_auto_encrypt_agents, is_refusal_logged, trusting_anybody
 
 from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running, until
-from .test_auto_encrypt import create_agents, is_refusal_logged
-from .test_tls_agents import trusting_anybody
 from .virtual_agents import run_virtual_agents
 from .virtual_time import VirtualClock
 
@@ -36,7 +35,7 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
 @pytest.fixture
 def agents(tmp_path: Path, back_end: BackEnd) -> Iterator[tuple[Agent, Agent]]:
     """Return a server and a client agent with `auto_encrypt`, which the test starts."""
-    server, client = create_agents(tmp_path)
+    server, client = create_auto_encrypt_agents(tmp_path)
     yield server, client
     client.kill()
     server.kill()

@@ -6,9 +6,10 @@ from pathlib import Path
 import pytest
 
 from tests.cli import programs
+from tests.framework.acl_api import SETTINGS, call
+from tests.framework.acls import MANAGEMENT
 
 from .agents import HTTP_PORT, Agent, until
-from .test_acl_api import MANAGEMENT, SETTINGS, call
 
 BOOTSTRAP = """
 connect { enabled = true }

@@ -9,16 +9,15 @@ from typing import Any
 
 import pytest
 
+from tests.framework.acls import MANAGEMENT, call, succeeds
+from tests.framework.datacenters import FIRST_KEY, SECOND_KEY, SLOW_WAN
+from tests.framework.instruments import measure
+
 from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, until
-from .test_acl_datacenters import MANAGEMENT, call, succeeds
-from .test_datacenters import FIRST_KEY, SECOND_KEY
-from .test_virtual_links import measure
 from .virtual_agents import current_links, run_virtual_agents
 
 Start = Callable[..., list[Agent]]
 AT_ONCE = 0.1
-SLOW_WAN = '-hcl=gossip_wan { probe_interval = "10m" }'
-"""Gossip does not notice the outage, as if only the server port were blocked."""
 
 
 @pytest.fixture(params=SEEDS, ids="seed{}".format, autouse=True)

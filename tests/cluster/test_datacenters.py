@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from discovery.model.server_members import LEFT
+from tests.framework.datacenters import FIRST_KEY, SECOND_KEY
 
 from .agents import SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
 
-FIRST_KEY, SECOND_KEY = (base64.b64encode(bytes([number]) * 32).decode() for number in (1, 2))
 RAFT = "-hcl=performance { raft_multiplier = 1 }"
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.diagnostics.test_doctor import doctor
+from tests.framework.doctor import doctor
 
 from .agents import HTTP_PORT, Agent, Cluster, running, until
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.ranges.cluster import RangeCluster, run_ranges
-from tests.features.ranges.test_processes import SecureCluster
+from tests.features.ranges.cluster import RangeCluster, elect, gather_leaders, run_ranges
+from tests.features.ranges.secure_cluster import SecureCluster
 from tests.support.tiers import split_cases
 
 from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running, until
@@ -44,19 +44,6 @@ def write_for(seconds: float, agent: Agent, *keys: str) -> float:
         duration = clock.now() - started
         clock.sleep(max(0.0, 1 - duration))
     return duration
-
-
-def elect(server: Agent) -> None:
-    server.http("POST", f"/v1/operator/raft/transfer-leader?id={(server.data_dir / 'node-id').read_text()}")
-
-
-def gather_leaders(cluster: RangeCluster) -> Agent:
-    """Let the server that leads the range of `r/` lead the main group too, and return it."""
-    server = cluster.find_range_leader("r/")
-    if cluster.leader() is not server:
-        elect(server)
-    until(lambda: cluster.leader() is server, "the transfer")
-    return server
 
 
 def count_elections(cluster: Cluster) -> int:

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.features.etcd.helpers import etcd_flag
+from tests.framework.tls import SERVER_NAME, files
 from tests.transport.certificates import Authority
 
 from .agents import SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, running, until
 from .distance import DelayingProxy
-from .test_tls_agents import SERVER_NAME, files
 from .virtual_agents import current_links
 
 ROUND_TRIP_SECONDS = 0.3

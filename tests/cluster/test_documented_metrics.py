@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.init_command import Start, init
+from tests.framework.init_command import start as start
+from tests.framework.metrics import scrape
 from tests.framework.paths import ROOT
 
 from .agents import fresh_address, until
-from .test_init_datacenters import Start, init
-from .test_init_datacenters import start as start
-from .test_service_gauges import scrape
 
 DOCS = ROOT / "docs"
 CONDITIONAL = {

@@ -5,11 +5,24 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.acls import MANAGEMENT, call, send, succeeds
+from tests.framework.datacenters import (
+    ACL,
+    REMOTE_TOKENS,
+    REPLACED,
+    create,
+    create_servers,
+    is_allowed,
+    operate,
+    restore,
+    run_datacenters,
+    save,
+    started,
+    wait_for_access,
+    wait_for_errors,
+)
+
 from .agents import Agent, until
-from .test_acl_datacenters import MANAGEMENT, call, succeeds
-from .test_mesh_datacenters import create_servers, is_allowed, send
-from .test_replaced_primary import REMOTE_TOKENS, REPLACED, operate, restore, save, started, wait_for_errors
-from .test_replication import ACL, create, run_datacenters, wait_for_access
 
 ALL = [{"Name": "global-management"}]
 OWN = "these exist only in this datacenter"

@@ -1,11 +1,10 @@
 """Agent process on a full file system: it refuses writes, continues to serve reads and DNS, and recovers by itself."""
 
-import contextlib
 from pathlib import Path
 
 import pytest
 
-from tests.storage.rig import small_disk
+from tests.storage.rig import fill_file_system, small_disk
 
 from .agents import Agent, until
 
@@ -20,12 +19,6 @@ WEB = {
 }
 
 
-def fill(path: Path) -> None:
-    with contextlib.suppress(OSError), path.open("ab", buffering=0) as file:
-        while file.write(bytes(4096)):
-            pass
-
-
 def test_agent_on_full_disk_serves_reads_and_recovers(tmp_path: Path) -> None:
     """Also covers finding 12: a registration on a full disk gets the reason instead of an internal error."""
     with small_disk(tmp_path / "disk", "6m") as disk:
@@ -37,9 +30,9 @@ def test_agent_on_full_disk_serves_reads_and_recovers(tmp_path: Path) -> None:
             until(lambda: agent.dns("web.service.consul").rr, "the service to be in DNS")
             agent.put("before", b"1")
             ballast = disk / "ballast"
-            fill(ballast)
+            fill_file_system(ballast)
             until(lambda: agent.status_of("PUT", "/v1/kv/big", bytes(300_000))[0] == 500, "a write to be refused")
-            fill(ballast)
+            fill_file_system(ballast)
             status, _, text = agent.status_of("PUT", "/v1/kv/refused", bytes(300_000))
             assert (status, b"no space" in text) == (500, True)
             status, _, text = agent.status_of("PUT", "/v1/agent/service/register", {"ID": "other", "Name": "other"})

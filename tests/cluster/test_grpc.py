@@ -6,18 +6,17 @@ from pathlib import Path
 
 import grpc
 import pytest
-from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from tests.framework.grpc_calls import NO_PROXY, is_serving
+from tests.framework.tls import certificate_of, files
 from tests.transport.certificates import Authority
 
 from .agents import Agent
-from .test_tls_agents import certificate_of, files
 
 pytestmark = pytest.mark.processes("other programs")
 
 PLAIN_PORT, TLS_PORT = 8502, 8503
 NAME = "grpc.example"
-NO_PROXY = ("grpc.enable_http_proxy", 0)
 
 
 @pytest.fixture(scope="module")
@@ -34,11 +33,6 @@ def agent(tmp_path_factory: pytest.TempPathFactory, authority: Authority) -> Ite
         yield agent.start().ready()
     finally:
         agent.kill()
-
-
-def is_serving(channel: grpc.Channel, service: str = "") -> bool:
-    response = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest(service=service), timeout=10)
-    return response.status == health_pb2.HealthCheckResponse.SERVING
 
 
 def test_grpc_certificate_is_renewed_by_a_reload(agent: Agent, authority: Authority) -> None:

@@ -1,45 +1,22 @@
 """Agents with the files of `discovery init`: the tokens of named clients, and a second datacenter."""
 
-import contextlib
 import json
 import socket
 import subprocess
-from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from discovery.cli.cluster_files import read_setting
 from tests.cli.programs import run
+from tests.framework.acls import call, succeeds
+from tests.framework.init_command import Start, init
+from tests.framework.init_command import start as start
 
-from .agents import Agent, fresh_address, until
-from .test_acl_datacenters import call, succeeds
+from .agents import fresh_address, until
 
-Start = Callable[[str, str], Agent]
-
-
-@pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    """Return a function that starts a node with the folder of a host."""
-
-    def start_agent(name: str, host: str) -> Agent:
-        for file in (tmp_path / host).glob("*.hcl"):
-            text = file.read_text().replace("/etc/discovery", str(tmp_path / host))
-            file.write_text(text.replace("/var/lib/discovery", str(tmp_path / name)))
-        agent = Agent(tmp_path, name, f"-config-dir={tmp_path / host}", address=host)
-        stack.callback(agent.kill)
-        return agent.start().ready()
-
-    with contextlib.ExitStack() as stack:
-        yield start_agent
-
-
-def init(folder: Path, *arguments: str) -> Any:
-    result = run("init", "-format=json", *arguments, folder=folder)
-    assert result.code == 0, result.err
-    return json.loads(result.out)
+pytestmark = pytest.mark.usefixtures("both_back_ends")
 
 
 def test_token_of_named_client_writes_only_its_node(tmp_path: Path, start: Start) -> None:

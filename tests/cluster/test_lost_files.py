@@ -22,20 +22,18 @@ import pytest
 
 from discovery.daemon.identity import DataDirectory, IdentityError
 from discovery.model.identifiers import Address, ServerId
-from discovery.raft.core import Options, Raft
 from discovery.raft.messages import Configuration, Entry, EntryKind, HardState, Server, encode_configuration
 from discovery.server.replication.raft_node import open_storage
 from discovery.storage.force_configuration import last_entry
 from discovery.storage.recovery import RecoveredState
-from tests.storage.lost_files import Change, Loss, apply_loss, draw_loss, list_files, list_losses
+from tests.storage.lost_files import ENDS, Change, Loss, apply_loss, draw_loss, list_files, list_losses, takes_part_in_elections
 from tests.storage.rig import crash_image, flip_bit, flip_in
 from tests.support.schema import SCHEMA
 
 from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, run_agent, running, until
-from .test_damaged_files import read_all, stop, value_of, wait_until_healthy, write
+from .stored_keys import read_all, stop, value_of, wait_until_healthy, write
 from .virtual_agents import disk_of, run_virtual_agents
 
-ENDS = pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
 KEYS = 12
 FLAGS = (SHORT_TIMEOUTS, '-hcl=raft_snapshot_threshold = 19 raft_snapshot_interval = "1s" raft_trailing_logs = 2')
 """With these flags, C has one snapshot. It needs that snapshot, which lacks the writes without A."""
@@ -109,20 +107,6 @@ def recover_server(data_dir: Path) -> tuple[ServerId, RecoveredState]:
     storage = open_storage(SCHEMA, data_dir / "raft", server_id, _log)
     storage.log_store.close()
     return server_id, storage.recovered
-
-
-def takes_part_in_elections(server_id: ServerId, state: RecoveredState) -> bool:
-    options, rng = Options(), random.Random(0)
-    raft = Raft(
-        server_id=server_id,
-        options=options,
-        hard_state=state.hard_state,
-        snapshot=state.snapshot,
-        entries=state.entries,
-        rng=rng,
-        now=0,
-    )
-    return not raft.is_rebuilding
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,6 @@
 """The mesh in two datacenters with access control lists: one trust domain, and one set of entries and intentions."""
 
 import contextlib
-import itertools
-import ssl
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -10,66 +8,12 @@ from typing import Any
 import pytest
 
 from discovery.features.mesh.ca.certificates import create_key, create_root
+from tests.framework.acls import MANAGEMENT, call, send
+from tests.framework.datacenters import Service, connect_all, create_servers, is_allowed, read_roots, wait_for_same_root
 
 from .agents import Agent, time_of_day, until
-from .test_acl_datacenters import MANAGEMENT, RAFT, call
 
 CONFIGURATION = "connect/ca/configuration"
-_numbers = itertools.count()
-
-
-def create_servers(folder: Path, *flags: str) -> tuple[Agent, Agent]:
-    """Return the servers of the primary datacenter dc1, and of dc2."""
-    flags += ("-server", "-bootstrap", RAFT, '-hcl=primary_datacenter = "dc1" connect { enabled = true }')
-    primary = Agent(folder, "s1", *flags)
-    return primary, Agent(folder, "s2", *flags, "-datacenter=dc2", f"-retry-join-wan={primary.address}", "-retry-interval-wan=1s")
-
-
-def send(agent: Agent, method: str, path: str, body: object = None) -> Any:
-    status, reply = call(agent, method, path, body)
-    assert status == 200, reply
-    return reply
-
-
-def read_roots(agent: Agent) -> Any:
-    return agent.http("GET", "/v1/connect/ca/roots")
-
-
-def wait_for_same_root(primary: Agent, secondary: Agent) -> None:
-    until(lambda: read_roots(primary)["ActiveRootID"] == read_roots(secondary)["ActiveRootID"], "the root of the primary")
-
-
-def is_allowed(agent: Agent, source: str, destination: str) -> bool:
-    return bool(send(agent, "GET", f"connect/intentions/check?source={source}&destination={destination}")["Allowed"])
-
-
-class Service:
-    """Service that keeps the certificate and the roots which it has received at its start."""
-
-    def __init__(self, agent: Agent) -> None:
-        name = f"service{next(_numbers)}"
-        self.leaf = send(agent, "GET", f"agent/connect/ca/leaf/{name}")
-        self._roots = "".join(root["RootCert"] for root in read_roots(agent)["Roots"])
-        self._file = agent.data_dir.parent / f"{name}.pem"
-        self._file.write_text(self.leaf["CertPEM"] + self.leaf["PrivateKeyPEM"])
-
-    def wrap(self, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO, *, is_server: bool) -> ssl.SSLObject:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
-        context.load_verify_locations(cadata=self._roots)
-        context.load_cert_chain(self._file)
-        return context.wrap_bio(incoming, outgoing, server_side=is_server)
-
-
-def connect_all(*services: Service) -> None:
-    """Complete a handshake of mutual TLS between each two services."""
-    for client, server in itertools.combinations(services, 2):
-        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-        ends = client.wrap(back, there, is_server=False), server.wrap(there, back, is_server=True)
-        for end in ends * 3:
-            with contextlib.suppress(ssl.SSLWantReadError):
-                end.do_handshake()
-        assert all(end.getpeercert() for end in ends)
 
 
 @pytest.fixture(scope="module")

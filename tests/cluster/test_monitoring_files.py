@@ -3,22 +3,21 @@
 import json
 import re
 import subprocess
-import urllib.request
 from collections.abc import Iterator
 from functools import partial
 from itertools import filterfalse
 from pathlib import Path
-from urllib.parse import urlencode
 
 import pytest
 import yaml
 
+from tests.framework.metrics import query
 from tests.framework.paths import ROOT
+from tests.framework.tls import SERVER_NAME, files
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
 
 from .agents import HTTP_PORT, Cluster, fresh_address, running, until
-from .test_tls_agents import SERVER_NAME, files
 
 pytestmark = pytest.mark.processes("other programs")
 
@@ -80,13 +79,6 @@ def prometheus(tmp_path: Path) -> Iterator[str]:
                 yield address
         finally:
             process.kill()
-
-
-def query(address: str, expression: str) -> object:
-    for variable, value in {"$job": "discovery", "$instance": ".*", "$__rate_interval": "1m"}.items():
-        expression = expression.replace(variable, value)
-    with urllib.request.urlopen(f"http://{address}/api/v1/query?{urlencode({'query': expression})}", timeout=15) as response:
-        return json.load(response)["data"]["result"]
 
 
 @needs("prometheus")

@@ -8,10 +8,10 @@ import pytest
 
 from discovery.__main__ import main
 from tests.cli import programs
+from tests.framework.tls import HTTPS_PORT, SERVER_NAME, files
 from tests.transport.certificates import Authority
 
 from .agents import Agent, until
-from .test_tls_agents import HTTPS_PORT, SERVER_NAME, files
 
 
 def run(*arguments: str) -> str:

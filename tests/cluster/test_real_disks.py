@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.features.ranges.cluster import RangeCluster, list_range_processes, run_ranges
+from tests.features.ranges.cluster import RangeCluster, gather_leaders, list_range_processes, run_ranges
 from tests.storage.rig import needs_strace, small_disk
 
 from .agents import Agent, until
-from .test_disk_leadership import gather_leaders
 
 pytestmark = [pytest.mark.long, pytest.mark.processes("disks")]
 

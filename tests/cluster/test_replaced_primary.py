@@ -1,9 +1,6 @@
 """A secondary datacenter keeps its copies while the primary one is another cluster, and reports the state of its replication."""
 
-import contextlib
 import re
-import shutil
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,28 +11,31 @@ import pytest
 from discovery.cli.client import Client
 from discovery.cli.endpoint import Endpoint
 from discovery.features.diagnostics.doctor.cluster import check_raft
-from tests.cli.programs import Result, run
+from tests.framework.acls import MANAGEMENT, call, send, succeeds
+from tests.framework.datacenters import (
+    ACL,
+    REMOTE_TOKENS,
+    REPLACED,
+    WRITE,
+    create,
+    create_servers,
+    list_names,
+    operate,
+    read_roots,
+    rebuild,
+    restore,
+    run_datacenters,
+    save,
+    started,
+    wait_for_access,
+    wait_for_errors,
+    wait_for_same_root,
+    write_denial,
+)
 
-from .agents import HTTP_PORT, Agent, until
-from .test_acl_datacenters import MANAGEMENT, RAFT, call, succeeds
-from .test_mesh_datacenters import create_servers, is_allowed, read_roots, send, wait_for_same_root
-from .test_replication import ACL, WRITE, create, list_names, run_datacenters, wait_for_access
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, until
 
-REMOTE_TOKENS = '-hcl=acl { enable_token_replication = false token_ttl = "1s" }'
 PROMETHEUS = '-hcl=telemetry { prometheus_retention_time = "1m" }'
-REPLACED = "dc1 is another cluster or an empty one"
-
-
-@contextlib.contextmanager
-def started(*agents: Agent) -> Iterator[None]:
-    with contextlib.ExitStack() as stack:
-        for agent in agents:
-            stack.callback(agent.start().kill)
-        yield
-
-
-def operate(agent: Agent, action: str, token: str = MANAGEMENT) -> Result:
-    return run("operator", "replication", action, f"-http-addr={agent.address}:{HTTP_PORT}", f"-token={token}")
 
 
 def list_findings(agent: Agent, level: str) -> list[str]:
@@ -49,57 +49,9 @@ def read_metrics(agent: Agent, name: str) -> list[float]:
     return [float(value) for value in re.findall(rf"(?m)^consul_(?:\w+_)?replication_{name}\S* (\S+)$", text)]
 
 
-def save(agent: Agent) -> bytes:
-    return agent.exchange("GET", f"/v1/snapshot?token={MANAGEMENT}")[2]
-
-
-def restore(agent: Agent, snapshot: bytes) -> None:
-    agent.exchange("PUT", f"/v1/snapshot?token={MANAGEMENT}", snapshot, timeout=60)
-
-
-def rebuild(primary: Agent, secondary: Agent) -> None:
-    primary.kill()
-    node_id = (primary.data_dir / "node-id").read_text().strip()
-    shutil.rmtree(primary.data_dir)
-    primary.flags += (f"-node-id={node_id}", f"-retry-join-wan={secondary.address}")
-    wait_for_access(primary.start(), MANAGEMENT, is_granted=True)
-
-
-def wait_for_errors(secondary: Agent, text: str | None) -> None:
-    """Wait until each replication has failed with `text`, or until none fails."""
-
-    def has_errors() -> bool:
-        status, report = call(secondary, "GET", "operator/replication")
-        errors = [each["Error"] for each in report["Replications"]] if status == 200 else []
-        return bool(errors) and all(text in error if text else not error for error in errors)
-
-    until(has_errors, f"the error {text} of each replication", 90)
-
-
-def write_denial(primary: Agent, secondary: Agent) -> None:
-    send(primary, "POST", "connect/intentions", {"SourceName": "web", "DestinationName": "db", "Action": "deny"})
-    until(lambda: call(secondary, "GET", "connect/intentions")[1][:1] and not is_allowed(secondary, "web", "db"), "the denial")
-
-
 def describe_copies(agent: Agent) -> list[object]:
     roots = [root["ID"] for root in read_roots(agent)["Roots"] if root["Active"]]
     return [list_names(agent), [row["ID"] for row in send(agent, "GET", "connect/intentions")], roots]
-
-
-def check_copies_survive_until_the_restore(primary: Agent, secondary: Agent) -> None:
-    """Check the ACLs, which every kind of primary datacenter offers."""
-    create(primary, "policy", Name="keys", Rules=WRITE)
-    secret = create(primary, "token", Policies=[{"Name": "keys"}])["SecretID"]
-    wait_for_access(secondary, secret, is_granted=True)
-    snapshot, names = save(primary), list_names(primary)
-    until(lambda: list_names(secondary) == names, "the copies")
-    rebuild(primary, secondary)
-    until(lambda: REPLACED in send(secondary, "GET", "acl/replication").get("LastErrorMessage", ""), "the error", 90)
-    assert list_names(secondary) == names
-    assert succeeds(secondary, "PUT", "kv/a", secret)
-
-    restore(primary, snapshot)
-    wait_for_access(secondary, create(primary, "token", Policies=[{"Name": "keys"}])["SecretID"], is_granted=True)
 
 
 @pytest.mark.parametrize("flags", [(), (REMOTE_TOKENS,)], ids=["copied tokens", "remote tokens"])
@@ -176,7 +128,7 @@ def test_management_token_of_the_new_primary_can_consent(tmp_path: Path) -> None
 
 
 def test_primary_without_acls_is_recognized_by_each_new_leader(tmp_path: Path) -> None:
-    flags: tuple[str, ...] = ("-server", RAFT, '-hcl=primary_datacenter = "dc1" connect { enabled = false }')
+    flags: tuple[str, ...] = ("-server", SHORT_TIMEOUTS, '-hcl=primary_datacenter = "dc1" connect { enabled = false }')
     primary = Agent(tmp_path, "p", *flags, "-bootstrap")
     flags += ("-datacenter=dc2", "-bootstrap-expect=3", f"-retry-join-wan={primary.address}", "-retry-interval=1s")
     first = Agent(tmp_path, "s0", *flags)

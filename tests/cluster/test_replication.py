@@ -1,30 +1,25 @@
 """A secondary datacenter catches up with changes that depend on each other, and with a restore of the primary one."""
 
-import contextlib
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from tests.framework.acls import MANAGEMENT, call, send, succeeds
+from tests.framework.datacenters import (
+    ACL,
+    WRITE,
+    check_restore,
+    check_reuse_of_names_and_secrets,
+    create,
+    create_servers,
+    is_allowed,
+    run_datacenters,
+    wait_for_access,
+)
+
 from .agents import Agent, until
-from .test_acl_datacenters import MANAGEMENT, call, succeeds
-from .test_mesh_datacenters import create_servers, is_allowed, send
-
-SLOTS = " ".join(f'{name} = "{MANAGEMENT}"' for name in ("master", "agent", "replication"))
-ACL = f'-hcl=acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {SLOTS} }} }}'
-WRITE = 'key_prefix "" { policy = "write" }'
-
-
-@contextlib.contextmanager
-def run_datacenters(primary: Agent, secondary: Agent) -> Iterator[tuple[Agent, Agent]]:
-    with contextlib.ExitStack() as stack:
-        for agent in (primary, secondary):
-            stack.callback(agent.start().kill)
-        for agent in (primary, secondary):
-            wait_for_access(agent, MANAGEMENT, is_granted=True)
-        yield primary, secondary
 
 
 @pytest.fixture
@@ -33,68 +28,6 @@ def servers(tmp_path: Path) -> Iterator[tuple[Agent, Agent]]:
         # The management token works before the first copies.
         until(lambda: call(agents[1], "GET", "acl/replication")[1]["ReplicatedTokenIndex"], "the copies of the tokens")
         yield agents
-
-
-def wait_for_access(agent: Agent, secret: str, *, is_granted: bool) -> None:
-    expected = 200 if is_granted else 403
-    until(lambda: call(agent, "PUT", "kv/a", token=secret)[0] == expected, f"status {expected} from {agent.name}", 45)
-
-
-def create(agent: Agent, kind: str, **fields: Any) -> Any:
-    return send(agent, "PUT", f"acl/{kind}", fields)
-
-
-def list_names(agent: Agent) -> set[tuple[str, str]]:
-    return {(row["ID"], row["Name"]) for kind in ("policies", "roles") for row in send(agent, "GET", f"acl/{kind}")}
-
-
-def check_reuse_of_names_and_secrets(primary: Agent, secondary: Agent) -> None:
-    team, left, right = (create(primary, "policy", Name=name, Rules=WRITE) for name in ("team", "left", "right"))
-    role = create(primary, "role", Name="team", Policies=[{"Name": "left"}])
-    links = [{"Policies": [{"Name": "team"}]}, {"Roles": [{"Name": "team"}]}, *[{"Policies": [{"Name": "left"}]}] * 3]
-    tokens = [create(primary, "token", **link) for link in links]
-    for token in tokens:
-        wait_for_access(secondary, token["SecretID"], is_granted=True)
-    # A token works before its policies are copied.
-    until(lambda: list_names(secondary) == list_names(primary), "the copies")
-    local, other = (create(secondary, "token", Local=True, Policies=[{"Name": "left"}]) for _ in range(2))
-
-    secondary.kill()
-    for kind, row in (("policy", team), ("role", role)):
-        send(primary, "DELETE", f"acl/{kind}/{row['ID']}")
-        create(primary, kind, Name="team")
-    for row, name in ((left, "between"), (right, "left"), (left, "right")):
-        send(primary, "PUT", f"acl/policy/{row['ID']}", {"Name": name, "Rules": WRITE})
-    for token in tokens[2:]:
-        send(primary, "DELETE", f"acl/token/{token['AccessorID']}")
-    create(primary, "token", SecretID=tokens[2]["SecretID"])
-    create(primary, "token", SecretID=local["SecretID"])
-    renewed = create(primary, "token", AccessorID=tokens[3]["AccessorID"], Policies=[{"ID": left["ID"]}])
-    secondary.start()
-
-    for token in (renewed, other):
-        wait_for_access(secondary, token["SecretID"], is_granted=True)
-    for token in (*tokens, local):
-        wait_for_access(secondary, token["SecretID"], is_granted=False)
-    until(lambda: list_names(secondary) == list_names(primary), "the names")
-    until(lambda: "replacing a local token" in secondary.log(), "the log line")
-
-
-def check_restore(primary: Agent, secondary: Agent) -> None:
-    policy = create(primary, "policy", Name="restored", Rules=WRITE)
-    kept, deleted = (create(primary, "token", Policies=[{"Name": "restored"}]) for _ in range(2))
-    for token in (kept, deleted):
-        wait_for_access(secondary, token["SecretID"], is_granted=True)
-    snapshot = primary.exchange("GET", f"/v1/snapshot?token={MANAGEMENT}")[2]
-    send(primary, "DELETE", f"acl/token/{deleted['AccessorID']}")
-    send(primary, "DELETE", f"acl/policy/{policy['ID']}")
-    later = create(primary, "token", Policies=[{"Name": "global-management"}])
-    wait_for_access(secondary, later["SecretID"], is_granted=True)
-    wait_for_access(secondary, kept["SecretID"], is_granted=False)
-
-    primary.exchange("PUT", f"/v1/snapshot?token={MANAGEMENT}", snapshot, timeout=60)
-    for token in (kept, deleted, later):
-        wait_for_access(secondary, token["SecretID"], is_granted=token is not later)
 
 
 def test_reused_names_and_secrets_reach_the_secondary(servers: tuple[Agent, Agent]) -> None:

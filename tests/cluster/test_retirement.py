@@ -11,9 +11,9 @@ import pytest
 from discovery.cli.cluster_files import read_setting
 from discovery.cli.retirement import Retirement
 from tests.cli.programs import Result, run_in_process
+from tests.framework.acls import call, succeeds
 
 from .agents import HTTP_PORT, Agent, fresh_address, until
-from .test_acl_datacenters import call, succeeds
 
 pytestmark = pytest.mark.processes("real clock")
 

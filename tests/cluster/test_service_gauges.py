@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.framework.acls import MANAGEMENT, call
+from tests.framework.metrics import scrape
+
 from .agents import Agent, Cluster, run_agent, running, until
-from .test_acl_datacenters import MANAGEMENT, call
 
 PROMETHEUS = '-hcl=telemetry { prometheus_retention_time = "1m" }'
 ACL = f"""-hcl=primary_datacenter = "dc1" acl {{
@@ -20,12 +22,6 @@ LIMIT = 2000
 def server(tmp_path: Path) -> Iterator[Agent]:
     with running(Cluster(tmp_path, 1, flags=[PROMETHEUS, ACL])) as cluster:
         yield cluster.leader()
-
-
-def scrape(agent: Agent, token: str = MANAGEMENT) -> str:
-    status, _, body = agent.exchange("GET", f"/v1/agent/metrics?format=prometheus&token={token}")
-    assert status == 200
-    return body.decode()
 
 
 def read(agent: Agent, name: str, token: str = MANAGEMENT) -> dict[str, float]:

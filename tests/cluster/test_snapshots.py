@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.archives import make_archive, member
 from tests.support.tiers import split_cases
 from tests.transport.certificates import Authority
-from tests.wire.test_archive import make_archive, member
 
 from .agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
 

@@ -3,31 +3,27 @@
 import shutil
 import signal
 from collections.abc import Iterator
-from contextlib import closing
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from discovery.cli.client import Client
 from discovery.cli.endpoint import Endpoint
 from discovery.features.diagnostics.doctor.cluster import check_raft
 from discovery.server.endpoints.comparison import FIRST_SECONDS
 from discovery.storage.files import LOG_FILE, SNAPSHOTS
-from discovery.storage.log import LogStore
-from tests.cli.programs import Result, run
-from tests.features.diagnostics.test_doctor import doctor
-from tests.features.ranges.test_processes import SecureCluster
+from tests.features.ranges.secure_cluster import SecureCluster
+from tests.framework.doctor import doctor
+from tests.framework.leadership import make_leader
+from tests.framework.state_comparison import PATH, call, change_log, compare, read_gauge, wait_for_difference, write_key
 from tests.upgrade import sample_data
 from tests.upgrade.releases import FREQUENT_SNAPSHOTS
 
-from .agents import HTTP_PORT, Agent, BackEnd, Cluster, running, until
+from .agents import HTTP_PORT, BackEnd, Cluster, running, until
 from .nemesis import KEEP_FAILED_SERVERS
 
-PATH = "/v1/operator/state/comparison"
 ROOT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 FLAGS = [KEEP_FAILED_SERVERS, "-hcl=disable_coordinates = true"]
 
@@ -37,47 +33,6 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with running(Cluster(tmp_path, 3, clients=1, flags=FLAGS)) as started:
         write_key(started)
         yield started
-
-
-def write_key(cluster: Cluster) -> None:
-    assert cluster.servers[0].put("key", b"right")
-    for server in cluster.servers:
-        server.wait_for_value("key", b"right")
-    until(lambda: set(compare(cluster.servers[0]).values()) == {"agrees"}, "all servers to be compared")
-
-
-def change_log(server: Agent, value: bytes = b"wrong") -> None:
-    """Restart a server with another value in an entry of the same index and term, which Raft cannot notice."""
-    server.signal(signal.SIGTERM)
-    server.wait()
-    with closing(LogStore(server.data_dir / "raft" / LOG_FILE)) as log:
-        hard_state = log.load().hard_state
-        log.append([replace(entry, data=entry.data.replace(b"right", value)) for entry in list(log.iterate(1))], hard_state)
-    server.start().ready().wait_for_value("key", value)
-
-
-def compare(agent: Agent) -> dict[str, str]:
-    return {each["Node"]: each["Status"] for each in agent.http("PUT", PATH, timeout=60)["Servers"]}
-
-
-def wait_for_difference(cluster: Cluster, *differing: Agent) -> None:
-    expected = {each.name: "differs" if each in differing else "agrees" for each in cluster.servers}
-    until(lambda: compare(cluster.leader()) == expected, f"the result {expected}")
-
-
-def call(agent: Agent, *arguments: str) -> Result:
-    return run(*arguments, address=f"{agent.address}:{HTTP_PORT}")
-
-
-def read_gauge(server: Agent) -> Any:
-    (value,) = (each["Value"] for each in server.http("GET", "/v1/agent/metrics")["Gauges"] if "differing_s" in each["Name"])
-    return value
-
-
-def make_leader(cluster: Cluster, server: Agent) -> None:
-    server_id = server.http("GET", "/v1/agent/self")["Config"]["NodeID"]
-    transfer = partial(server.http, "POST", f"/v1/operator/raft/transfer-leader?id={server_id}")
-    until(lambda: cluster.leader() is server or not transfer(), f"{server.name} to lead")
 
 
 def test_comparison_of_an_idle_cluster_writes_nothing(cluster: Cluster) -> None:

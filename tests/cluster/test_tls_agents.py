@@ -12,32 +12,10 @@ import pytest
 
 from discovery.cli.commands.init import INIT
 from discovery.cli.commands.tls import TLS
+from tests.framework.tls import HTTPS_PORT, SERVER_NAME, certificate_of, files, trusting_anybody
 from tests.transport.certificates import Authority
 
 from .agents import HTTP_PORT, SERVER_PORT, Agent, fresh_address, until
-
-HTTPS_PORT = 8501
-SERVER_NAME = "server.dc1.consul"
-
-
-def trusting_anybody() -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    return context
-
-
-def certificate_of(agent: Agent, port: int) -> bytes:
-    """Return what the agent shows on its HTTPS or its server port."""
-    with socket.create_connection((agent.address, port), timeout=10) as plain:
-        if port == SERVER_PORT:
-            plain.sendall(b"\x03")
-        with trusting_anybody().wrap_socket(plain) as encrypted:
-            return encrypted.getpeercert(binary_form=True) or b""
-
-
-def files(authority: Authority, pair: tuple[str, str]) -> str:
-    return f'ca_file = "{authority.file}" cert_file = "{pair[0]}" key_file = "{pair[1]}"'
 
 
 def test_https_without_certificate_fails_every_request(tmp_path: Path) -> None:

@@ -1,29 +1,18 @@
 """Access of seven kinds of callers to each protocol of a server with mutual TLS."""
 
-import contextlib
-import socket
 import ssl
 from collections.abc import Iterator
 
 import pytest
 
-from discovery.transport.connection_types import RAFT, RPC, SNAPSHOT, TLS
-from discovery.transport.rpc.snapshots import SnapshotRequest
-from discovery.wire import go_msgpack, msgpack_rpc
+from discovery.transport.connection_types import RAFT
+from tests.framework.tls import GRPC_TLS_PORT, HTTPS_PORT, REQUESTS, connect
 from tests.transport.certificates import Authority
 
 from .agents import SERVER_PORT, Agent, until
 from .raft_attacks import encode_frame
 
-HTTPS_PORT, GRPC_TLS_PORT = 8501, 8503
 SERVER_NAME, CLIENT_NAME = "server.dc1.consul", "client.dc1.consul"
-REQUESTS = {
-    "rpc": (SERVER_PORT, bytes([RPC]) + msgpack_rpc.encode_request(1, "Status.Ping", b"\x80")),
-    "snapshot": (SERVER_PORT, bytes([SNAPSHOT]) + go_msgpack.encode(SnapshotRequest(datacenter="dc1"))),
-    "https": (HTTPS_PORT, b"GET /v1/status/leader HTTP/1.1\r\nHost: a\r\n\r\n"),
-    "grpc": (GRPC_TLS_PORT, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"),
-}
-"""Port and request of each protocol that responds."""
 
 CALLERS = ("plain", "none", "foreign", "client", "server", "expired", "wrong_name")
 TRUSTED = {"client", "server", "wrong_name"}
@@ -59,18 +48,6 @@ def server_and_callers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cal
         yield agent.start().ready(), callers
     finally:
         agent.kill()
-
-
-@contextlib.contextmanager
-def connect(agent: Agent, port: int, context: ssl.SSLContext | None) -> Iterator[socket.socket]:
-    with socket.create_connection((agent.address, port), timeout=10) as plain:
-        if context is None:
-            yield plain
-            return
-        if port == SERVER_PORT:
-            plain.sendall(bytes([TLS]))
-        with context.wrap_socket(plain) as encrypted:
-            yield encrypted
 
 
 def exchange(agent: Agent, port: int, context: ssl.SSLContext | None, request: bytes) -> bytes:

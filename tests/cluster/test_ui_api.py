@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.cli import programs
+from tests.framework.acls import MANAGEMENT, call
 
-from .agents import Agent, BackEnd, background, until
-from .test_acl_datacenters import MANAGEMENT, RAFT, call
+from .agents import SHORT_TIMEOUTS, Agent, BackEnd, background, until
 
 
 class Agents(NamedTuple):
@@ -23,7 +23,7 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
     folder = tmp_path_factory.mktemp("ui_api")
     tokens = " ".join(f'{slot} = "{MANAGEMENT}"' for slot in ("master", "agent", "replication"))
     acl = f'-hcl=primary_datacenter = "dc1" acl {{ enabled = true default_policy = "deny" tokens {{ {tokens} }} }}'
-    flags = (acl, RAFT, "-retry-interval=1s", "-retry-interval-wan=1s")
+    flags = (acl, SHORT_TIMEOUTS, "-retry-interval=1s", "-retry-interval-wan=1s")
     server = Agent(folder, "s1", "-server", "-bootstrap", *flags)
     client = Agent(folder, "Client", f"-retry-join={server.address}", *flags)
     remote = Agent(folder, "s2", "-server", "-bootstrap", "-datacenter=dc2", f"-retry-join-wan={server.address}", *flags)

@@ -7,11 +7,11 @@ from urllib.error import HTTPError
 import pytest
 from dnslib import RCODE
 
+from tests.framework.acls import ACL, MANAGEMENT, SERVER_ACL, create_token, manage
+from tests.framework.tls import SERVER_NAME, files
 from tests.transport.certificates import Authority
 
 from .agents import Cluster, background, running, until
-from .test_access import ACL, MANAGEMENT, SERVER_ACL, create_token, manage
-from .test_tls_agents import SERVER_NAME, files
 from .watching import read, register, watch_one_change
 
 VERIFY = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"

@@ -18,6 +18,7 @@ import pytest
 
 from discovery.tasks import runtime
 from tests.cli.programs import run
+from tests.framework.instruments import count_descriptors
 from tests.transport.certificates import Authority
 
 from .agents import Agent, Cluster, background, run_agent, running, time_of_day, until
@@ -221,10 +222,6 @@ def test_commands_have_input_output_and_exit_status(tmp_path: Path) -> None:
 def read_globals() -> list[object]:
     functions = [socket.create_connection, threading.excepthook]
     return [*functions, *logging.root.handlers, logging.root.level, sys.stdout, sys.stderr, runtime.current()]
-
-
-def count_descriptors() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
 
 
 def test_forgotten_agent_is_an_error_and_leaves_nothing_behind(tmp_path: Path) -> None:

@@ -13,9 +13,9 @@ from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
+from tests.framework.instruments import measure
 
 from .agents import SEEDS, Agent, BackEnd, background, run_agent, until
-from .test_virtual_links import measure
 from .virtual_agents import disk_of, run_virtual_agents
 from .virtual_disks import flip_log_bit, flip_snapshot_bit, tear_tail
 

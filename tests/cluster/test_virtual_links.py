@@ -3,17 +3,18 @@
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import pytest
 
+from tests.framework.instruments import measure
+from tests.framework.tls import files
 from tests.transport.certificates import Authority
 
 from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, background, current_back_end, running, until
 from .nemesis import KEEP_FAILED_SERVERS
-from .test_tls_agents import files
 from .virtual_agents import current_links, run_virtual_agents
 
 T = TypeVar("T")
@@ -26,12 +27,6 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
     """Replace the usual fixture, because these tests have no variant with real processes."""
     with run_virtual_agents(request.param) as virtual:
         yield virtual
-
-
-def measure(action: Callable[[], object]) -> float:
-    started = current_back_end().now()
-    action()
-    return current_back_end().now() - started
 
 
 # --- Sockets ---------------------------------------------------------------------------------------------------------

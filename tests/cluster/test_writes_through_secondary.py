@@ -5,11 +5,20 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.acls import MANAGEMENT, call, send, succeeds
+from tests.framework.datacenters import (
+    ACL,
+    REMOTE_TOKENS,
+    WRITE,
+    create,
+    create_servers,
+    run_datacenters,
+    started,
+    wait_for_access,
+    wait_for_errors,
+)
+
 from .agents import Agent, background, current_back_end, until
-from .test_acl_datacenters import MANAGEMENT, call, succeeds
-from .test_mesh_datacenters import create_servers, send
-from .test_replaced_primary import REMOTE_TOKENS, started, wait_for_errors
-from .test_replication import ACL, WRITE, create, run_datacenters, wait_for_access
 from .virtual_agents import current_links
 
 

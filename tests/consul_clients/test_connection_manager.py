@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import Cluster, running, until
-from tests.cluster.test_tls_agents import files
 from tests.features.dataplane.client import add_auth_method
 from tests.features.login.sso import ACL
+from tests.framework.tls import files
 from tests.support.namespaces import package_registries
 from tests.transport.certificates import Authority
 

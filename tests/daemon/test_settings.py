@@ -2,23 +2,16 @@
 
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
-from discovery.config.options import Autopilot, InternalRpcTls, ListenAddresses, Options, Performance, Ports, Tls, UnixSockets
+from discovery.config.options import Autopilot, InternalRpcTls, ListenAddresses, Performance, Ports, Tls, UnixSockets
 from discovery.daemon import certificates, settings
 from discovery.model.duration import Duration
 from discovery.model.sections import DnsConfig, HttpConfig
+from tests.daemon.helpers import NODE_ID, options
 from tests.support.schema import SCHEMA
-
-NODE_ID = "11111111-1111-1111-1111-111111111111"
-
-
-def options(**changed: object) -> Options:
-    base = Options(node_name="n1", data_dir="d", advertise_addr="127.0.0.1", bind_addr="127.0.0.1")
-    return msgspec.structs.replace(base, **changed)
 
 
 def test_client_gossip_tags_are_those_of_consul_and_features() -> None:

@@ -24,8 +24,7 @@ from discovery.storage.disk import Disk
 from discovery.storage.files import LOG_FILE, atomic_write
 from discovery.storage.log import LogStore
 from tests.framework.paths import SOURCE
-from tests.local.helpers import simulate
-from tests.local.test_persist import start_local_state
+from tests.local.helpers import simulate, start_local_state
 
 ID = "5ce9b7a2-5d9c-4b0a-9c3f-0b1c2d3e4f50"
 KEY = b"k" * 32

@@ -19,7 +19,7 @@ from discovery.server.replication.address_proofs import sign
 from tests.server.rig import FakeMember
 from tests.support.schema import SCHEMA
 
-from .test_settings import NODE_ID, options
+from .helpers import NODE_ID, options
 
 
 def create_largest(role: str, datacenter_length: int, *, callers: bool = False) -> Options:

@@ -10,10 +10,10 @@ from typing import Any, Final
 import pytest
 
 from discovery_client import AsyncClient, Client
+from tests.framework.consul import ConsulAgent, run_agent
 
 from ..cluster import agents
 from ..docs.pages import DOCS
-from ..peers.test_consul import ConsulAgent, run_agent
 from ..transport.peers import needs
 
 TOKEN: Final = "5f0e3f5c-6a57-4c0e-9d53-0d6f7c3a1b20"

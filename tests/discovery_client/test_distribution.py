@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from discovery import __version__
+from tests.framework.paths import ROOT
+from tests.framework.repository import list_imports
 from tests.support.namespaces import package_registries
 
-from ..test_dependencies import ROOT, list_imports
 from .servers import TOKEN, Server
 
 FOLDER = ROOT / "packaging/python-client"

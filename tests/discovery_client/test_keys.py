@@ -1,6 +1,5 @@
 """Keys and lookups in both forms, and the short examples of the page."""
 
-import inspect
 import uuid
 from contextlib import closing
 from typing import Any
@@ -9,11 +8,8 @@ import pytest
 
 from discovery_client import Address, AsyncClient, Client, NoInstance, PermissionDenied
 
+from .helpers import finish
 from .servers import TOKEN, Server, read_examples, with_long_consul
-
-
-async def finish(result: Any) -> Any:
-    return await result if inspect.isawaitable(result) else result
 
 
 @pytest.mark.parametrize("form", [Client, AsyncClient])

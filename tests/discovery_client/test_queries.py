@@ -10,8 +10,8 @@ import pytest
 from discovery.dns.names import PreparedQueryLookup, Zones, classify
 from discovery_client import Client, NoInstance, Resolver, resolver
 
+from .helpers import ERRORS, LIBRARIES, list_watches, open_client, start_backend, wait_for_only
 from .servers import Server, until, with_long_consul
-from .test_resolver import ERRORS, LIBRARIES, list_watches, open_client, start_backend, wait_for_only
 
 __all__ = ["start_backend"]
 

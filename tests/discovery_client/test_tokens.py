@@ -1,7 +1,6 @@
 """Replacement of the token while the library waits."""
 
 import asyncio
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from queue import SimpleQueue
@@ -11,6 +10,7 @@ import pytest
 
 from discovery_client import AgentError, AsyncClient, Client, HeldLock, PermissionDenied, Service, connection, registration
 
+from .helpers import before_blocking_query
 from .servers import Server, until, with_long_consul
 from .web_servers import WAIT_SECONDS, wait_for
 
@@ -36,21 +36,6 @@ class TokenFile:
 @pytest.fixture
 def token(server: Server, name: str, tmp_path: Path) -> TokenFile:
     return TokenFile(server, name, tmp_path)
-
-
-def before_blocking_query(client: Client | AsyncClient, action: Callable[[], object], mark: bytes = b"index=") -> list[bool]:
-    """Run `action` when the first blocking query has got its token. Return a list that then gets an item."""
-    runtime, calls = client._connection.runtime, list[bool]()
-    send, pending = runtime.send, [action]
-
-    async def send_late(request: dict[str, Any], timeout: float | None) -> Any:
-        if mark in request["url"].target and pending:
-            pending.pop()()
-            calls.append(True)
-        return await send(request, timeout)
-
-    vars(runtime)["send"] = send_late
-    return calls
 
 
 def rotate(server: Server, token: TokenFile, method: str = "DELETE") -> None:

@@ -12,9 +12,8 @@ import pytest
 import discovery_client
 from discovery_client import AgentUnavailable, AsyncClient, Client, PermissionDenied, locks, watches
 
+from .helpers import before_blocking_query, finish
 from .servers import TOKEN, Server, read_examples, until, with_long_consul
-from .test_keys import finish
-from .test_tokens import before_blocking_query
 from .web_servers import WAIT_SECONDS, wait_for
 
 both_forms = pytest.mark.parametrize("form", [Client, AsyncClient])

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import ClassVar
 
 import dns.exception
+import dns.flags
 import dns.message
 import dns.query
 
@@ -215,3 +216,15 @@ def isolated_test_command(test_file: str) -> list[str]:
 RESOLVERS: dict[str, type[Resolver]] = {resolver.program: resolver for resolver in (Dnsmasq, Unbound, Bind)}
 if os.environ.get(ISOLATED):
     RESOLVERS = {SystemdResolved.program: SystemdResolved}
+
+
+def resolve(resolver: Resolver, name: str, record_type: str = "A", *, edns: int = 1232) -> dns.message.Message:
+    """Send a query like a stub resolver: over UDP, and over TCP if the response was truncated."""
+    query = dns.message.make_query(name, record_type, use_edns=0 if edns else False, payload=edns)
+    response, _ = dns.query.udp_with_fallback(query, resolver.address, timeout=10, port=resolver.port)
+    assert not response.flags & dns.flags.TC
+    return response
+
+
+def record_texts(response: dns.message.Message) -> list[str]:
+    return sorted(str(record) for records in response.answer for record in records)

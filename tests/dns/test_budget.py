@@ -16,7 +16,7 @@ from discovery.model.delegate import WatchedReply
 from tests.cluster.virtual_time import in_virtual_time
 from tests.dns.catalog import FakeCatalog, StoredQuery
 from tests.dns.helpers import running_server
-from tests.dns.test_recursors import Upstream, ignore_query, make_response, respond, running_upstream
+from tests.dns.recursors import Upstream, ignore_query, make_response, respond, running_upstream
 
 MAX_READS: Final = 2 * (1 + 128)
 """A lookup that finds nothing reads the catalog again, to choose between NXDOMAIN and "no data"."""

@@ -7,8 +7,7 @@ import dns.reversename
 import pytest
 
 from tests.cluster.agents import DNS_PORT, Agent, until
-from tests.dns.resolvers import Resolver, StrictUnbound
-from tests.dns.test_resolvers import record_texts, resolve
+from tests.dns.resolvers import Resolver, StrictUnbound, record_texts, resolve
 
 pytestmark = pytest.mark.processes("other programs")
 

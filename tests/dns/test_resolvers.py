@@ -5,16 +5,14 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 
-import dns.flags
 import dns.message
 import dns.query
 import dns.rcode
-import dns.rdatatype
 import dns.reversename
 import pytest
 
 from tests.cluster.agents import DNS_PORT, Agent, until
-from tests.dns.resolvers import ISOLATED, RESOLVERS, Resolver, SystemdResolved, isolated_test_command
+from tests.dns.resolvers import ISOLATED, RESOLVERS, Resolver, SystemdResolved, isolated_test_command, record_texts, resolve
 
 pytestmark = pytest.mark.processes("other programs")
 
@@ -55,18 +53,6 @@ def resolver(request: pytest.FixtureRequest, agent: Agent, tmp_path_factory: pyt
         yield created
     finally:
         created.stop()
-
-
-def resolve(resolver: Resolver, name: str, record_type: str = "A", *, edns: int = 1232) -> dns.message.Message:
-    """Send a query like a stub resolver: over UDP, and over TCP if the response was truncated."""
-    query = dns.message.make_query(name, record_type, use_edns=0 if edns else False, payload=edns)
-    response, _ = dns.query.udp_with_fallback(query, resolver.address, timeout=10, port=resolver.port)
-    assert not response.flags & dns.flags.TC
-    return response
-
-
-def record_texts(response: dns.message.Message) -> list[str]:
-    return sorted(str(record) for records in response.answer for record in records)
 
 
 @pytest.mark.parametrize("edns", [0, 1232])

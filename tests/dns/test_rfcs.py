@@ -14,7 +14,7 @@ from discovery.model.errors import RequestFailed
 from discovery.model.records import QueryTemplate, ServiceAddress
 from tests.dns.catalog import FakeCatalog, StoredQuery, reference_catalog
 from tests.dns.helpers import Client, Response, running_server
-from tests.dns.test_recursors import make_response, respond_servfail, running_upstream
+from tests.dns.recursors import make_response, respond_servfail, running_upstream
 
 DOMAINS = [("consul", "alt.example"), ("consul", "a.b.consul"), ("a.b.example", "example")]
 EXISTING = [

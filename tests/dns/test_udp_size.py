@@ -5,14 +5,13 @@ from typing import Any
 
 import dns.flags
 import dns.message
-import dns.rrset
 import pytest
 
 from discovery.dns.options import DnsOptions, is_public
 from discovery.dns.server import DnsServer
 from tests.dns.catalog import FakeCatalog, reference_catalog
 from tests.dns.helpers import running_server
-from tests.dns.test_recursors import make_response, running_upstream, server_with_recursors
+from tests.dns.recursors import make_response, running_upstream, server_with_recursors
 
 PUBLIC, PRIVATE = "8.8.8.8", "10.1.2.3"
 

@@ -8,6 +8,7 @@ import pytest
 from tests.cluster.network import network
 from tests.framework.paths import ROOT
 
+from .machines import SERVERS, SLOW_MACHINES, prepare_machines, provide_program
 from .pages import (
     CLUSTER_PAGE,
     CREDENTIALS_PAGE,
@@ -17,8 +18,6 @@ from .pages import (
     read_sections,
     run_commands,
 )
-from .test_datacenters import SERVERS, provide_program
-from .test_running_a_cluster import prepare_machines
 
 pytestmark = [pytest.mark.long, needs_namespaces]
 
@@ -129,9 +128,6 @@ grep 'session .*; on app1, locks shop/leader' report
 eval "$(grep -E '^    (discovery|PUT) ' report | sed 's/^    PUT/request PUT/')"
 discovery history all -accessor="$leaked" | tee report
 grep 'Nothing that the history attributes to the token still exists' report
-"""
-SLOW_MACHINES = """
-for host in $servers; do ssh root@$host 'echo "performance { raft_multiplier = 5 }" >/etc/discovery/slow.hcl'; done
 """
 
 

@@ -3,31 +3,17 @@
 The machines run the source tree, because `test_running_a_cluster.py` tests the installation.
 """
 
-import shlex
-import shutil
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.cluster.network import network
-from tests.framework.paths import ROOT
 
+from .machines import SERVERS, prepare_machines, provide_program
 from .pages import CLUSTER_PAGE, DATACENTERS_PAGE, add_programs_to_path, needs_namespaces, read_sections, run_commands
-from .test_running_a_cluster import prepare_machines
 
 pytestmark = [pytest.mark.long, needs_namespaces]
 
-SERVERS = """
-discovery() { ./program "$@"; }
-install_agent() {
-  ssh "root@$1" 'useradd --system --user-group discovery && install -d -m 750 -g discovery /etc/discovery'
-  scp --remove-destination program "root@$1:/usr/bin/discovery"
-  scp discovery.service "root@$1:/usr/lib/systemd/system/"
-}
-servers="10.77.0.1 10.77.0.2 10.77.0.3"
-for host in $servers; do install_agent "$host"; done
-"""
 SET_UP = """
 get() {
   curl -sS --fail --cacert "$CONSUL_CACERT" --cert "$CONSUL_CLIENT_CERT" --key "$CONSUL_CLIENT_KEY" \\
@@ -71,15 +57,6 @@ RESULTS = {
 }
 """Commands that check the result of a section, by its heading."""
 RESTORE = "discovery snapshot restore "
-
-
-def provide_program(work: Path) -> None:
-    """Create the files that `SERVERS` installs."""
-    work.mkdir()
-    shutil.copy(ROOT / "packaging/discovery.service", work)
-    program = shlex.join(["env", f"PYTHONPATH={ROOT / 'src'}", sys.executable, "-m", "discovery"])
-    (work / "program").write_text(f'#!/bin/sh\nexec {program} "$@"\n')
-    (work / "program").chmod(0o755)
 
 
 @pytest.mark.timeout(900)

@@ -16,10 +16,11 @@ from pathlib import Path
 import pytest
 
 from discovery import __version__
-from tests.cluster.network import Network, network
+from tests.cluster.network import network
 from tests.framework.paths import ROOT
 from tests.transport.peers import needs
 
+from .machines import prepare_machines
 from .pages import CLUSTER_PAGE, CONTINUATIONS, DOCS, add_programs_to_path, needs_namespaces, read_sections, run_commands
 
 pytestmark = [pytest.mark.long, needs_namespaces, needs("chromium")]
@@ -135,20 +136,6 @@ def provide_releases(work: Path, source: Path) -> None:
         subprocess.run([ROOT / "packaging/debian/build-package", program, version, work / folder], check=True)
     library = shutil.copytree(ROOT / "packaging/python-client", source / "library")
     subprocess.run([sys.executable, "-c", build, work / "dist"], cwd=library, stdout=subprocess.DEVNULL, check=True)
-
-
-def prepare_machines(folder: Path, hosts: Network) -> str:
-    """Return the commands that start machines with Python and libraries, but without `discovery`."""
-    (folder / "bin").mkdir(parents=True)
-    (folder / "bin/python3.11").symlink_to(Path(sys.executable).resolve())
-    (folder / "libraries").mkdir()
-    for library in Path(pytest.__file__).parents[1].iterdir():
-        if "discovery" not in library.name:
-            (folder / "libraries" / library.name).symlink_to(library)
-    commands = [f"export MACHINES={shlex.quote(str(folder))} PATH={shlex.quote(str(Path(__file__).parent))}/machine:$PATH"]
-    for host, address in enumerate(hosts.addresses):
-        commands.append(shlex.join([*hosts.prefix(host), "unshare", "--mount", "--uts", "boot", f"host{host + 1}", address]))
-    return "\n".join([*commands, ""])
 
 
 @pytest.mark.timeout(1300)

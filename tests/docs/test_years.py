@@ -13,6 +13,7 @@ import pytest
 
 from tests.cluster.network import network
 
+from .machines import SERVERS, SLOW_MACHINES, prepare_machines, provide_program
 from .pages import (
     CLUSTER_PAGE,
     CREDENTIALS_PAGE,
@@ -23,9 +24,6 @@ from .pages import (
     read_sections,
     run_commands,
 )
-from .test_credentials import SLOW_MACHINES
-from .test_datacenters import SERVERS, provide_program
-from .test_running_a_cluster import prepare_machines
 
 LIBRARY = next(Path(os.environ.get("LIBFAKETIME_ROOT", "/")).glob("usr/lib/*/faketime/libfaketimeMT.so.1"), None)
 

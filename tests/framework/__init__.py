@@ -1,0 +1,1 @@
+"""Helpers that several test directories or the benchmarks share."""

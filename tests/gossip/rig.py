@@ -3,6 +3,7 @@
 import random
 from typing import Any, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery.gossip import serf_messages
@@ -13,15 +14,18 @@ from discovery.gossip.messages import KINDS, Alive, Kind, Message, NodeRecord, N
 from discovery.gossip.packets import PacketCodec
 from discovery.gossip.security import Protection
 from discovery.gossip.serf import VSN, Serf, SerfOptions
-from discovery.gossip.serf_messages import SerfMessage, encode_tags
+from discovery.gossip.serf_messages import Query, SerfMessage, encode_tags
 from discovery.gossip.streams import PushPull, StreamMessage, StreamParser, encode_push_pull
 from discovery.gossip.swim import Swim
+from discovery.gossip.timing import LAN
 
 T = TypeVar("T")
 
 LOCAL_NAME = "me"
 LOCAL_ADDRESS = ("10.0.0.1", 7946)
 STRUCT_TYPES: dict[int, type[WireStruct]] = {kind: struct_type for struct_type, kind in KINDS.items()}
+NO_PROBES = replace(LAN, probe_interval=1e6, push_pull_interval=1e6)
+"""Timing without probes, so that nodes that exist only in messages do not fail."""
 
 
 def address_of(name: str) -> Address:
@@ -114,3 +118,24 @@ def _decode(message: bytes) -> object:
 
 def filter_by_type(messages: list[tuple[Address, object]], message_type: type[T]) -> list[tuple[Address, T]]:
     return [(destination, message) for destination, message in messages if isinstance(message, message_type)]
+
+
+def create_rig(*names: str, **changes: Any) -> Rig:
+    rig = Rig(timing=NO_PROBES, **changes)
+    rig.receive(*(alive(name) for name in names))
+    rig.run(10)
+    rig.take_events()
+    return rig
+
+
+def take_sent_user_messages(rig: Rig, seconds: float = 10) -> list[bytes]:
+    return [message for _, message in rig.run(seconds) if isinstance(message, bytes)]
+
+
+def kinds(events: list[Event]) -> list[type]:
+    return [type(event) for event in events]
+
+
+def query(name: str, payload: bytes = b"", **changes: object) -> Query:
+    base = Query(5, 99, pack_ip("10.0.0.2"), 7946, "n2", None, 0, 0, 10**9, name, payload)
+    return msgspec.structs.replace(base, **changes)

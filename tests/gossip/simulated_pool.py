@@ -11,15 +11,20 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from discovery.gossip import serf_messages
+from discovery.gossip.codec import encode
 from discovery.gossip.events import Event, MemberStatus
 from discovery.gossip.members import Address
+from discovery.gossip.messages import Kind, Message
 from discovery.gossip.security import Keyring, Protection
 from discovery.gossip.serf import Serf, SerfOptions
+from discovery.gossip.serf_messages import JoinIntent, LeaveIntent, SerfMessage, SerfState, UserEventMessage
 from discovery.gossip.swim import OutboundStream
 from discovery.gossip.timing import LAN, Timing
 
 LATENCY = (0.0005, 0.005)
 PORT = 7946
+EVIL_ADDRESS = ("10.6.6.6", 7946)
 
 
 @dataclass(eq=False)
@@ -238,3 +243,19 @@ def have_converged(peers: Iterable[Peer], alive: Iterable[Peer]) -> bool:
     """Return whether all of `peers` see exactly the members `alive` as alive."""
     names = {peer.name for peer in alive}
     return all(peer.members_with_status(MemberStatus.ALIVE) == names for peer in peers)
+
+
+def start_pool(size: int = 4, seed: int = 1) -> tuple[SimulatedPool, list[Peer]]:
+    pool = SimulatedPool(seed)
+    peers = pool.start_cluster(size)
+    assert pool.run_until(lambda: have_converged(peers, peers), 15)
+    return pool, peers
+
+
+def deliver(pool: SimulatedPool, target: Peer, *messages: Message | SerfMessage) -> None:
+    """Deliver forged messages to one member, each in its own packet."""
+    for message in messages:
+        is_serf = isinstance(message, LeaveIntent | JoinIntent | SerfState | UserEventMessage)
+        data = bytes((Kind.USER,)) + serf_messages.encode(message) if is_serf else encode(message)  # type: ignore[arg-type]
+        target.core.receive_packet(data, EVIL_ADDRESS, pool.now)
+    pool.process_output(target)

@@ -9,14 +9,13 @@ from discovery.gossip import keys, serf_messages
 from discovery.gossip.codec import encode
 from discovery.gossip.events import ClaimRefuted, Member, MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberStatus
 from discovery.gossip.members import MAX_INCARNATION, is_newer, next_incarnation, pack_ip
-from discovery.gossip.messages import Ack, Alive, Dead, Kind, Message, NodeState, Ping, Suspect
+from discovery.gossip.messages import Ack, Alive, Dead, NodeState, Ping, Suspect
 from discovery.gossip.security import Keyring
 from discovery.gossip.serf import RefusedMerge
 from discovery.gossip.serf_messages import (
     JoinIntent,
     KeyRequest,
     LeaveIntent,
-    SerfMessage,
     SerfState,
     UserEventMessage,
     encode_tags,
@@ -24,28 +23,20 @@ from discovery.gossip.serf_messages import (
 from discovery.gossip.streams import PushPull, encode_push_pull
 from discovery.gossip.timing import LAN
 
-from .rig import LOCAL_NAME, Rig, address_of, alive, filter_by_type, node_record
-from .simulated_pool import Peer, SimulatedPool, have_converged
-from .test_serf import NO_PROBES, create_rig, kinds, query, take_sent_user_messages
-
-EVIL_ADDRESS = ("10.6.6.6", 7946)
-
-
-def start_pool(size: int = 4, seed: int = 1) -> tuple[SimulatedPool, list[Peer]]:
-    pool = SimulatedPool(seed)
-    peers = pool.start_cluster(size)
-    assert pool.run_until(lambda: have_converged(peers, peers), 15)
-    return pool, peers
-
-
-def deliver(pool: SimulatedPool, target: Peer, *messages: Message | SerfMessage) -> None:
-    """Deliver forged messages to one member, each in its own packet."""
-    for message in messages:
-        is_serf = isinstance(message, LeaveIntent | JoinIntent | SerfState | UserEventMessage)
-        data = bytes((Kind.USER,)) + serf_messages.encode(message) if is_serf else encode(message)  # type: ignore[arg-type]
-        target.core.receive_packet(data, EVIL_ADDRESS, pool.now)
-    pool.process_output(target)
-
+from .rig import (
+    LOCAL_NAME,
+    NO_PROBES,
+    Rig,
+    address_of,
+    alive,
+    create_rig,
+    filter_by_type,
+    kinds,
+    node_record,
+    query,
+    take_sent_user_messages,
+)
+from .simulated_pool import EVIL_ADDRESS, deliver, have_converged, start_pool
 
 # --- Incarnations ---
 

@@ -20,10 +20,8 @@ from discovery.gossip.serf_messages import (
 from discovery.gossip.snapshot import Snapshot
 from discovery.gossip.streams import PushPull, encode_push_pull
 
-from .rig import alive
-from .simulated_pool import Peer, SimulatedPool, have_converged
-from .test_forged_messages import EVIL_ADDRESS, deliver, start_pool
-from .test_serf import create_rig, query
+from .rig import alive, create_rig, query
+from .simulated_pool import EVIL_ADDRESS, Peer, SimulatedPool, deliver, have_converged, start_pool
 
 HIGHEST = (1 << 64) - 1
 TIMES = [1 << 32, 1 << 33, 1 << 53, 1 << 62, (1 << 63) - 2, (1 << 63) - 1, 1 << 63, HIGHEST - 1, HIGHEST]

@@ -2,16 +2,14 @@
 
 import base64
 import random
-from typing import Any, cast
+from typing import cast
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from discovery.gossip import keys, serf_messages
 from discovery.gossip.codec import pack, unpack
 from discovery.gossip.events import (
-    Event,
     KeyringChanged,
     Member,
     MemberFailed,
@@ -45,29 +43,20 @@ from discovery.gossip.serf_messages import (
 )
 from discovery.gossip.snapshot import Snapshot
 from discovery.gossip.streams import PushPull, encode_push_pull
-from discovery.gossip.timing import LAN
 
-from .rig import LOCAL_ADDRESS, LOCAL_NAME, Rig, address_of, alive, node_record
-
-NO_PROBES = replace(LAN, probe_interval=1e6, push_pull_interval=1e6)
-"""Timing without probes, so that nodes that exist only in messages do not fail."""
-
-
-def create_rig(*names: str, **changes: Any) -> Rig:
-    rig = Rig(timing=NO_PROBES, **changes)
-    rig.receive(*(alive(name) for name in names))
-    rig.run(10)
-    rig.take_events()
-    return rig
-
-
-def take_sent_user_messages(rig: Rig, seconds: float = 10) -> list[bytes]:
-    return [message for _, message in rig.run(seconds) if isinstance(message, bytes)]
-
-
-def kinds(events: list[Event]) -> list[type]:
-    return [type(event) for event in events]
-
+from .rig import (
+    LOCAL_ADDRESS,
+    LOCAL_NAME,
+    NO_PROBES,
+    Rig,
+    address_of,
+    alive,
+    create_rig,
+    kinds,
+    node_record,
+    query,
+    take_sent_user_messages,
+)
 
 # --- Intents ---
 
@@ -349,11 +338,6 @@ def test_user_event_above_size_limit_is_rejected() -> None:
 
 
 # --- Queries ---
-
-
-def query(name: str, payload: bytes = b"", **changes: object) -> Query:
-    base = Query(5, 99, pack_ip("10.0.0.2"), 7946, "n2", None, 0, 0, 10**9, name, payload)
-    return msgspec.structs.replace(base, **changes)
 
 
 def take_responses(rig: Rig) -> list[QueryResponse]:

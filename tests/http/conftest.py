@@ -147,3 +147,7 @@ async def api() -> AsyncIterator[ApiHarness]:
     await api.start()
     yield api
     await api.stop()
+
+
+GET = encode_request("GET", "/v1/kv/a")
+LEADER = encode_request("GET", "/v1/status/leader")

@@ -17,8 +17,7 @@ from discovery.tasks import response_memory
 from discovery.tasks.response_memory import MAX_BYTES, get_response_memory
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch
-from tests.server.endpoints.test_large_replies import reserve_all
-from tests.server.rig import wait_until
+from tests.server.rig import reserve_all, wait_until
 
 LIST = "/v1/kv/?recurse"
 

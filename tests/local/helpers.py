@@ -17,6 +17,7 @@ from discovery.local.settings import Settings
 from discovery.local.sync import Syncer
 from discovery.model import methods
 from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
+from discovery.model.duration import Duration
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
 from discovery.model.requests import (
@@ -39,6 +40,7 @@ from discovery.telemetry import Metrics
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 NODE = "node1"
+TTL = Duration.from_seconds(600)
 
 
 class _Selector(selectors.DefaultSelector):
@@ -231,3 +233,15 @@ def create_syncer(local: LocalState, catalog: Catalog, *, nodes: int = 3, seed: 
         rng=random.Random(seed),
         **(defaults | options),
     )
+
+
+def read_files(folder: Path) -> dict[str, str]:
+    """Return the content of all registration files, by path."""
+    found = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
+    return {path: text for path, text in found.items() if not path.startswith("checks/alive/")}
+
+
+def start_local_state(folder: Path | None, wall_clock: WallClock | None = None, **options: Any) -> LocalState:
+    local = create_local_state(data_dir=folder, wall_clock=wall_clock, **options)
+    local.start([], [])
+    return local

@@ -9,30 +9,16 @@ from typing import Any
 
 import pytest
 
-from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.duration import Duration
 from discovery.model.records import Connect
-from tests.local.helpers import WallClock, create_local_state, simulate
+from tests.local.helpers import TTL, WallClock, create_local_state, read_files, simulate, start_local_state
 
-TTL = Duration.from_seconds(600)
 MINUTE = Duration.from_seconds(60)
 
 
 def file_name(key: str) -> str:
     return hashlib.md5(key.encode()).hexdigest()
-
-
-def read_files(folder: Path) -> dict[str, str]:
-    """Return the content of all registration files, by path."""
-    found = {str(path.relative_to(folder)): path.read_text() for path in folder.rglob("*") if path.is_file()}
-    return {path: text for path, text in found.items() if not path.startswith("checks/alive/")}
-
-
-def start_local_state(folder: Path | None, wall_clock: WallClock | None = None, **options: Any) -> LocalState:
-    local = create_local_state(data_dir=folder, wall_clock=wall_clock, **options)
-    local.start([], [])
-    return local
 
 
 def test_persisted_files_have_consul_layout(tmp_path: Path) -> None:

@@ -26,8 +26,7 @@ from discovery.model.records import NODE_MAINTENANCE
 from discovery.storage.pending_files import RETRY_SECONDS
 from discovery.tasks import DATA_THREADS
 from tests.cluster.synced_files import follow_syncs, read_renamed, read_synced
-from tests.local.helpers import simulate
-from tests.local.test_persist import TTL, read_files, start_local_state
+from tests.local.helpers import TTL, read_files, simulate, start_local_state
 
 NAMES = ("web", "db", "cache")
 

@@ -12,6 +12,10 @@ from pathlib import Path
 
 from ..cluster.agents import Agent, until
 
+TOKEN = "00000000-0000-4000-8000-0000000000aa"
+ENCRYPT = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
+ACL = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ default = "{TOKEN}" }} }}'
+
 
 class MigrationRun(Agent):
     """`migrate consul` with the flags of an agent. The requests of `Agent` go to the server that it starts."""

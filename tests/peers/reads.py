@@ -11,10 +11,10 @@ from urllib.parse import quote
 
 from discovery.http.openapi.document import build_document
 from discovery.http.openapi.operation import READ
+from tests.framework.consul import IS_OLD
 from tests.http.conftest import ROUTES
 
-from .test_consul import IS_OLD
-from .test_rpc_methods import AUTH_METHOD, INTENTION, LOGIN, SECRET, Step, entry
+from .pairs import AUTH_METHOD, INTENTION, LOGIN, SECRET, Step, entry
 
 # --- Data ---
 

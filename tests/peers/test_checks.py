@@ -11,12 +11,13 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from tests.framework.consul import ConsulAgent, run_agent
+
 from ..cluster.agents import Agent, until
 from ..local.checks import odd_cases as odd
 from ..local.checks.odd_cases import BODY, ORIGIN, Case, Reply, Target, run_target
 from ..transport.certificates import Authority
 from ..transport.peers import needs
-from .test_consul import ConsulAgent, run_agent
 
 pytestmark = needs("consul")
 

@@ -2,46 +2,19 @@
 
 import contextlib
 import signal
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from discovery.features.migration.snapshot.releases import Release
 from tests.cluster.protections import storing_protections
+from tests.framework.consul import IS_OLD, ConsulAgent, run_agent, statuses
 
 from ..cluster.agents import Agent, Cluster, fresh_address, running, until
 from ..cluster.watching import watch_one_change
-from ..transport.peers import find, needs, read_consul_release
+from ..transport.peers import needs
 
-CONSUL = find("consul")
-RELEASE = Release(*read_consul_release())
-IS_OLD = RELEASE < (1, 9)
-"""Whether the tests run Consul 1.8.7, as in CI. Otherwise they expect 1.16.4."""
 pytestmark = needs("consul")
-
-SETTINGS = "disable_update_check = true performance { raft_multiplier = 1 }"
-
-
-class ConsulAgent(Agent):
-    """Real Consul agent with the interface of `Agent`."""
-
-    def command(self) -> list[str]:
-        assert CONSUL is not None
-        return [
-            *(CONSUL, "agent", f"-node={self.name}", f"-bind={self.address}", f"-client={self.address}"),
-            *(f"-data-dir={self.data_dir}", "-retry-interval=1s", f"-hcl={SETTINGS}", *self.flags),
-        ]
-
-
-@contextlib.contextmanager
-def run_agent(agent: Agent) -> Iterator[Agent]:
-    agent.start()
-    try:
-        yield agent.ready()
-    finally:
-        agent.kill()
 
 
 def register_web(agent: Agent, checked: Agent) -> None:
@@ -52,10 +25,6 @@ def register_web(agent: Agent, checked: Agent) -> None:
 def resolves_to(client: Agent, owner: Agent) -> bool:
     response = client.dns("v1.web.service.consul", "SRV")
     return [str(record.rdata.target) for record in response.rr] == [f"{owner.name}.node.dc1.consul."]
-
-
-def statuses(agent: Agent) -> dict[str, int]:
-    return {member["Name"]: member["Status"] for member in agent.http("GET", "/v1/agent/members")}
 
 
 def test_consul_client_works_with_our_servers(tmp_path: Path) -> None:

@@ -10,9 +10,10 @@ from typing import IO
 
 import pytest
 
+from tests.framework.consul import CONSUL, IS_OLD
+
 from ..cluster.agents import HTTP_PORT, Agent, until
 from ..transport.peers import needs
-from .test_consul import CONSUL, IS_OLD
 
 TIMEOUT_SECONDS = 30.0
 WAIT_SCRIPT = "echo held; while [ ! -e end ]; do sleep 0.05; done"

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.consul import CONSUL, IS_OLD
+
 from ..cluster.agents import fresh_address, until
 from ..transport.peers import needs
-from .test_consul import CONSUL, IS_OLD
 
 pytestmark = needs("consul")
 

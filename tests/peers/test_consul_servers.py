@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.consul import ConsulAgent, run_agent, statuses
+
 from ..cluster.agents import Agent, until
 from ..transport.peers import needs
-from .test_consul import ConsulAgent, run_agent, statuses
 
 pytestmark = needs("consul")
 

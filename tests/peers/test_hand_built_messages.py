@@ -1,6 +1,5 @@
 """Messages of Consul 1.16.4, built by hand, because CI does not have that release."""
 
-import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,32 +12,17 @@ from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
 from discovery.model import methods
 from discovery.model.requests import ConfigEntryRequest
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, FAILED, find_consul_release
-from discovery.transport.connection_types import RPC
 from discovery.transport.rpc import consul_servers
-from discovery.wire import consul_forms, msgpack_rpc
+from discovery.wire import consul_forms
 from tests.cluster.agents import Agent
 from tests.cluster.protections import storing_protections
+from tests.framework.consul import run_agent
 from tests.server.rig import client_member, start_cluster
-from tests.transport.rpc.helpers import RawConnection
 
-from .test_consul import run_agent
+from .messages import COMMON, READ, ROOT, call, change, exchange, pack, unpack
 
-ROOT: Final = "5f1c0000-0000-4000-8000-000000000001"
-COMMON: Final = {"Datacenter": "dc1", "Token": ROOT}
-READ: Final = {**COMMON, "MustRevalidate": False, "AllowNotModifiedResponse": False}
 NO_TIME: Final = b"\x01" + bytes(12) + b"\xff\xff"
 TIME: Final = bytes.fromhex("010000000edce5e80000000000ffff")
-
-
-def pack(*values: object) -> bytes:
-    """Encode values as Go does: text and bytes alike."""
-    return b"".join(msgpack.packb(value, use_bin_type=False) for value in values)
-
-
-def unpack(data: bytes) -> list[Any]:
-    unpacker = msgpack.Unpacker()
-    unpacker.feed(data)
-    return list(unpacker)
 
 
 @pytest.fixture(scope="module")
@@ -46,23 +30,6 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     acl = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" default = "{ROOT}" }} }}'
     with storing_protections(), run_agent(Agent(tmp_path_factory.mktemp("server"), "s", "-server", "-bootstrap", acl)) as agent:
         yield agent
-
-
-async def exchange(address: str, method: str, request: object) -> Any:
-    """Return the reply, or the text of the error."""
-    async with RawConnection.open(address, bytes([RPC])) as connection:
-        connection.write(msgpack_rpc.encode_request(1, method, pack(request)))
-        header, body = await connection.receive_reply()
-        return header.error or unpack(body)[0]
-
-
-def call(server: Agent, method: str, request: object) -> Any:
-    return asyncio.run(exchange(f"{server.address}:8300", method, request))
-
-
-def change(server: Agent, kind: str, entry: object, operation: str = "upsert") -> Any:
-    method = "ConfigEntry.Delete" if operation.startswith("delete") else "ConfigEntry.Apply"
-    return call(server, method, pack(kind, {**COMMON, "Op": operation, "Entry": entry}))
 
 
 def test_entry_without_name_is_written_read_and_deleted(server: Agent) -> None:

@@ -9,17 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.agents import SHORT_TIMEOUTS
+from tests.framework.consul import IS_OLD, ConsulAgent
+
 from ..cluster.agents import Agent, fresh_address, until
 from ..transport.peers import needs
-from .migration import Job, MigrationRun, running_jobs, start_runs, wait_for_output
-from .test_consul import IS_OLD, ConsulAgent
+from .migration import ACL, ENCRYPT, TOKEN, Job, MigrationRun, running_jobs, start_runs, wait_for_output
 
 pytestmark = needs("consul")
-
-TOKEN = "00000000-0000-4000-8000-0000000000aa"
-ENCRYPT = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
-ACL = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ default = "{TOKEN}" }} }}'
-FAST_ELECTION = "-hcl=performance { raft_multiplier = 1 }"
 
 
 @pytest.fixture
@@ -90,7 +87,7 @@ def create_runs(folder: Path, consul: ConsulCluster, size: int, *flags: str) -> 
     folder.mkdir()
     addresses = [fresh_address() for _ in range(size)]
     common = ["-server", f"-bootstrap-expect={size}", "-yes", f"-http-addr={consul.clients[0].address}:8500", *consul.flags]
-    common += [FAST_ELECTION, *flags, *(f"-retry-join={address}" for address in addresses)]
+    common += [SHORT_TIMEOUTS, *flags, *(f"-retry-join={address}" for address in addresses)]
     return [MigrationRun(folder, f"new{number}", *common, address=address) for number, address in enumerate(addresses, 1)]
 
 

@@ -10,14 +10,24 @@ import pytest
 from tests.cli.programs import run
 from tests.cluster.agents import Agent, until
 from tests.cluster.protections import storing_protections
-from tests.cluster.test_acl_datacenters import MANAGEMENT, call
-from tests.cluster.test_mesh_datacenters import create_servers, is_allowed, send, wait_for_same_root
-from tests.cluster.test_replaced_primary import operate, restore, save, started
-from tests.cluster.test_replication import ACL, create, run_datacenters, wait_for_access
+from tests.framework.acls import MANAGEMENT, call, send
+from tests.framework.consul import IS_OLD, ConsulAgent
+from tests.framework.datacenters import (
+    ACL,
+    create,
+    create_servers,
+    is_allowed,
+    operate,
+    restore,
+    run_datacenters,
+    save,
+    started,
+    wait_for_access,
+    wait_for_same_root,
+)
 from tests.transport.peers import needs
 
 from .migration import MigrationRun, start_runs
-from .test_consul import IS_OLD, ConsulAgent
 
 pytestmark = needs("consul")
 

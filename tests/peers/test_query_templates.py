@@ -3,9 +3,10 @@
 import re
 from pathlib import Path
 
+from tests.framework.consul import IS_OLD, ConsulAgent, run_agent
+
 from ..cluster.agents import Agent
 from ..transport.peers import needs
-from .test_consul import IS_OLD, ConsulAgent, run_agent
 
 pytestmark = needs("consul")
 

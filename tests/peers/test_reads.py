@@ -15,12 +15,12 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 from tests.cluster.agents import Agent
+from tests.framework.consul import IS_OLD, ConsulAgent
 from tests.transport.peers import needs
 
-from . import test_hand_built_messages as newer
+from . import messages as newer
+from .pairs import SETTINGS, create_pair, fill_in, run_pairs, run_step, wait_for
 from .reads import DATA, Read, Request, list_reads
-from .test_consul import IS_OLD, ConsulAgent
-from .test_rpc_methods import SETTINGS, create_pair, fill_in, run_pairs, run_step, wait_for
 
 SEED: Final = int(os.environ.get("READS_SEED", "0"))
 OURS: Final = "our server"

@@ -3,12 +3,22 @@
 from pathlib import Path
 
 from tests.cluster.agents import until
-from tests.cluster.test_mesh_datacenters import create_servers, read_roots, wait_for_same_root
-from tests.cluster.test_replaced_primary import REPLACED, check_copies_survive_until_the_restore, operate, rebuild, started
-from tests.cluster.test_replication import ACL, check_restore, check_reuse_of_names_and_secrets, run_datacenters
+from tests.framework.consul import ConsulAgent
+from tests.framework.datacenters import (
+    ACL,
+    REPLACED,
+    check_copies_survive_until_the_restore,
+    check_restore,
+    check_reuse_of_names_and_secrets,
+    create_servers,
+    operate,
+    read_roots,
+    rebuild,
+    run_datacenters,
+    started,
+    wait_for_same_root,
+)
 from tests.transport.peers import needs
-
-from .test_consul import ConsulAgent
 
 
 @needs("consul")

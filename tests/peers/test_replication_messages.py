@@ -25,10 +25,10 @@ from discovery.wire import archive, consul_forms, consul_intentions
 from tests.cluster.agents import Agent, background
 from tests.cluster.protections import storing_protections
 from tests.features.migration.snapshot.archives import MESH
+from tests.framework.consul import run_agent
 from tests.support.schema import SCHEMA
 
-from .test_consul import run_agent
-from .test_hand_built_messages import READ, call, change, pack, unpack
+from .messages import READ, call, change, pack, unpack
 
 PERMISSIONS: Final = [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]
 KINDS_OF_1_9: Final = [*consul_intentions.KINDS_OF_1_8, "service-intentions"]

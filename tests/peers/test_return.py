@@ -19,16 +19,16 @@ from discovery.features.mesh.ca.certificates import create_key
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.export import Export
 from discovery.features.migration.takeover.polling import is_closed
+from tests.cluster.agents import SHORT_TIMEOUTS
 from tests.docs.pages import DOCS
 from tests.features.migration.snapshot.archives import PROTECTED
 from tests.features.migration.snapshot.states import Generator, build_own_archive, encode_state
+from tests.framework.consul import CONSUL, RELEASE, ConsulAgent, run_agent, statuses
 from tests.support.schema import SCHEMA
 
 from ..cluster.agents import HTTP_PORT, Agent, until
 from ..transport.peers import needs
-from .migration import MigrationRun, start_runs
-from .test_consul import CONSUL, RELEASE, ConsulAgent, run_agent, statuses
-from .test_migration import ACL, ENCRYPT, FAST_ELECTION, TOKEN
+from .migration import ACL, ENCRYPT, TOKEN, MigrationRun, start_runs
 
 pytestmark = needs("consul")
 
@@ -199,7 +199,7 @@ def test_page_leads_back_to_consul_with_the_same_data(tmp_path: Path) -> None:
         f"-http-addr={first.address}:{HTTP_PORT}",
         f"-stop-command=kill $(cat {tmp_path}/first.pid)",
     )
-    ours = MigrationRun(tmp_path, "server-1", *SECURE_SERVER, FAST_ELECTION, *flags)
+    ours = MigrationRun(tmp_path, "server-1", *SECURE_SERVER, SHORT_TIMEOUTS, *flags)
     last = ConsulAgent(tmp_path, "last", *SECURE_SERVER)
     further = [Agent(tmp_path, f"server-{number}", "-server", *SECURE, f"-retry-join={ours.address}") for number in (2, 3)]
     steps = read_steps()

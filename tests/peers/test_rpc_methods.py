@@ -6,74 +6,35 @@ The steps are requests to the client's HTTP API, in order. `<name>` stands for t
 import asyncio
 import json
 import re
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-import jwt
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.server.execution.consul_clients import create_translations
 from discovery.transport.connection_types import RPC
 from discovery.wire import consul_forms, go_msgpack, msgpack_rpc
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.consul import IS_OLD, OWN_NAMES, ConsulAgent
 from tests.support.schema import METHODS
 from tests.transport.peers import needs
 from tests.transport.rpc.helpers import RawConnection, open_pool
 
-from .test_consul import IS_OLD, ConsulAgent
+from .pairs import AUTH_METHOD, INTENTION, LOGIN, ROOT, SECRET, Step, create_pair, entry, fill_in, run_pairs, run_step
 
-ROOT: Final = "5f1c0000-0000-4000-8000-000000000001"
-SETTINGS: Final = f"""-hcl=primary_datacenter = "dc1" enable_central_service_config = true connect {{ enabled = true }}
-encrypt = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=" ports {{ grpc = -1 }}
-acl {{ enabled = true default_policy = "deny" token_ttl = "1s"
-tokens {{ master = "{ROOT}" default = "{ROOT}" agent = "{ROOT}" }} }}"""
-KEY: Final = ec.generate_private_key(ec.SECP256R1())
-PUBLIC_KEY: Final = KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
 TIME: Final = r'"20\d\d-[^"]+"'
-
-OWN_NAMES: Final = re.compile(
-    r"(AgentCommand|Callers|Etcd|History|OIDC|Peering|Pod|Range)\.|Catalog\.RegisterMany|KVS\.(Locks|Search)|"
-    r"Status\.(Bootstrap|Capture|Delays|Digest|Leave|ReadIndex|Rebuild)|Operator\.State(Compare|Comparison|Repair)|"
-    r"Operator\.(AcceptPrimary|Replication)|ConfigEntry\.(Names|Validate)|Internal\.("
-    r"AccessDecisions|Changes|MeshConfiguration|NodeHealth|Permissions|RecentChanges|ServerReports|ServiceHealth|ServiceSummaries|"
-    r"APIGateway|ClosedProxies|MeshPeers|Origin|StartRecording|TokenUse|Topology|Usage|(Repeat|Set)?VirtualIPs?|WriteAccess)"
-)
-"""Methods that no release of Consul has."""
-
-
-class Step(NamedTuple):
-    """Request that makes the client call `methods`. Its response, as compact JSON, must match the pattern `expected`."""
-
-    methods: str
-    request: str
-    expected: str = ""
-    body: object = None
-    saves: str = ""
-    status: int = 200
-
-
-def entry(kind: str, name: str, **fields: Any) -> Step:
-    return Step("ConfigEntry.Apply", "PUT config", "true", {"Kind": kind, "Name": name, **fields})
 
 
 NODE: Final = {"Node": "n1", "Address": "192.0.2.1"}
 CHECK: Final = {"CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "db", "Definition": {"Interval": "7s"}}
-INTENTION: Final = {"SourceName": "web", "DestinationName": "db", "SourceType": "consul", "Action": "deny", "Meta": {"a": ""}}
 PERMISSION: Final = {"Action": "allow", "HTTP": {"PathPrefix": "/a"}}
 SIDECAR: Final = {"SidecarService": {"Proxy": {"Upstreams": [{"DestinationName": "db", "LocalBindPort": 9}]}}}
 AUTHORIZE: Final = {"Target": "db", "ClientCertURI": "spiffe://a.consul/ns/default/dc/dc1/svc/web"}
-JWT_SETTINGS: Final = {"JWTValidationPubKeys": [PUBLIC_KEY], "JWTSupportedAlgs": ["ES256"], "BoundAudiences": ["a"]}
-AUTH_METHOD: Final = {"Name": "m", "Type": "jwt", "MaxTokenTTL": "5m", "Config": JWT_SETTINGS}
-LOGIN: Final = {"AuthMethod": "m", "BearerToken": jwt.encode({"aud": "a", "sub": "s", "iat": 1, "exp": 2**32}, KEY, "ES256")}
 CA_SETTINGS: Final = {"Provider": "consul", "Config": {"LeafCertTTL": "50h", "IntermediateCertTTL": "8760h"}}
 AUTOPILOT: Final = {"LastContactThreshold": "9s", "MaxTrailingLogs": 250}
-SECRET: Final = "5f1c0000-0000-4000-8000-000000000002"
 STEPS: Final = (
     Step("Status.Leader", "GET status/leader", ":8300"),
     Step("Status.Peers", "GET status/peers", ":8300"),
@@ -246,30 +207,6 @@ def test_every_method_with_a_name_of_consul_has_a_case() -> None:
     assert {name for name in (*METHODS, *translated) if not OWN_NAMES.match(name)} == covered
 
 
-def fill_in(text: str, ids: dict[str, str]) -> str:
-    return re.sub(r"<([a-z-]+)>", lambda found: ids[found[1]], text)
-
-
-def run_step(client: Agent, step: Step, ids: dict[str, str]) -> None:
-    """Send a request. Repeat a read until it is right, because some depend on work in the background."""
-    verb, path = fill_in(step.request, ids).split()
-    responses = [b""]
-
-    def send() -> bool:
-        status, _, data = client.status_of(verb, f"/v1/{path}", step.body)
-        responses[0] = data
-        is_right_status = status == step.status if step.status else status >= 400
-        return is_right_status and bool(re.search(fill_in(step.expected, ids), data.decode().strip(), re.DOTALL))
-
-    try:
-        assert until(send, "the response", 30) if verb == "GET" else send()
-    except (AssertionError, TimeoutError):
-        pytest.fail(f"{step.methods}: {step.request} returned {responses[0][:1500]!r}, expected {step.expected}")
-    if step.saves:
-        created = json.loads(responses[0])
-        ids |= {step.saves: created.get("ID") or created["AccessorID"], f"{step.saves}-secret": created.get("SecretID", "")}
-
-
 async def call_directly(server: Agent, ids: dict[str, str]) -> None:
     address = f"{server.address}:8300"
     async with RawConnection.open(address, bytes([RPC])) as connection, open_pool() as pool:
@@ -285,32 +222,6 @@ async def call_directly(server: Agent, ids: dict[str, str]) -> None:
                 )
             for reply in replies:
                 assert re.search(fill_in(expected, ids).encode(), reply, re.DOTALL), (name, reply)
-
-
-def create_pair(folder: Path, server_type: type[Agent], client_type: type[Agent]) -> tuple[Agent, Agent]:
-    server = server_type(folder, "server", "-server", "-bootstrap", SETTINGS)
-    return server, client_type(folder, "client", f"-retry-join={server.address}", "-retry-interval=1s", SETTINGS)
-
-
-@contextmanager
-def run_pairs(*pairs: tuple[Agent, Agent]) -> Iterator[None]:
-    """Run servers, each with its clients."""
-    with ExitStack() as stack:
-        for server in dict.fromkeys(server for server, _ in pairs):
-            stack.callback(server.start().kill)
-        for server, client in pairs:
-            wait_for(server, "acl/token/self", bool)
-            wait_for(server, "connect/ca/roots", lambda reply: reply["Roots"])
-            stack.callback(client.start().kill)
-        for _, client in pairs:
-            wait_for(client, "acl/token/self", bool)
-            # Consul's client refuses all tokens until it has noticed that the servers have the ACLs of release 1.4.
-            wait_for(client, "agent/self", lambda reply: reply["Member"]["Tags"].get("acls", "1") == "1")
-        yield
-
-
-def wait_for(agent: Agent, path: str, is_expected: Callable[[Any], object]) -> None:
-    until(lambda: is_expected(agent.http("GET", f"/v1/{path}")), f"{path} of {agent.name}", 90)
 
 
 @pytest.fixture(params=[(Agent, ConsulAgent), (ConsulAgent, Agent)], ids=["consul_client", "consul_server"])

@@ -15,10 +15,9 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.snapshots import save_snapshot
 from discovery.transport.tls import Tls, TlsOptions
 from tests.cluster.agents import Agent, Cluster, running, until
+from tests.framework.consul import CONSUL, ConsulAgent, run_agent
 from tests.support.archives import MemorySink
 from tests.transport.peers import needs
-
-from .test_consul import CONSUL, ConsulAgent, run_agent
 
 pytestmark = needs("consul")
 

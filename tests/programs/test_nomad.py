@@ -15,9 +15,10 @@ import pytest
 
 from tests.cluster.agents import Agent, Cluster, running, until
 from tests.cluster.network import can_create_namespaces, network
-from tests.cluster.test_acl_api import MANAGEMENT, SETTINGS
 from tests.features.etcd.clients.programs import run, run_in_background
 from tests.features.mesh.xds.hosts import Server, allow, create_root_settings, grant, repeating
+from tests.framework.acl_api import SETTINGS
+from tests.framework.acls import MANAGEMENT
 from tests.transport.peers import find, needs
 
 pytestmark = [needs("nomad"), needs("envoy"), needs("iptables"), needs("curl"), pytest.mark.timeout(900)]

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
-from tests.cluster.test_acl_api import JWT, MANAGEMENT, SETTINGS, call
+from tests.framework.acl_api import JWT, SETTINGS, call
+from tests.framework.acls import MANAGEMENT
 from tests.transport.peers import find, needs
 
 pytestmark = [needs("tofu"), pytest.mark.timeout(900)]

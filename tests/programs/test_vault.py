@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent, until
-from tests.cluster.test_acl_datacenters import MANAGEMENT, call, succeeds
 from tests.features.ranges.cluster import RangeCluster, run_ranges
+from tests.framework.acls import MANAGEMENT, call, succeeds
 
 from .vault import Vault, needs_vault
 

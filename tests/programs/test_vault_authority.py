@@ -14,18 +14,23 @@ from cryptography import x509
 
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import service_uri
-from discovery.features.mesh.schema import CONNECT_CA_SIGN, CaSignRequest
+from discovery.features.mesh.schema import (
+    CONNECT_CA_CONFIGURATION_SET,
+    CONNECT_CA_SIGN,
+    CaConfiguration,
+    CaConfigurationRequest,
+    CaSignRequest,
+)
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.migration.takeover.polling import is_closed
 from discovery.model.errors import DiscoveryError
-from tests.cluster.agents import Agent, until
-from tests.cluster.test_acl_datacenters import RAFT
-from tests.cluster.test_mesh_datacenters import create_servers, read_roots, wait_for_same_root
-from tests.cluster.test_tls_agents import SERVER_NAME, files
-from tests.features.mesh.ca.test_certificates import verify
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, until
+from tests.features.mesh.ca.openssl import verify
+from tests.framework.consul import ConsulAgent
+from tests.framework.datacenters import create_servers, read_roots, wait_for_same_root
+from tests.framework.tls import SERVER_NAME, files
 from tests.peers.migration import MigrationRun, start_runs
-from tests.peers.test_consul import ConsulAgent
-from tests.server.leader import test_connect_ca as ca
+from tests.server.leader import ca_calls as ca
 from tests.server.rig import Node, start_cluster, wait_until
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
@@ -76,7 +81,7 @@ def test_agents_get_certificates_and_survive_a_sealed_vault(tmp_path: Path, vaul
         ca_file = "{tmp_path}/vault-ca.pem" tls_server_name = "vault.example" leaf_cert_ttl = "2h" }} }}"""
     authority, tls = Authority(tmp_path), "verify_incoming_rpc = true verify_outgoing = true verify_server_hostname = true"
     own = f"-hcl={files(authority, authority.issue('server', SERVER_NAME))} {tls} auto_encrypt {{ allow_tls = true }}"
-    server = Agent(tmp_path, "s", "-server", "-bootstrap", "-log-level=debug", RAFT, connect, own)
+    server = Agent(tmp_path, "s", "-server", "-bootstrap", "-log-level=debug", SHORT_TIMEOUTS, connect, own)
     issued = f'-hcl=ca_file = "{authority.file}" verify_outgoing = true auto_encrypt {{ tls = true }}'
     client = Agent(tmp_path, "c", f"-retry-join={server.address}", "-retry-interval=1s", connect, issued)
 
@@ -141,8 +146,8 @@ async def test_rotation_to_and_from_vault_keeps_both_roots_valid(tmp_path: Path,
         with pytest.raises(DiscoveryError, match="ForceWithoutCrossSigning"):
             await ca.configure(node)
         assert await ca.read_roots(node) == before
-        forced = ca.CaConfiguration(provider="consul", force_without_cross_signing=True)
-        await node.call(ca.CONNECT_CA_CONFIGURATION_SET, ca.CaConfigurationRequest(config=forced))
+        forced = CaConfiguration(provider="consul", force_without_cross_signing=True)
+        await node.call(CONNECT_CA_CONFIGURATION_SET, CaConfigurationRequest(config=forced))
         assert_trusted(tmp_path, (await ca.sign(node)).cert_pem, await read_root(node))
 
 
@@ -237,7 +242,7 @@ def test_snapshot_of_consul_keeps_its_root_in_vault(tmp_path: Path, config: dict
     file = tmp_path / "connect.json"
     file.write_text(json.dumps({"connect": {"enabled": True, "ca_provider": "vault", "ca_config": config}}))
     consul = ConsulAgent(tmp_path, "consul", "-server", "-bootstrap", f"-config-file={file}")
-    server = Agent(tmp_path, "s", "-server", "-bootstrap", RAFT)
+    server = Agent(tmp_path, "s", "-server", "-bootstrap", SHORT_TIMEOUTS)
     with ExitStack() as stack:
         for agent in (consul, server):
             stack.callback(agent.start().kill)
@@ -255,7 +260,7 @@ def test_snapshot_of_consul_keeps_its_root_in_vault(tmp_path: Path, config: dict
 @pytest.mark.long
 def test_migration_leaves_vault_unchanged_and_survives_a_restart(tmp_path: Path, vault: Vault, config: dict[str, Any]) -> None:
     file = tmp_path / "connect.json"
-    flags = ["-server", "-bootstrap", RAFT, f"-config-file={file}"]
+    flags = ["-server", "-bootstrap", SHORT_TIMEOUTS, f"-config-file={file}"]
 
     def write_file(root: str) -> None:
         settings = {"enabled": True, "ca_provider": "vault", "ca_config": {**config, "RootPKIPath": root}}

@@ -11,8 +11,8 @@ import yaml
 from tests.docs.pages import DOCS
 from tests.transport.peers import find, needs
 
+from .charts import ALL_VALUES, METRICS, render
 from .kubelets import Namespace, wait_for
-from .test_chart_values import ALL_VALUES, METRICS, render
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

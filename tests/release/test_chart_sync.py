@@ -16,8 +16,8 @@ from tests.docs.pages import DOCS
 from tests.features.kubernetes_sync.api_server import RULES
 from tests.transport.peers import needs
 
+from .charts import MACHINES, render
 from .kubelets import REPOSITORY, Kubernetes, Namespace
-from .test_chart_values import MACHINES, render
 
 PAGE = (DOCS / "kubernetes-services.md").read_text()
 DNS_ADDRESS = "127.0.0.48"

@@ -9,8 +9,7 @@ import pytest
 
 from tests.cluster.agents import Cluster, running, until
 from tests.cluster.protections import storing_protections
-from tests.features.mesh.proxy.builtin import Host, Proxy, echoes, fresh_port
-from tests.features.mesh.proxy.test_builtin_proxy import create_context
+from tests.features.mesh.proxy.builtin import Host, Proxy, create_context, echoes, fresh_port
 from tests.features.mesh.xds.proxies import ACL, MANAGEMENT_TOKEN, Mesh
 
 pytestmark = pytest.mark.processes("child processes")

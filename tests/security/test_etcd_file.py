@@ -19,7 +19,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running, until
 from tests.features.etcd.helpers import etcdctl
-from tests.features.etcd.test_configuration_file import Member, run_members
+from tests.features.etcd.members import Member, run_members
 
 pytestmark = pytest.mark.processes("other programs")
 

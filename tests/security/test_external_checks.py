@@ -16,7 +16,7 @@ from discovery.features import FEATURES
 from discovery.features.external_checks.agent import LocalAddresses
 from tests.cluster.agents import Agent, fresh_address, until
 from tests.cluster.network import can_create_namespaces, network
-from tests.features.external_checks.test_with_agents import read_checks, register
+from tests.features.external_checks.helpers import read_checks, register
 
 REFUSAL = "is not in its external_checks_allow_local"
 ENABLED = "-hcl=enable_external_checks = true"

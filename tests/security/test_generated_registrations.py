@@ -15,7 +15,7 @@ import pytest
 from tests.cluster.agents import Agent, Cluster, run_agent, running
 from tests.support.tiers import split_cases
 
-from .test_registrations import ACL, ROOT, create_token, send
+from .helpers import ACL, ROOT, create_token, send
 
 Json = dict[str, Any]
 NODE = "c1"

@@ -14,9 +14,9 @@ from discovery.wire.grpc import Status
 from tests.features.dataplane import client as dataplane
 from tests.features.dataplane.client import OpenCall
 from tests.features.mesh.xds.proxies import Mesh
+from tests.security.cost.streams import METHODS, Port, back_end, port
 
 from .cost.grpc_client import GRPC_PORT
-from .cost.test_streams import METHODS, Port, back_end, port
 
 __all__ = ["back_end", "port"]
 

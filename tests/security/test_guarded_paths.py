@@ -32,7 +32,7 @@ from tests.cluster.virtual_time import ManualClock, in_virtual_time
 from tests.http.conftest import Client, Response, encode_request
 from tests.http.fakes import FakeAgent, FakeMetrics, FakeServices
 from tests.http.identities import FakeIdentities
-from tests.security.test_secret_records import read_audit
+from tests.security.helpers import read_audit
 from tests.server.rig import Node, start_cluster, wait_until
 
 WRITE = 'key_prefix "" { policy = "write" }'

@@ -13,11 +13,11 @@ from discovery.features.mesh.envoy import api_gateway, routes
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
 from tests.cluster.agents import Agent, BackEnd, current_back_end, run_agent, until
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.security.cost.streams import delta, full
 
 from .cost.counting import count_work
 from .cost.grpc_client import Connection, pack
-from .cost.test_streams import delta, full
-from .test_entry_costs import (
+from .entries import (
     HTTP,
     SHAPES,
     failover,

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
-from tests.cluster.test_acl_datacenters import MANAGEMENT, RAFT, call, succeeds
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.framework.acls import MANAGEMENT, call, succeeds
 
 RECOVERY = "0d6e3a52-91c4-4f0b-8a77-5b2e9c1d4f38"
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"
@@ -52,12 +52,12 @@ def wait_until_accepted(agent: Agent, secret: str) -> None:
 @contextlib.contextmanager
 def run_datacenters(folder: Path) -> Iterator[dict[str, Agent]]:
     """Start dc1, and with `down_policy = "deny"` one datacenter that copies tokens and one that does not."""
-    primary = Agent(folder, "primary", "-server", "-bootstrap", RAFT, configure(), PRIMARY)
+    primary = Agent(folder, "primary", "-server", "-bootstrap", SHORT_TIMEOUTS, configure(), PRIMARY)
     agents = [primary]
     for name, copies in (("remote", "false"), ("copy", "true")):
         flags = (f"-datacenter={name}", configure(f'down_policy = "deny" enable_token_replication = {copies}'))
         wan = (f"-retry-join-wan={primary.address}", "-retry-interval-wan=1s")
-        server = Agent(folder, name, "-server", "-bootstrap", RAFT, *flags, *wan)
+        server = Agent(folder, name, "-server", "-bootstrap", SHORT_TIMEOUTS, *flags, *wan)
         agents += [server, Agent(folder, f"{name}-client", *flags, f"-retry-join={server.address}", "-retry-interval=1s")]
     with contextlib.ExitStack() as stack:
         for agent in agents:
@@ -167,7 +167,14 @@ def test_down_policy_deny_ends_old_permissions_while_replication_is_broken(agent
 
 def test_copied_tokens_are_ignored_when_replication_is_switched_off(agents: dict[str, Agent], tmp_path: Path) -> None:
     primary = agents["primary"]
-    flags = ("-server", "-bootstrap", RAFT, "-datacenter=former", f"-retry-join-wan={primary.address}", "-retry-interval-wan=1s")
+    flags = (
+        "-server",
+        "-bootstrap",
+        SHORT_TIMEOUTS,
+        "-datacenter=former",
+        f"-retry-join-wan={primary.address}",
+        "-retry-interval-wan=1s",
+    )
     server = Agent(tmp_path, "former", *flags, configure("enable_token_replication = true"))
     token = call(primary, "PUT", "acl/token", ALL)[1]
     try:
@@ -183,7 +190,7 @@ def test_copied_tokens_are_ignored_when_replication_is_switched_off(agents: dict
 
 
 def test_restarted_server_without_a_leader_refuses_a_deleted_token(tmp_path: Path) -> None:
-    flags = (configure(), PRIMARY, '-hcl=raft_snapshot_threshold = 20 raft_snapshot_interval = "1s"', RAFT)
+    flags = (configure(), PRIMARY, '-hcl=raft_snapshot_threshold = 20 raft_snapshot_interval = "1s"', SHORT_TIMEOUTS)
     with running(Cluster(tmp_path, 2, flags=flags)) as cluster:
         server, other = cluster.servers
         until(partial(succeeds, server, "GET", "acl/token/self", MANAGEMENT), "the management token")

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli.programs import Result, run_in_process
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running, until
-from tests.cluster.test_acl_datacenters import MANAGEMENT, RAFT, call, succeeds
+from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.framework.acls import MANAGEMENT, call, succeeds
 
 LEAKED = "7c1e9b40-52d6-4a83-b0f7-3e8a6d2c9f15"
 OTHER = "e4b7a2c9-0d15-4f68-9a3e-6c5d8b1f7a20"
@@ -56,7 +56,7 @@ def add_operator(agent: Agent, secret: str) -> None:
 
 @contextlib.contextmanager
 def run_server(folder: Path, name: str, *flags: str) -> Iterator[Agent]:
-    agent = Agent(folder, name, "-server", "-bootstrap", RAFT, *flags)
+    agent = Agent(folder, name, "-server", "-bootstrap", SHORT_TIMEOUTS, *flags)
     try:
         yield agent.start()
     finally:
@@ -71,7 +71,7 @@ def server(tmp_path: Path) -> Iterator[Agent]:
 
 
 def test_reset_revokes_the_secret_for_every_later_leader(tmp_path: Path) -> None:
-    with running(Cluster(tmp_path, 3, flags=(configure(LEAKED), RAFT))) as cluster:
+    with running(Cluster(tmp_path, 3, flags=(configure(LEAKED), SHORT_TIMEOUTS))) as cluster:
         leader = cluster.leader()
         wait_for_leader(leader, LEAKED)
         result = run_command(leader, "acl", "reset", f"-data-dir={leader.data_dir}", "-revoke", token="")

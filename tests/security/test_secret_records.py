@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.cli.test_acl_with_agent import Operator
-from tests.cluster.agents import Agent, until
-from tests.cluster.test_acl_datacenters import MANAGEMENT, RAFT, call, succeeds
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, until
+from tests.framework.acls import MANAGEMENT, Operator, call, succeeds
+from tests.security.helpers import read_audit
 
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"
 SETTINGS = f"""
@@ -41,17 +41,13 @@ def start(agent: Agent) -> None:
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
-    server = Agent(tmp_path_factory.mktemp("records"), "server", "-server", "-bootstrap", RAFT, f"-hcl={SETTINGS}")
+    server = Agent(tmp_path_factory.mktemp("records"), "server", "-server", "-bootstrap", SHORT_TIMEOUTS, f"-hcl={SETTINGS}")
     (server.data_dir / "raft" / "snapshots").mkdir(parents=True)
     try:
         start(server)
         yield server
     finally:
         server.kill()
-
-
-def read_audit(agent: Agent) -> str:
-    return "".join(file.read_text() for file in sorted(agent.data_dir.glob("audit/*")))
 
 
 @pytest.mark.parametrize(

@@ -14,12 +14,11 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import Agent, until
-from tests.features.mesh.xds.proxies import ACL, REFUSED, Mesh, new_port
-from tests.features.mesh.xds.test_gateways import add_external
+from tests.features.mesh.xds.proxies import ACL, REFUSED, Mesh, add_external, new_port
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
 
-from .test_registrations import send
+from .helpers import send
 
 pytestmark = [pytest.mark.processes("other programs"), needs("envoy")]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import BackEnd, Cluster, running
-from tests.cluster.test_acl_datacenters import MANAGEMENT, call
+from tests.framework.acls import MANAGEMENT, call
 
 _SETTINGS = f"""-hcl=
 acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" agent = "{MANAGEMENT}" }} }}

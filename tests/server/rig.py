@@ -10,7 +10,7 @@ import itertools
 import logging
 import random
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -28,6 +28,7 @@ from discovery.raft.core import Options
 from discovery.server.replication.raft_node import open_storage
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.server import Gossip, Server, ServerOptions
+from discovery.tasks.response_memory import Share
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
 from tests.support.schema import SCHEMA
@@ -39,6 +40,8 @@ NO_SNAPSHOTS = SnapshotPolicy(threshold=1 << 60, interval=3600.0)
 TIMEOUT = 20.0
 
 _hosts = itertools.count(1)
+SEVERAL_LEASES = 1.5
+"""Seconds. Long enough to notice a lost connection and to reconcile members again."""
 
 
 def unused_host() -> str:
@@ -334,3 +337,25 @@ async def wait_until(condition: Callable[[], Any], description: str, timeout: fl
 
 
 __all__ = ["ALIVE", "FAILED", "LEFT", "Cluster", "FakeMember", "Node", "client_member", "node_id", "start_cluster", "wait_until"]
+
+
+def reserve_all(client: str) -> ExitStack:
+    """Reserve all memory of `client` until the result is closed."""
+    stack = ExitStack()
+    for _ in range(2):
+        assert stack.enter_context(closing(Share(client))).try_acquire()
+    return stack
+
+
+async def keep_working(cluster: Cluster, seconds: float = SEVERAL_LEASES) -> Node:
+    """Write for a while, and check that the leader and all voters remain. Return the leader."""
+    leader = await cluster.leader()
+    term, voters = leader.server.replica.term, {node.id for node in cluster.nodes if node.running}
+    loop = asyncio.get_running_loop()
+    end = loop.time() + seconds
+    while loop.time() < end:
+        assert await leader.put("key") is True
+        assert leader.voters() == voters
+        await asyncio.sleep(0.05)
+    assert (leader.server.replica.is_leader, leader.server.replica.term) == (True, term)
+    return leader

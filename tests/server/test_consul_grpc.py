@@ -20,7 +20,7 @@ from discovery.transport.rpc.forwarder import LeaderForwarder
 from discovery.wire.protobuf import Message, encode_message
 from tests.server.access.tokens import ROOT, start_protected_cluster
 from tests.server.rig import start_cluster
-from tests.server.subscriptions.test_consul_stream import connect
+from tests.server.subscriptions.helpers import connect
 from tests.transport.rpc.helpers import open_pool, start_rpc_server
 
 OPERATOR: Final = "hashicorp.consul.internal.operator.OperatorService"

@@ -1,7 +1,6 @@
 """Reads for the web interface on a store, also while it changes."""
 
 import random
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -12,28 +11,12 @@ from discovery.features.ui.reads.reader import search_keys
 from discovery.features.ui.reads.recent_changes import list_changes
 from discovery.features.ui.schema import HealthRow, KeySearchRequest, RecentChangesRequest
 from discovery.model import commands as c
-from discovery.model.records import HealthCheck, NodeService, Proxy
-from discovery.model.requests import DeregisterRequest, RegisterRequest
+from discovery.model.records import Proxy
+from discovery.model.requests import DeregisterRequest
 from discovery.state.change_feed import CAPACITY
 from discovery.state.store import StateStore
+from tests.state.reads import finish, register
 from tests.support.schema import SCHEMA
-
-
-def finish(steps: Any, pause: Any = lambda: None) -> Any:
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            return end.value
-        pause()
-
-
-def register(node: str, service: str = "", service_id: str = "", time: str = "", **statuses: str) -> c.Register:
-    instance = NodeService(id=service_id or service, service=service) if service else None
-    checks = [
-        HealthCheck(node=node, check_id=key, status=value, service_id=service_id or service) for key, value in statuses.items()
-    ]
-    return c.Register(RegisterRequest(node=node, address="10.0.0.1", service=instance, checks=checks), time)
 
 
 def as_sidecar(command: c.Register, destination: str, destination_id: str = "") -> c.Register:

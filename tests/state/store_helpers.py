@@ -12,7 +12,7 @@ from discovery.model.query import Topic
 from discovery.state.chunks import join_result
 from discovery.state.store import Result, StateStore
 from discovery.state.watches import Watch
-from tests.support.schema import SCHEMA
+from tests.support.schema import SCHEMA, decode_block
 
 
 def uuid(number: int) -> str:
@@ -189,3 +189,12 @@ def _summarize(name: str, rows: Sequence[m.CheckServiceNode]) -> m.ServiceSummar
         checks_critical=statuses.count(m.CRITICAL),
         external_sources=sorted({(row.service.meta or {}).get("external-source", "") for row in rows} - {""}) or None,
     )
+
+
+def apply(store: StateStore, *commands: c.Command) -> list[Any]:
+    """Apply commands that must succeed, after a round trip through the log's encoding."""
+    results: Sequence[Any] = store.apply(decode_block(c.encode_block(commands)))
+    for result in results:
+        if isinstance(result, RequestFailed):
+            raise result
+    return list(results)

@@ -2,7 +2,6 @@
 
 import sys
 import uuid
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -15,22 +14,14 @@ from discovery.model.acl import AclLink, AclPolicy, AclRole, AuthMethod, Binding
 from discovery.model.errors import RequestFailed
 from discovery.state.chunks import join_chunks
 from discovery.state.store import StateStore
-from tests.support.schema import SCHEMA, decode_block
+from tests.support.schema import SCHEMA
 
 from .commands import acl_commands
+from .store_helpers import apply
 
 POLICY = AclPolicy(id=str(uuid.UUID(int=11)), name="readers", rules='key_prefix "" { policy = "read" }')
 ROLE = AclRole(id=str(uuid.UUID(int=12)), name="team", policies=[AclLink(POLICY.id)])
 METHOD = AuthMethod(name="Minikube", type="kubernetes")
-
-
-def apply(store: StateStore, *commands: c.Command) -> list[Any]:
-    """Apply commands that must succeed, after a round trip through the log's encoding."""
-    results: Sequence[Any] = store.apply(decode_block(c.encode_block(commands)))
-    for result in results:
-        if isinstance(result, RequestFailed):
-            raise result
-    return list(results)
 
 
 def make_token(number: int = 1, **fields: Any) -> TokenRow:

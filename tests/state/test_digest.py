@@ -22,8 +22,8 @@ from tests.support.schema import SCHEMA, decode_block
 from tests.support.tiers import split_examples
 
 from .commands import checks, commands, nodes, registrations, services
+from .fixed_log import FEATURE_LOGS, LOG, TIME, apply_blocks
 from .store_helpers import check, encode_snapshot, registration, service
-from .test_fixed_log import FEATURE_LOGS, LOG, TIME, apply_blocks
 
 FIXED_BLOCKS = [block for block in (*LOG, *(block for log in FEATURE_LOGS for block in log.blocks)) if len(block) < 100]
 """Every type of command of every feature, which `test_fixed_log.py` enforces."""

@@ -3,7 +3,7 @@
 import struct
 import threading
 import tracemalloc
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, repeat
 from unittest import mock
 
@@ -21,8 +21,10 @@ from discovery.model import records as m
 from discovery.model.duration import Duration
 from discovery.state.snapshot import FORMAT, InvalidSnapshot, limit_frames, read_rows, split_snapshots
 from discovery.state.store import StateStore, verify_backup, verify_snapshot
+from tests.framework.snapshots import HEADER, NO_ROWS, ONE_ROW, SERVICE, frame, restore_commands, restore_store
 from tests.support.schema import SCHEMA
 
+from .reads import READS
 from .store_helpers import (
     StoreHarness,
     check,
@@ -39,7 +41,6 @@ from .store_helpers import (
     session,
     uuid,
 )
-from .test_indexes import READS
 
 
 def create_full_store() -> StoreHarness:
@@ -91,12 +92,6 @@ def create_full_store() -> StoreHarness:
     harness.deregister("deleted")
     harness.txn(kv_op("set", "txn", b"1"), service_op("set", "n2", "txn", address="4.4.4.4"))
     return harness
-
-
-def restore_store(chunks: Iterable[bytes]) -> StateStore:
-    store = StateStore(SCHEMA)
-    store.restore(chunks)
-    return store
 
 
 def read_all(store: StateStore) -> dict[str, object]:
@@ -231,18 +226,9 @@ def test_snapshot_can_be_encoded_in_another_thread() -> None:
 # --- Invalid snapshots ------------------------------------------------------------------------------------------------
 
 
-def frame(section: int, content: object) -> bytes:
-    body = msgspec.msgpack.encode(content)
-    return struct.pack(">IB", len(body), section) + body
-
-
-HEADER = frame(0, {"format": FORMAT, "index": 5})
-NO_ROWS = frame(255, {"rows": 0})
-ONE_ROW = frame(255, {"rows": 1})
 KEY = {"Key": "k", "Value": None, "Flags": 0, "LockIndex": 0, "CreateIndex": 1, "ModifyIndex": 1}
 NODE = {"Node": "n", "Address": "", "ID": "", "Datacenter": "", "CreateIndex": 1, "ModifyIndex": 1}
 TOMBSTONE = {"name": "k", "index": 1}
-SERVICE = {"node": "n", "service": {"ID": "s", "Service": "s", "CreateIndex": 1, "ModifyIndex": 1}}
 
 
 @pytest.mark.parametrize("chunk_size", [1, 4, 7, 1000])
@@ -386,11 +372,6 @@ def test_unknown_fields_in_rows_are_ignored() -> None:
 
 
 # --- Restores through the log -----------------------------------------------------------------------------------------
-
-
-def restore_commands(data: bytes, size: int, restore_id: str = "r1") -> list[c.RestoreChunk]:
-    parts = [data[start : start + size] for start in range(0, len(data), size)]
-    return [c.RestoreChunk(restore_id, part, last=number == len(parts) - 1) for number, part in enumerate(parts)]
 
 
 def test_last_restore_command_replaces_the_state() -> None:

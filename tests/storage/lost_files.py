@@ -2,13 +2,21 @@
 
 import itertools
 import random
+import signal
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Literal
 
+import pytest
+
+from discovery.model.identifiers import ServerId
+from discovery.raft.core import Options, Raft
+from discovery.storage.recovery import RecoveredState
+
 Change = Literal["deleted", "emptied"]
 Loss = dict[str, Change]
 """What happens to each file, by its relative path. The other files stay as they are."""
+ENDS = pytest.mark.parametrize("end", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "stopped"])
 
 
 def list_files(directory: Path, *patterns: str) -> list[str]:
@@ -38,3 +46,17 @@ def apply_loss(directory: Path, loss: Loss) -> None:
 
 def _merge(parts: Iterable[Loss]) -> Loss:
     return {file: change for part in parts for file, change in part.items()}
+
+
+def takes_part_in_elections(server_id: ServerId, state: RecoveredState) -> bool:
+    options, rng = Options(), random.Random(0)
+    raft = Raft(
+        server_id=server_id,
+        options=options,
+        hard_state=state.hard_state,
+        snapshot=state.snapshot,
+        entries=state.entries,
+        rng=rng,
+        now=0,
+    )
+    return not raft.is_rebuilding

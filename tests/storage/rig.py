@@ -126,3 +126,9 @@ def flip_in(directory: Path, text: bytes) -> None:
     assert any(text in content for content in contents.values())
     for path, content in contents.items():
         path.write_bytes(content.replace(text, bytes([text[0] ^ 1]) + text[1:]))
+
+
+def fill_file_system(path: Path) -> None:
+    with contextlib.suppress(OSError), path.open("ab", buffering=0) as file:
+        while file.write(bytes(4096)):
+            pass

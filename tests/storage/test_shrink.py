@@ -13,8 +13,7 @@ from hypothesis import strategies as st
 from discovery.raft.messages import HardState
 from discovery.storage import log
 from discovery.storage.log import LogStore
-from tests.cluster.test_full_disk import fill
-from tests.storage.rig import SERVER, crash_image, cut, entry, open_log, read_log, small_disk
+from tests.storage.rig import SERVER, crash_image, cut, entry, fill_file_system, open_log, read_log, small_disk
 from tests.support.tiers import split_examples
 
 MIB = 1 << 20
@@ -79,7 +78,7 @@ def test_interrupted_shrink_leaves_the_old_log(tmp_path: Path) -> None:
 
 def test_shrink_needs_space_only_for_the_remaining_entries(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", "16m") as disk, closing(write_large(disk)) as store:
-        fill(disk / "ballast")
+        fill_file_system(disk / "ballast")
         store.shrink(10, MIB)
         finish(store)
         assert store.base_index == 0

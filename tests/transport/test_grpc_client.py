@@ -1,37 +1,22 @@
 """Tests of the gRPC client, against the agent's own server and against a hostile one."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
-from functools import wraps
-from typing import Any, ParamSpec
+from typing import Any
 
 import pytest
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import PingAckReceived, RequestReceived
 
-from discovery.model.limits import ClientQuota
 from discovery.transport.grpc import client
 from discovery.transport.grpc.calls import Call, Router
 from discovery.transport.grpc.client import MAX_MESSAGE_BYTES, WINDOW_BYTES, ClientCall
-from discovery.transport.grpc.options import GrpcOptions
-from discovery.transport.grpc.server import Connections
 from discovery.wire.grpc import MESSAGE_PREFIX, GrpcError, Status
-from tests.cluster.virtual_time import VirtualTimeLoop
+from tests.framework.grpc_calls import PATH, in_virtual_time, serve
 
-P = ParamSpec("P")
-PATH = "/test/Method"
 HEAD = [(":status", "200"), ("content-type", "application/grpc")]
-
-
-def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
-    @wraps(test)
-    def run(*arguments: P.args, **options: P.kwargs) -> None:
-        with closing(VirtualTimeLoop(0)) as loop:
-            loop.run(test(*arguments, **options))
-
-    return run
 
 
 @asynccontextmanager
@@ -41,11 +26,6 @@ async def connect(create: Callable[[], asyncio.Protocol]) -> AsyncIterator[Clien
         await loop.create_connection(lambda: call, *server.sockets[0].getsockname())
         yield call
     await asyncio.sleep(0.1)
-
-
-def serve(router: Router) -> Callable[[], asyncio.Protocol]:
-    options = GrpcOptions(max_message_bytes=MAX_MESSAGE_BYTES, max_unread_bytes=2 * MAX_MESSAGE_BYTES)
-    return Connections(router, options, ClientQuota(0)).accept
 
 
 class HostileServer(asyncio.Protocol):

@@ -20,8 +20,7 @@ from discovery.transport.rpc.client import NoReply
 from discovery.transport.tls import Tls
 from tests.cluster.virtual_time import VirtualTimeLoop
 from tests.transport.rpc import helpers
-from tests.transport.rpc.helpers import first_refusal, open_pool, start_listener
-from tests.transport.test_tls import SERVER, Certificates, start_tls_server
+from tests.transport.rpc.helpers import SERVER, Certificates, first_refusal, open_pool, start_listener, start_tls_server
 from tests.wire import vectors as v
 
 Run = Callable[[Coroutine[Any, Any, None]], None]

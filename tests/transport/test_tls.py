@@ -25,7 +25,6 @@ from discovery.transport.connection_types import RAFT, RPC, RPC_MULTIPLEXED, SNA
 from discovery.transport.dialer import Dialer
 from discovery.transport.listener import HANDSHAKES_AT_ONCE, Listener
 from discovery.transport.rpc.client import NoReply
-from discovery.transport.rpc.server import RpcServer
 from discovery.transport.rpc.snapshots import SnapshotServer, restore_snapshot, save_snapshot
 from discovery.transport.tls import InvalidTls, Tls, TlsOptions, read_contexts
 from discovery.wire import msgpack_rpc
@@ -33,43 +32,22 @@ from tests.cluster.agents import until
 from tests.support.archives import MemorySink, iterate
 from tests.transport.certificates import Authority
 from tests.transport.rpc import helpers
-from tests.transport.rpc.helpers import METHODS, FakeSnapshotDelegate, RawConnection, first_refusal, open_pool, start_listener
+from tests.transport.rpc.helpers import (
+    SERVER,
+    Certificates,
+    FakeSnapshotDelegate,
+    RawConnection,
+    first_refusal,
+    open_pool,
+    start_listener,
+    start_tls_server,
+)
 from tests.wire import vectors as v
-
-SERVER = "server.dc1.consul"
-
-
-async def return_large_list(method: str, request: object) -> object:
-    return ["x" * 300_000]
-
-
-class Certificates:
-    """Certificates of two authorities. `tls` returns TLS contexts that trust the first one."""
-
-    def __init__(self, directory: Path) -> None:
-        self.authority = Authority(directory)
-        self.other_authority = Authority(directory, "other_authority")
-        self.server = self.authority.issue("server", SERVER)
-        self.client = self.authority.issue("client", "client.dc1.consul")
-        self.expired = self.authority.issue("expired", SERVER, days=-1)
-        self.server_of_other_authority = self.other_authority.issue("server_of_other_authority", SERVER)
-
-    def tls(self, pair: tuple[str, str] | None, **flags: Any) -> Tls:
-        cert_file, key_file = pair or ("", "")
-        return Tls(TlsOptions(ca_file=self.authority.file, cert_file=cert_file, key_file=key_file, **flags))
 
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     return Certificates(tmp_path_factory.mktemp("certificates"))
-
-
-@asynccontextmanager
-async def start_tls_server(tls: Tls | None, **options: Any) -> AsyncIterator[str]:
-    server = RpcServer(return_large_list, METHODS)
-    protocols = {RPC: server.accept_single_stream, RPC_MULTIPLEXED: server.accept_multiplexed, RAFT: server.accept_single_stream}
-    async with start_listener(Listener(protocols, tls, **options)) as address:
-        yield address
 
 
 async def call_server(address: str, tls: Tls | None) -> object:

@@ -9,14 +9,14 @@ import pytest
 from discovery.state.store import StateStore
 from discovery.wire import archive
 from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.framework.leadership import elect
+from tests.framework.state_comparison import compare_states
 from tests.support.archives import pack
 from tests.support.schema import SCHEMA
 
 from . import later_agent
 from .judged_writes import create_proxy, create_registration
 from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, stop, wait_for_snapshot
-from .test_conditions import elect
-from .test_rolling_upgrade import compare_states
 
 QUERY = {"Name": "web", "Service": {"Service": "web"}}
 REFUSAL = b'"trial" is not available until all servers support it: upgrade and start these servers, or remove them: s3'

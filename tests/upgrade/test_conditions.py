@@ -8,6 +8,7 @@ import pytest
 
 from tests.cli.programs import run_in_process
 from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running, until
+from tests.framework.leadership import elect
 
 from .releases import Release
 
@@ -23,16 +24,6 @@ def apply_or_fail(store, commands, results):
 
 StateStore.apply_in_steps = apply_or_fail
 """
-
-
-def elect(cluster: Cluster, server: Agent) -> None:
-    def leads() -> bool:
-        if cluster.leader() is server:
-            return True
-        server.status_of("POST", f"/v1/operator/raft/transfer-leader?id={(server.data_dir / 'node-id').read_text()}")
-        return False
-
-    until(leads, f"the leadership of {server.name}")
 
 
 def read_health(server: Agent) -> dict[str, bool]:

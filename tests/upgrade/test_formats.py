@@ -22,7 +22,7 @@ from discovery.state.store import StateStore
 from discovery.storage.errors import UnsupportedFormat
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import LogStore
-from tests.state.test_snapshot import HEADER, frame
+from tests.framework.snapshots import HEADER, frame
 from tests.support.schema import SCHEMA, decode_block
 
 from . import formats

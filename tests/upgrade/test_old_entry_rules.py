@@ -19,7 +19,7 @@ from discovery.model.commands import encode_block
 from discovery.model.errors import DiscoveryError
 from discovery.model.problems import refuse_added
 from discovery.state.store import StateStore
-from tests.features.mesh.state.test_chain_check import COLLIDING, PLAIN, generate_entry
+from tests.features.mesh.state.random_entries import COLLIDING, PLAIN, generate_entry
 from tests.state.store_helpers import config_entry, uuid
 
 from . import apply_entries

@@ -7,9 +7,9 @@ import pytest
 
 from discovery.model.config_entries import CHAIN_KINDS, PROTOCOL_KINDS
 from tests.cluster.agents import Agent, Cluster, running
-from tests.features.mesh.state.test_chain_check import COLLIDING, generate_entry
+from tests.features.mesh.state.random_entries import COLLIDING, generate_entry
 from tests.release import COMMIT_0_4, PREVIOUS_COMMIT
-from tests.security.test_entry_costs import HTTP, entry, last_index, request, write
+from tests.security.entries import HTTP, entry, last_index, request, write
 
 from . import judged_writes
 from .releases import CURRENT, Release, build_release

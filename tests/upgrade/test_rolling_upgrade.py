@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import Agent, Cluster, running, until
+from tests.framework.state_comparison import compare_states
 from tests.transport.certificates import Authority
 
 from . import judged_writes, sample_data
@@ -116,11 +117,6 @@ def replace(server: Agent, release: Release, loads: Sequence[Load], servers: Seq
     for each in (server, *servers):
         each.wait_for_value(key, b"value")
         assert judged_writes.read_own_state(each, name) == judged_writes.read_own_state(server, name)
-
-
-def compare_states(server: Agent) -> set[str] | None:
-    statuses = {each["Status"] for each in server.http("PUT", "/v1/operator/state/comparison")["Servers"]}
-    return None if "unknown" in statuses else statuses
 
 
 def require_tls(agent: Agent, authority: Authority, role: str) -> None:

@@ -5,17 +5,23 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.agents import Agent, until
-from tests.cluster.test_acl_datacenters import call
-from tests.cluster.test_mesh_datacenters import Service, connect_all, create_servers, is_allowed, send, wait_for_same_root
-from tests.cluster.test_replaced_primary import (
+from tests.framework.acls import call, send
+from tests.framework.datacenters import (
+    ACL,
     REPLACED,
+    Service,
     check_copies_survive_until_the_restore,
+    check_restore,
+    connect_all,
+    create_servers,
+    is_allowed,
     rebuild,
+    run_datacenters,
     started,
     wait_for_errors,
+    wait_for_same_root,
     write_denial,
 )
-from tests.cluster.test_replication import ACL, check_restore, run_datacenters
 
 from . import judged_writes
 from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, stop, wait_for_snapshot

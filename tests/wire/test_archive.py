@@ -6,14 +6,13 @@ import random
 import re
 import tarfile
 import tracemalloc
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from discovery.model.errors import NewerFormat, RequestFailed
 from discovery.wire import archive
-from tests.support.archives import pack
+from tests.support.archives import make_archive, member, pack
 
 META = archive.ArchiveMeta(
     version=1, id="2-7-1", index=7, term=2, peers=None, configuration={"Servers": []}, configuration_index=1, size=5
@@ -86,33 +85,6 @@ def test_truncated_archive_is_refused() -> None:
     packed = pack(META, b"state" * 1000)
     with pytest.raises(RequestFailed):
         unpack(packed[: len(packed) // 2])
-
-
-class ZeroMember(io.RawIOBase):
-    """Content of a member that consists of zeros, without the memory for them."""
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        buffer[:] = bytes(len(buffer))
-        return len(buffer)
-
-
-def make_archive(*members: tuple[tarfile.TarInfo, int]) -> bytes:
-    """Return an archive with members of zeros, given with their sizes."""
-    buffer = io.BytesIO()
-    with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=1) as target:
-        for member, size in members:
-            member.size = size
-            target.addfile(member, io.BufferedReader(ZeroMember()))
-    return buffer.getvalue()
-
-
-def member(name: str, kind: bytes = tarfile.REGTYPE) -> tarfile.TarInfo:
-    info = tarfile.TarInfo(name)
-    info.type = kind
-    return info
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import pkcs12
 
 from discovery.cli.commands.init import INIT
+from tests.cli.programs import read_working_directory
 from tests.config.helpers import load_fragments
 from tests.framework.paths import ROOT
 
@@ -33,16 +34,12 @@ def load_certificate(path: str) -> x509.Certificate:
     return x509.load_pem_x509_certificate(Path(path).read_bytes())
 
 
-def read_all() -> dict[str, bytes]:
-    return {str(path): path.read_bytes() if path.is_file() else b"" for path in Path().rglob("*")}
-
-
 def read_without_checksums() -> dict[str, bytes]:
-    return {name: data for name, data in read_all().items() if name != "checksums.json"}
+    return {name: data for name, data in read_working_directory().items() if name != "checksums.json"}
 
 
 def find_folders_with(secret: str) -> set[str]:
-    return {Path(name).parts[0] for name, data in read_all().items() if secret.encode() in data} - {"cluster.json"}
+    return {Path(name).parts[0] for name, data in read_working_directory().items() if secret.encode() in data} - {"cluster.json"}
 
 
 def test_each_folder_has_a_certificate_for_its_role() -> None:
@@ -146,7 +143,7 @@ def test_later_runs_add_hosts_and_replace_settings_only_on_request(capsys: pytes
     before = read_without_checksums()
     capsys.readouterr()
     assert INIT(["-client=web1", *SERVERS, "10.0.1.13"]) == 0
-    output, after = capsys.readouterr().out, read_all()
+    output, after = capsys.readouterr().out, read_working_directory()
     assert "10.0.1.13/  ->  10.0.1.13, /etc/discovery\n      web1/       ->  web1, /etc/discovery\n\n" in output
     assert "add -overwrite:\n\n      prometheus/prometheus.yml\n      10.0.1.10/server.hcl\n" in output
     assert {name: after[name] for name in before} == before
@@ -154,7 +151,7 @@ def test_later_runs_add_hosts_and_replace_settings_only_on_request(capsys: pytes
     load_certificate("web1/tls/agent.pem").verify_directly_issued_by(load_certificate("consul-agent-ca.pem"))
 
     assert INIT(["-overwrite", *SERVERS, "10.0.1.13"]) == 0
-    changed = {name for name, data in read_all().items() if data != after[name]}
+    changed = {name for name, data in read_working_directory().items() if data != after[name]}
     shared = {"client/client.hcl", "prometheus/prometheus.yml", "operator/env.sh", "checksums.json"}
     assert changed == {*(f"{host}/server.hcl" for host in SERVERS), *shared}
 
@@ -163,7 +160,7 @@ def test_overwrite_derives_all_shared_secrets_from_one_file(capsys: pytest.Captu
     assert INIT(["-client=web1", *SERVERS]) == 0
     assert "compared" not in capsys.readouterr().out
     assert INIT(["-dc=dc2", "b"]) == 0
-    before, record = read_all(), json.loads(Path("cluster.json").read_text())
+    before, record = read_working_directory(), json.loads(Path("cluster.json").read_text())
     secrets = {old.encode(): old[::-1].encode() for old in (record["gossip_key"], *record["tokens"].values())}
     expected = {
         name: re.sub(b"|".join(map(re.escape, secrets)), lambda old: secrets[old[0]], data) for name, data in before.items()
@@ -182,7 +179,7 @@ def test_overwrite_derives_all_shared_secrets_from_one_file(capsys: pytest.Captu
 
 def test_discarded_secrets_are_saved_and_never_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert INIT([*SERVERS]) == 0
-    original = read_all()
+    original = read_working_directory()
     edits = {
         "operator/management.token": b"newer\n",
         "client/secrets.hcl": original["client/secrets.hcl"].replace(b"  tokens {", b'  tokens {\n    default = "mine"'),
@@ -218,7 +215,7 @@ def test_second_datacenter_shares_the_secrets_and_changes_no_file() -> None:
     before = read_without_checksums()
     assert INIT(["-dc=dc2", "a"]) == 0
     assert INIT(["-dc=dc2", "a", "b"]) == 0
-    assert before.items() <= read_all().items()
+    assert before.items() <= read_working_directory().items()
     first, second, client = (load_fragments(paths=[Path(folder)]).options for folder in (SERVERS[0], "b", "client_dc2"))
     assert (second.datacenter, second.primary_datacenter, second.retry_join_wan) == ("dc2", "dc1", SERVERS)
     assert (second.acl.is_denying_by_default(), second.acl.enable_token_replication) == (True, True)
@@ -331,7 +328,7 @@ def test_datacenter_that_is_added_again_needs_an_odd_number_of_servers(capsys: p
 def test_invalid_arguments_write_nothing(arguments: tuple[str, ...], text: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert INIT(arguments) == 1
     assert text in capsys.readouterr().err
-    assert not read_all()
+    assert not read_working_directory()
 
 
 @pytest.mark.parametrize(
@@ -357,10 +354,10 @@ def test_run_that_does_not_fit_the_directory_changes_nothing(
 ) -> None:
     assert INIT(["-client=web1", *SERVERS]) == 0
     subprocess.run(["sh", "-c", change], check=True)
-    before = read_all()
+    before = read_working_directory()
     assert INIT(["-overwrite", *arguments]) == 1
     assert text in capsys.readouterr().err
-    assert read_all() == before
+    assert read_working_directory() == before
 
 
 @pytest.mark.timeout(400)

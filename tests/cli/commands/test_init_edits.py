@@ -25,12 +25,11 @@ from discovery.cli.commands.tls import TLS
 from discovery.cli.generated_files import list_settings
 from discovery.cli.prometheus_servers import describe_remaining_steps, replace_servers
 from discovery.cli.recommended import NOTICE, Cluster, format_prometheus
+from tests.cli.programs import read_working_directory
 from tests.config.helpers import load_fragments
 from tests.docs.pages import CLUSTER_PAGE, DOCS, read_commands
 from tests.release import COMMIT_0_4, PREVIOUS_COMMIT
 from tests.upgrade.releases import build_release
-
-from .test_init import read_all
 
 SERVERS = ["10.77.0.1", "10.77.0.2", "10.77.0.3"]
 CLIENT = "10.77.0.5"
@@ -286,11 +285,11 @@ def test_edit_in_a_file_of_init_stops_the_run_and_changes_nothing(seed: int, cap
         original = path.read_bytes()
         for edited in generate_edits(original, random.Random(f"{seed} {path}")):
             path.write_bytes(edited)
-            before = read_all()
+            before = read_working_directory()
             capsys.readouterr()
             assert INIT(["-overwrite", *SERVERS, "10.77.0.4"]) == 1, edited
             assert re.search(rf"(?m)^  {path}\n +[-+] ", capsys.readouterr().err)
-            assert read_all() == before
+            assert read_working_directory() == before
         path.write_bytes(b"# A comment\n" + original if path.suffix != ".token" else original)
     assert INIT(["-overwrite", *SERVERS, "10.77.0.4"]) == 0
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.cli.programs import FakeAgent, Result, run_in_process
 from tests.cluster.agents import HTTP_PORT, Agent
-from tests.peers.test_consul import ConsulAgent, run_agent
+from tests.framework.consul import ConsulAgent, run_agent
 from tests.transport.peers import needs
 
 

@@ -6,14 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.wire.archive import ArchiveMeta
 from tests.cli.programs import FakeAgent, run
-from tests.state.test_snapshot import HEADER, NO_ROWS, ONE_ROW, SERVICE, frame
-from tests.support.archives import pack
+from tests.framework.snapshots import HEADER, NO_ROWS, ONE_ROW, SERVICE, frame
+from tests.support.archives import META, pack
 
-META = ArchiveMeta(
-    version=1, id="2-354-1795444020186", index=354, term=2, peers=None, configuration={}, configuration_index=1, size=5
-)
 ARCHIVE = pack(META, HEADER + NO_ROWS)
 UNLOADABLE = {
     "no frames": (b"state", "the header is missing"),

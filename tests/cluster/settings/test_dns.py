@@ -5,9 +5,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from dnslib import EDNS0, QTYPE, RCODE, DNSRecord
+from dnslib import QTYPE, RCODE, DNSRecord
 
 from tests.cluster.agents import DNS_PORT, Agent, Cluster, current_back_end, fresh_address, run_agent, running, until
+from tests.cluster.settings.queries import INSTANCES, ask_with_edns, register_web
 
 SETTINGS = """
 domain = "first.test"
@@ -24,23 +25,7 @@ dns_config {
   soa { refresh = 21 retry = 22 expire = 23 min_ttl = 24 }
 }
 """
-INSTANCES = 30
 NAMES = ("web.service.first.test", "web.query.first.test")
-
-
-def register_web(agent: Agent) -> None:
-    """Register a service and a prepared query. Only the instance on `node-0` has a warning."""
-    for number in range(INSTANCES):
-        node = {"Node": f"node-{number}", "Address": f"10.0.0.{number}", "NodeMeta": {"rack": "1"}}
-        check = {"Name": "check", "Status": "passing" if number else "warning"}
-        agent.http("PUT", "/v1/catalog/register", {**node, "Service": {"Service": "web"}, "Check": check})
-    agent.http("POST", "/v1/query", {"Name": "web", "Service": {"Service": "web"}})
-
-
-def ask_with_edns(agent: Agent, name: str, kind: str = "SRV") -> bytes:
-    question = DNSRecord.question(name, kind)
-    question.add_ar(EDNS0(udp_len=4096))
-    return current_back_end().send_dns(question, agent.address, tcp=False, timeout=30)
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, current_back_end, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
+from tests.cluster.settings.queries import measure_wait
 from tests.cluster.watching import watch_one_change
 
 SETTINGS = """
@@ -94,14 +95,6 @@ def test_client_without_streaming_sends_blocking_queries(cluster: Cluster) -> No
 def test_reads_of_the_catalog_are_stale_by_default(cluster: Cluster) -> None:
     for path, level in (("catalog/nodes", "stale"), ("health/service/consul", "stale"), ("catalog/nodes?leader", "leader")):
         assert cluster.clients[1].exchange("GET", f"/v1/{path}")[1]["X-Consul-Effective-Consistency"] == level
-
-
-def measure_wait(agent: Agent, path: str, wait: str = "") -> float:
-    """Return the seconds after which a blocking query without a change returns. `path` ends with `?` or `&`."""
-    index, now = agent.status_of("GET", f"/v1/{path}")[1]["X-Consul-Index"], current_back_end().now
-    started = now()
-    assert agent.status_of("GET", f"/v1/{path}index={index}&wait={wait}", timeout=1200 if wait == "15m" else 30)[0] in (200, 404)
-    return now() - started
 
 
 @pytest.mark.effect_of("default_query_time", "max_query_time")

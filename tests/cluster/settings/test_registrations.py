@@ -10,8 +10,8 @@ import pytest
 
 from tests.cli import programs
 from tests.cluster.agents import HTTP_PORT, SEEDS, Agent, BackEnd, run_agent, until
-from tests.cluster.test_tls_agents import files
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.tls import files
 from tests.transport.certificates import Authority
 
 Json = dict[str, Any]

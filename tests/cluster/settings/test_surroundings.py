@@ -9,8 +9,7 @@ import pytest
 from tests.cluster.agents import Cluster, run_agent, running
 from tests.cluster.virtual_agents import run_virtual_agents
 
-from .test_dns import ask_with_edns, register_web
-from .test_http import measure_wait
+from .queries import ask_with_edns, measure_wait, register_web
 
 LOCAL3_NOTICE = 19 * 8 + 5
 

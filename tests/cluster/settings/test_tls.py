@@ -13,8 +13,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.cluster.agents import Agent, Cluster, run_agent, running, until
-from tests.cluster.test_tls_agents import SERVER_NAME, files, trusting_anybody
-from tests.cluster.test_tls_matrix import GRPC_TLS_PORT, HTTPS_PORT, REQUESTS, connect
+from tests.framework.tls import GRPC_TLS_PORT, HTTPS_PORT, REQUESTS, SERVER_NAME, connect, files, trusting_anybody
 from tests.transport.certificates import Authority
 
 from .tls_table import Case, Table, list_cases

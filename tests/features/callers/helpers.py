@@ -4,7 +4,7 @@ import sqlite3
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, closing
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from discovery.features.callers import record, store
 from tests.cluster.agents import Agent, Cluster, running, until
@@ -35,3 +35,20 @@ def wait_for_reports(cluster: Cluster) -> None:
     names = {agent.name for agent in cluster.agents}
     servers = [server for server in cluster.servers if server.process is not None]
     until(lambda: all(names <= read_records(server).keys() for server in servers), "the reports of all agents")
+
+
+def register(agent: Agent, name: str, query: str = "", **fields: object) -> None:
+    body = {"Node": "external", "Address": "10.0.0.1", "Service": {"Service": name, "Port": 80, **fields}}
+    agent.http("PUT", f"/v1/catalog/register?{query}", body)
+
+
+def ask(agent: Agent, query: str = "") -> Any:
+    return agent.http("GET", f"/v1/callers?{query}")
+
+
+def list_uses(agent: Agent, query: str = "") -> list[tuple[str, str]]:
+    return [(row["Service"], row["Node"]) for row in ask(agent, query)["Callers"]]
+
+
+def list_lacking(agent: Agent, query: str = "") -> list[tuple[str, str]]:
+    return [(lack["Node"] or lack["Datacenter"], lack["Reason"]) for lack in ask(agent, query)["Lacking"]]

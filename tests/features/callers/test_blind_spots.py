@@ -14,8 +14,7 @@ from discovery.model.errors import RequestFailed
 from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, running, until
 from tests.cluster.virtual_agents import run_virtual_agents
 
-from .helpers import ENABLED, run_cluster, wait_for_reports
-from .test_reading import ask, list_lacking, list_uses, register
+from .helpers import ENABLED, ask, list_lacking, list_uses, register, run_cluster, wait_for_reports
 
 
 @pytest.fixture(params=SEEDS, ids="seed{}".format, autouse=True)

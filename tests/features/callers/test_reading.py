@@ -4,33 +4,16 @@ import json
 import signal
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 
-from tests.cluster.agents import Agent, BackEnd, Cluster, run_agent, running, until
+from tests.cluster.agents import BackEnd, Cluster, run_agent, running, until
 
-from .helpers import ENABLED, run_cluster, wait_for_reports
+from .helpers import ENABLED, ask, list_lacking, list_uses, register, run_cluster, wait_for_reports
 
 ROOT: Final = "aaaaaaaa-0000-0000-0000-000000000001"
 ACLS: Final = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" agent = "{ROOT}" }} }}'
-
-
-def register(agent: Agent, name: str, query: str = "", **fields: object) -> None:
-    body = {"Node": "external", "Address": "10.0.0.1", "Service": {"Service": name, "Port": 80, **fields}}
-    agent.http("PUT", f"/v1/catalog/register?{query}", body)
-
-
-def ask(agent: Agent, query: str = "") -> Any:
-    return agent.http("GET", f"/v1/callers?{query}")
-
-
-def list_uses(agent: Agent, query: str = "") -> list[tuple[str, str]]:
-    return [(row["Service"], row["Node"]) for row in ask(agent, query)["Callers"]]
-
-
-def list_lacking(agent: Agent, query: str = "") -> list[tuple[str, str]]:
-    return [(lack["Node"] or lack["Datacenter"], lack["Reason"]) for lack in ask(agent, query)["Lacking"]]
 
 
 def test_questions_use_the_catalog_and_the_members(tmp_path: Path) -> None:

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 from aiohttp import test_utils, web
 from kubernetes_asyncio.config import incluster_config
 
 from discovery.model.errors import RequestFailed
+from tests.framework.kubeconfig import write_kubeconfig
 from tests.transport.certificates import Authority
 
 from .lookups import find_addresses
@@ -90,18 +90,6 @@ async def port(tmp_path: Path) -> AsyncIterator[int | None]:
     await server.start_server(ssl=tls)
     yield server.port
     await server.close()
-
-
-def write_kubeconfig(folder: Path, port: int, user: dict[str, Any], cluster: dict[str, Any]) -> str:
-    cluster = {"server": f"https://127.0.0.1:{port}/", "certificate-authority": "ca.crt"} | cluster
-    document = {
-        "current-context": "used",
-        "contexts": [{"name": "unused", "context": {}}, {"name": "used", "context": {"cluster": "c", "user": "u"}}],
-        "clusters": [{"name": "c", "cluster": cluster}],
-        "users": [{"name": "u", "user": user}],
-    }
-    (folder / "config").write_text(yaml.safe_dump(document))
-    return str(folder / "config")
 
 
 async def test_service_account_finds_ready_pods_on_all_pages(port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,6 @@
 """Tests of `doctor` with agents and machines that really have the problem."""
 
 import base64
-import json
 import os
 import re
 import signal
@@ -23,34 +22,12 @@ from tests.cli.programs import FakeAgent, run_in_process
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
 from tests.cluster.forged_packets import create_key_queries, send_packet
 from tests.cluster.pods import build_pod
+from tests.framework.doctor import KEY, OTHER_KEY, doctor, examine, list_errors
 from tests.transport.certificates import Authority
 
 pytestmark = pytest.mark.processes("real clock", "signals")  # `doctor` runs its checks in threads.
 
-KEY, OTHER_KEY = (base64.b64encode(letter * 32).decode() for letter in (b"a", b"b"))
 Start = Callable[[Agent], Agent]
-
-
-def doctor(*flags: str) -> dict[str, str]:
-    """Return the texts and actions of the findings by `level topic`, after checking the rules for all reports."""
-    result = run_in_process("doctor", "-format=json", *flags, address="", variables={})
-    report: dict[str, str] = {}
-    for finding in json.loads(result.out):
-        assert finding["Action"] or finding["Level"] in ("ok", "skipped")
-        name = f"{finding['Level']} {finding['Topic']}"
-        report[name] = f"{report.get(name, '')}{finding['Text']} {finding['Action']}\n"
-    assert result.code == (2 if list_errors(report) else 0)
-    assert KEY not in result.out
-    assert OTHER_KEY not in result.out
-    return report
-
-
-def list_errors(report: dict[str, str]) -> list[str]:
-    return [name.removeprefix("error ") for name in report if name.startswith("error ")]
-
-
-def examine(agent: Agent, *flags: str) -> dict[str, str]:
-    return doctor(*agent.command()[len(agent.program) + 1 :], *flags)
 
 
 @pytest.fixture

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running, until
-
-from .test_doctor import doctor, examine, list_errors
+from tests.framework.doctor import doctor, examine, list_errors
 
 pytestmark = pytest.mark.processes("real clock")  # `doctor` runs its checks in threads.
 

@@ -19,6 +19,7 @@ from tests.cluster.agents import TIMEOUT_SECONDS, Agent, fresh_address, run_agen
 from tests.transport.peers import find
 
 ETCD_PORT = 2379
+ALL_KEYS: dict[str, Any] = {"key": b"\0", "range_end": b"\0"}
 
 
 def etcd_flag(settings: str = "") -> str:
@@ -134,3 +135,19 @@ class Client(contextlib.AbstractContextManager):
         kind = "_".join("stream" if streams else "unary" for streams in (method.streams_requests, method.streams_responses))
         start = getattr(self.channel, kind)(method.path, method.request.SerializeToString, method.response.FromString)
         return start, method.request
+
+
+def etcdutl(*words: str | Path) -> str:
+    result = subprocess.run([require("etcdutl"), "snapshot", *words], capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def read_events(client: Client, first: int, last: int) -> list[Any]:
+    watch = client.open("Watch")
+    watch.send(create_request={**ALL_KEYS, "start_revision": first})
+    events: list[Any] = []
+    while not events or events[-1].kv.mod_revision < last:
+        events += watch.receive().events
+    watch.close()
+    return events

@@ -5,7 +5,6 @@ import inspect
 import os
 import re
 import signal
-import urllib.request
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -21,12 +20,11 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.snapshots import save_snapshot
 from discovery.transport.tls import Tls, TlsOptions
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, fresh_address, until
+from tests.cluster.agents import Agent, fresh_address, until
 from tests.transport.certificates import Authority
 
 from .helpers import etcdctl
-from .test_command import Link
-from .test_configuration_file import run_members
+from .members import Link, run_members, wait_for_log, wait_until_ready
 
 SECRET = "a-value-that-needs-a-login"
 _LISTENING = {"tcp": "0A", "tcp6": "0A", "udp": "07", "udp6": "07"}
@@ -45,15 +43,6 @@ def create_member(folder: Path, name: str, cluster: dict[str, str], authority: A
             flags += (f"{prefix}cert-file={certificate}", f"{prefix}key-file={key}")
             flags += (f"{prefix}trusted-ca-file={authority.file}", f"{prefix}client-cert-auth=true")
     return Link(folder, name, *flags, address=host)
-
-
-def wait_until_ready(member: Agent) -> None:
-    url = f"http://{member.address}:2381/readyz"
-    until(lambda: urllib.request.urlopen(url, timeout=TIMEOUT_SECONDS).read(), f"readiness, see {member.log_file}", 120)
-
-
-def wait_for_log(member: Agent, text: str, start: int = 0) -> None:
-    until(lambda: text in member.log()[start:], f"{text!r} in {member.log_file}", 120)
 
 
 def list_ports(member: Agent) -> set[str]:

@@ -5,24 +5,18 @@ import shlex
 import signal
 import socket
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from discovery.config.load import LoadedConfig, load
 from discovery.config.tree import ConfigError
-from discovery.features import FEATURES
-from discovery.features.etcd.commands import FLAGS, create_sources
+from discovery.features.etcd.commands import FLAGS
 from discovery.features.etcd.settings.peers import find_gossip_port, find_peer_port
 from discovery.features.etcd.settings.table import SETTINGS, Kind
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, fresh_address, until
+from tests.cluster.agents import TIMEOUT_SECONDS, fresh_address, until
 
 from .helpers import etcdctl, require
-
-
-def load_command(line: str = "", **environment: str) -> LoadedConfig:
-    return load(FEATURES, create_sources(shlex.split(line), environment))
+from .members import Link, load_command
 
 
 def test_defaults_are_those_of_etcd() -> None:
@@ -213,20 +207,6 @@ def test_etcd_starts_with_the_unusual_flags(tmp_path: Path, flags: str) -> None:
             assert any("now serving peer/client/metrics" in line for line in process.stderr)
         finally:
             process.kill()
-
-
-class Link(Agent):
-    """Agent that a link named `etcd` starts."""
-
-    def __init__(self, folder: Path, name: str, *flags: str, address: str | None = None) -> None:
-        super().__init__(folder, name, *flags, address=address)
-        link = folder / "etcd"
-        if not link.is_symlink():
-            link.symlink_to(Path(sys.executable).with_name("discovery"))
-        self.program = [str(link)]
-
-    def command(self) -> list[str]:
-        return [*self.program, f"--name={self.name}", f"--data-dir={self.data_dir}", *self.flags]
 
 
 def test_link_prints_the_version_of_etcd(tmp_path: Path) -> None:

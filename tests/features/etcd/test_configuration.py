@@ -14,8 +14,7 @@ from discovery.daemon.settings import raft_options
 from discovery.features import FEATURES
 from discovery.features.etcd.agent import link_raft_directory
 from discovery.features.etcd.validation import read_retention
-
-PRODUCTION = (Path(__file__).parent / "etcd.conf.yml").read_text()
+from tests.features.etcd.samples import PRODUCTION
 
 
 def load_block(settings: str, others: str = "") -> LoadedConfig:

@@ -1,47 +1,18 @@
 """Agents that start from etcd's configuration file."""
 
 import signal
-import subprocess
 import urllib.request
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, fresh_address, until
+from tests.cluster.agents import fresh_address, until
 from tests.cluster.network import can_create_namespaces, network
 from tests.transport.certificates import Authority
 
 from .helpers import etcdctl, run_real_etcd
-from .test_configuration import PRODUCTION
-
-
-class Member(Agent):
-    """Agent with no other configuration than `text`."""
-
-    def __init__(self, folder: Path, name: str, text: str, address: str) -> None:
-        (folder / f"{name}.yml").write_text(text)
-        super().__init__(folder, name, "-etcd-config", str(folder / f"{name}.yml"), address=address)
-
-    def command(self) -> list[str]:
-        return [*self.program, "agent", *self.flags]
-
-    def wait_for_leader(self) -> None:
-        """Ask from the host of the member, because its HTTP API listens only on the loopback address."""
-        command = [*self.prefix, "curl", "-s", "--noproxy", "*", "127.0.0.1:8500/v1/status/leader"]
-        until(lambda: b":2380" in subprocess.run(command, capture_output=True).stdout, f"a leader, see {self.log_file}", 60)
-
-    def wait_for_log(self, text: str) -> None:
-        until(lambda: text in self.log(), f"{text!r} in {self.log_file}", 60)
-
-
-@contextmanager
-def run_members(members: Sequence[Agent]) -> Iterator[None]:
-    with ExitStack() as cleanup:
-        for member in members:
-            cleanup.callback(member.start().kill)
-        yield
+from .members import Member, run_members
+from .samples import PRODUCTION
 
 
 def create_production_member(folder: Path, authority: Authority, name: str, address: str, certified: str) -> Member:

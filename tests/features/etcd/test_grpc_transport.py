@@ -22,8 +22,8 @@ from discovery.wire.http2 import frames
 from discovery.wire.http2.frames import encode_frame
 from discovery.wire.http2.headers import encode_header
 from tests.features.etcd.echo_service import EchoService
+from tests.features.etcd.samples import HANDSHAKE
 
-HANDSHAKE = frames.PREFACE + encode_frame(frames.SETTINGS, 0, 0)
 PING = encode_frame(frames.PING, 0, 0, bytes(8))
 
 

@@ -13,20 +13,8 @@ from discovery.features.etcd.api.gateway import to_json
 from discovery.features.etcd.api.gateway.from_json import ObjectSplitter, decode_request
 from discovery.features.etcd.api.methods import METHODS
 from discovery.wire.grpc import GrpcError, Status
+from tests.features.etcd.samples import example
 from tests.framework.paths import ROOT
-
-
-def example(descriptor, choice: int, depth: int = 0) -> dict:
-    """Return values for all fields. `choice` selects the member of each oneof."""
-    values = {}
-    for field in descriptor.fields if depth < 5 else ():
-        if (oneof := field.containing_oneof) and field != oneof.fields[choice % len(oneof.fields)]:
-            continue
-        extremes = {field.TYPE_BYTES: b"\xff\0" * 70, field.TYPE_STRING: 'é"\n', field.TYPE_BOOL: True}
-        extremes |= {field.TYPE_INT64: -(2**63), field.TYPE_UINT64: 2**64 - 1}
-        value = example(field.message_type, choice, depth + 1) if field.message_type else extremes.get(field.type, choice)
-        values[field.name] = [value, value] if field.is_repeated else value
-    return values
 
 
 def test_generated_files_are_current(tmp_path):

@@ -16,7 +16,7 @@ import grpc
 from tests.cluster.agents import TIMEOUT_SECONDS, fresh_address, until
 
 from .helpers import Client, require
-from .test_configuration_file import Member
+from .members import Member
 
 
 class RealMember(Member):

@@ -12,9 +12,7 @@ from tests.support.ports import free_port
 from tests.transport.certificates import Authority
 
 from .helpers import Client, etcdctl, require
-from .test_closed_ports import wait_for_log, wait_until_ready
-from .test_command import Link
-from .test_configuration_file import run_members
+from .members import Link, run_members, wait_for_log, wait_until_ready
 
 
 def create_member(folder: Path, name: str, urls: dict[str, str], authority: Authority, common_name: str = "peer") -> Link:

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from discovery.config.options import Etcd
 from discovery.features.etcd.rpc import membership
-from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
@@ -22,6 +21,7 @@ from discovery.server.replication.snapshots import SnapshotPolicy
 from tests.server.rig import Cluster, Node, start_cluster, unused_host, wait_until
 
 from .helpers import write
+from .members import backend_of
 
 ADDED_ID = 0xADDED
 
@@ -43,12 +43,6 @@ async def servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         await cluster.bootstrap(3)
         await cluster.wait_for_reconciliation()
         yield cluster
-
-
-async def backend_of(node: Node) -> ServerBackend:
-    backend: ServerBackend = await node.server.context.load_feature("etcd")
-    await backend.barrier()
-    return backend
 
 
 async def add_learner(servers: Cluster, node: Node, member_id: int = ADDED_ID) -> None:

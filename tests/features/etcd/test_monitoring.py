@@ -17,7 +17,7 @@ from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 from tests.framework.paths import ROOT
 
 from .helpers import ETCD_PORT, Client, etcd_flag, run_real_etcd
-from .test_configuration_file import Member, run_members
+from .members import Member, run_members
 
 METRICS_PORT = 2381
 QUOTA_BYTES = 500_000

@@ -4,8 +4,7 @@ from pathlib import Path
 
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
-from tests.server.replication.test_disk import start_on_small_disks
-from tests.server.replication.test_returned_space import VALUE, wait_for_space
+from tests.server.replication.disks import VALUE, start_on_small_disks, wait_for_space
 
 from .helpers import write
 

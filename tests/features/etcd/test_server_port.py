@@ -33,7 +33,7 @@ from tests.server.rig import LEFT, PORT, TIMEOUT, Cluster, Node, start_cluster, 
 from tests.support.schema import METHODS
 
 from .helpers import write
-from .test_members_and_autopilot import backend_of
+from .members import backend_of
 
 OPEN = {"Status.Ping", "Status.Leader", "Status.Peers", "Status.Bootstrap", "Etcd.GossipKey"}
 REFUSAL = "only servers that know the cluster id"

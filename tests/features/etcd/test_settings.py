@@ -17,7 +17,7 @@ from tests.cluster.virtual_agents import run_virtual_agents
 from tests.transport.certificates import Authority
 
 from .helpers import ETCD_PORT, etcd_flag, run_etcd_agent
-from .test_grpc_transport import HANDSHAKE
+from .samples import HANDSHAKE
 from .virtual_members import Member, create_members, encode
 
 KEY = encode("key")

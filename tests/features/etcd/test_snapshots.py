@@ -2,7 +2,6 @@
 
 import base64
 import json
-import subprocess
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,15 +19,7 @@ from discovery.features.etcd.state.store import EtcdStore
 from tests.cluster.agents import TIMEOUT_SECONDS
 from tests.features.etcd.state.helpers import RandomOperations, Store, etcd_of, finish
 
-from .helpers import ETCD_PORT, Client, etcdctl, require, run_etcd_agent, run_real_etcd
-
-ALL_KEYS: dict[str, Any] = {"key": b"\0", "range_end": b"\0"}
-
-
-def etcdutl(*words: str | Path) -> str:
-    result = subprocess.run([require("etcdutl"), "snapshot", *words], capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
-    assert result.returncode == 0, result.stderr
-    return result.stdout
+from .helpers import ALL_KEYS, ETCD_PORT, Client, etcdctl, etcdutl, read_events, run_etcd_agent, run_real_etcd
 
 
 def read_status(file: Path) -> Any:
@@ -48,16 +39,6 @@ def hash_store(store: EtcdStore) -> int:
     view = StoreView(store)
     finish(view.prepare())
     return int(finish(hash_buckets(view.data_buckets())))
-
-
-def read_events(client: Client, first: int, last: int) -> list[Any]:
-    watch = client.open("Watch")
-    watch.send(create_request={**ALL_KEYS, "start_revision": first})
-    events: list[Any] = []
-    while not events or events[-1].kv.mod_revision < last:
-        events += watch.receive().events
-    watch.close()
-    return events
 
 
 def test_etcd_starts_from_an_empty_snapshot_of_the_gateway(tmp_path: Path) -> None:

@@ -4,12 +4,12 @@ import re
 import socket
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from discovery.features.external_checks.ping import PingProbe
 from tests.cluster.agents import Agent, until
+from tests.features.external_checks.helpers import read_checks, register
 
 FLAGS = (
     "-enable-script-checks",
@@ -34,20 +34,6 @@ def remove_nodes(server: Agent) -> Iterator[None]:
     yield
     for node in ("db", "other"):
         server.http("PUT", "/v1/catalog/deregister", {"Node": node})
-
-
-def register(agent: Agent, definitions: dict[str, Any], **fields: object) -> None:
-    """Register the external node `db` with a service, whose checks have the status `warning` until they run."""
-    checks = [
-        {"Name": name, "ServiceID": "db", "Status": "warning", "Definition": {"Interval": "1s", **definition}}
-        for name, definition in definitions.items()
-    ]
-    node = {"Node": "db", "Address": "127.0.0.1", "NodeMeta": {"external-node": "true"}}
-    agent.http("PUT", "/v1/catalog/register", {**node, "Service": {"Service": "db"}, "Checks": checks, **fields})
-
-
-def read_checks(agent: Agent, field: str = "Status", node: str = "db") -> dict[str, Any]:
-    return {check["CheckID"]: check[field] for check in agent.http("GET", f"/v1/health/node/{node}")}
 
 
 def wait_for(agent: Agent, **statuses: str) -> None:

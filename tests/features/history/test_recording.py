@@ -3,10 +3,8 @@
 import json
 import shutil
 import signal
-import sqlite3
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -16,26 +14,11 @@ from discovery.features.history.records import SECOND
 from discovery.features.history.tables import FOREVER
 from tests.cli.programs import Result, run_in_process
 from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running, until
+from tests.features.history.helpers import HISTORY, select, wait_for
 from tests.storage.rig import small_disk
 
-HISTORY = '-hcl=history { retention = "30d" kv_prefixes = ["config/", "config/inner/"] }'
 SERVER = ("-server", "-bootstrap", "-hcl=telemetry { disable_hostname = true }")
 ACL = '-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } }'
-
-
-def select(agent: Agent, text: str) -> list[Any]:
-    with closing(sqlite3.connect(f"file:{agent.data_dir}/history.db?mode=ro", uri=True, timeout=60)) as connection:
-        return connection.execute(f"SELECT {text}").fetchall()
-
-
-def wait_for(agent: Agent, text: str, expected: list[Any]) -> None:
-    def has_rows() -> bool:
-        try:
-            return select(agent, text) == expected
-        except sqlite3.OperationalError:  # The agent has not created the tables yet.
-            return False
-
-    until(has_rows, f"{agent.name} to have {expected} for {text}")
 
 
 def put(agent: Agent, path: str, body: object = None) -> Any:

@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.agents import Agent, current_back_end, until
 from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, run_ranges
 
-from .test_recording import HISTORY, select, wait_for
+from .helpers import HISTORY, select, wait_for
 
 KEYS = ("config/plain", "config/ranged/a/1", "config/ranged/z/1")
 

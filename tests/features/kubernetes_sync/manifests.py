@@ -11,6 +11,7 @@ from discovery.features.kubernetes_sync.mirror import WATCH_SECONDS, Expired, On
 from discovery.features.kubernetes_sync.objects import EndpointSlice, Node, Object, Service
 from discovery.model.errors import RequestFailed
 from discovery.tasks import runtime
+from tests.cluster.agents import Agent, until
 
 Manifest = dict[str, Any]
 KINDS: dict[str, type[Object]] = {"Service": Service, "EndpointSlice": EndpointSlice, "Node": Node}
@@ -136,3 +137,10 @@ class FakeApi:
                 changed.metadata.resource_version = str(position)
                 await on_event(event if is_ours else "BOOKMARK", changed)
             await asyncio.sleep(0.5)
+
+
+def wait_for_addresses(agent: Agent, name: str, *addresses: str, timeout: float = 45) -> None:
+    def resolve() -> list[str]:
+        return sorted(str(record.rdata) for record in agent.dns(f"{name}.service.consul").rr)
+
+    until(lambda: resolve() == list(addresses), f"{name} to have the addresses {addresses}", timeout)

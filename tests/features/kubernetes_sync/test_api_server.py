@@ -11,11 +11,11 @@ from discovery.features.kubernetes_sync.api import connect
 from discovery.features.kubernetes_sync.mirror import Expired
 from discovery.features.kubernetes_sync.objects import Object, Service
 from tests.cluster.agents import Agent, until
+from tests.framework.metrics import METRICS, read_sync_metric
 from tests.transport.peers import needs
 
 from .api_server import run_api_server
-from .manifests import endpoint, endpoints, service
-from .test_with_agents import METRICS, read_metric, wait_for
+from .manifests import endpoint, endpoints, service, wait_for_addresses
 
 pytestmark = [pytest.mark.long, pytest.mark.processes("other programs"), needs("kube-apiserver"), needs("openssl")]
 
@@ -54,20 +54,20 @@ def test_agent_follows_api_server_with_least_permissions(tmp_path: Path) -> None
             agent.start().ready()
             until(lambda: re.search("status 403.*cannot list resource", agent.log()), "the warning about the role")
             api.grant_role()
-            wait_for(agent, "web-shop", "10.1.0.1", "10.1.0.2")
+            wait_for_addresses(agent, "web-shop", "10.1.0.1", "10.1.0.2")
             until(lambda: re.search("shop/web.*service-meta-a.b", agent.log()), "the warning about the annotation")
 
             api.apply(endpoints("web", ["10.1.0.1", endpoint("10.1.0.2", ready=False)]))
-            wait_for(agent, "web-shop", "10.1.0.1", timeout=15)
+            wait_for_addresses(agent, "web-shop", "10.1.0.1", timeout=15)
             with pytest.raises(Expired, match="410"):
                 asyncio.run(watch_from_start(tmp_path / "kubeconfig"))
 
             agent.kill()
             agent.start().ready()
             until(lambda: agent.log().count("services of Kubernetes synchronized") == 2, "the synchronization")
-            assert read_metric(agent, "writes") == 0
-        until(lambda: read_metric(agent, "failing_seconds") > 2, "the agent to miss the API server")
-        wait_for(agent, "web-shop", "10.1.0.1")
+            assert read_sync_metric(agent, "writes") == 0
+        until(lambda: read_sync_metric(agent, "failing_seconds") > 2, "the agent to miss the API server")
+        wait_for_addresses(agent, "web-shop", "10.1.0.1")
         assert "internal error" not in agent.log()
     finally:
         agent.kill()

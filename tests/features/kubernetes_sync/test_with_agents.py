@@ -10,11 +10,11 @@ from tests.cluster.agents import Agent, Cluster, running, until
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.docs.pages import DOCS
 from tests.features.pods.stateful_set import PROBE_PORT, passes_probe
+from tests.framework.metrics import METRICS, read_sync_metric
 
-from .manifests import FakeApi, Kubernetes, endpoints, service
+from .manifests import FakeApi, Kubernetes, endpoints, service, wait_for_addresses
 
 ACL = '-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" default = "root" } }'
-METRICS = '-hcl=telemetry { prometheus_retention_time = "1m" disable_hostname = true }'
 RULES = re.findall(r"```hcl\n(node .*?)```", (DOCS / "kubernetes-services.md").read_text(), re.DOTALL)[0]
 
 
@@ -24,18 +24,6 @@ def create_token(agent: Agent, path: Path, name: str, rules: str) -> str:
     token = agent.http("PUT", "/v1/acl/token", {"Policies": [{"Name": name}]})
     path.write_text(f"{token['SecretID']}\n")
     return str(token["AccessorID"])
-
-
-def wait_for(agent: Agent, name: str, *addresses: str, timeout: float = 45) -> None:
-    def resolve() -> list[str]:
-        return sorted(str(record.rdata) for record in agent.dns(f"{name}.service.consul").rr)
-
-    until(lambda: resolve() == list(addresses), f"{name} to have the addresses {addresses}", timeout)
-
-
-def read_metric(agent: Agent, name: str) -> float:
-    text = agent.http("GET", "/v1/agent/metrics?format=prometheus").decode()
-    return float(re.findall(rf"^consul_kubernetes_sync_{name}\w* (\S+)", text, re.MULTILINE)[0])
 
 
 @pytest.mark.effect_of("kubernetes_sync.enabled", "kubernetes_sync.token_file", "pod.probe_port")
@@ -53,33 +41,33 @@ def test_catalog_follows_through_revocation_election_and_restore(tmp_path: Path,
         until(lambda: "cannot read kubernetes_sync.token_file" in client.log(), "the warning about the token")
         assert not passes_probe(client)
         accessor = create_token(client, token, "first", RULES)
-        wait_for(client, "web-shop", "10.1.0.1")
+        wait_for_addresses(client, "web-shop", "10.1.0.1")
         until(lambda: passes_probe(client), "the pod to be ready")
         snapshot = client.http("GET", "/v1/snapshot")
 
         cluster.leader().kill()
         kubernetes.apply(endpoints("web", ["10.1.0.2"]))
-        wait_for(client, "web-shop", "10.1.0.2")
+        wait_for_addresses(client, "web-shop", "10.1.0.2")
         client.http("PUT", "/v1/snapshot", snapshot)
-        wait_for(client, "web-shop", "10.1.0.1")
-        wait_for(client, "web-shop", "10.1.0.2")
+        wait_for_addresses(client, "web-shop", "10.1.0.1")
+        wait_for_addresses(client, "web-shop", "10.1.0.2")
 
         client.http("DELETE", f"/v1/acl/token/{accessor}")
         kubernetes.apply(endpoints("web", ["10.1.0.3"]))
         until(lambda: re.search("cannot update the services.*ACL not found", client.log()), "the warning about the revocation")
-        until(lambda: read_metric(client, "failing_seconds") > 1, "the metric of the failure")
+        until(lambda: read_sync_metric(client, "failing_seconds") > 1, "the metric of the failure")
         until(lambda: not passes_probe(client), "the pod to show the failure", 20)
         create_token(client, token, "second", RULES + 'service "db-shop" { policy = "read" }')
         kubernetes.apply(service("db"), endpoints("db", ["10.1.0.4"]), service("cache"), endpoints("cache", ["10.1.0.5"]))
-        wait_for(client, "web-shop", "10.1.0.3")
-        wait_for(client, "cache-shop", "10.1.0.5")
+        wait_for_addresses(client, "web-shop", "10.1.0.3")
+        wait_for_addresses(client, "cache-shop", "10.1.0.5")
         until(lambda: passes_probe(client), "the pod to be ready again")
         until(lambda: re.search("shop/db.*Permission denied", client.log()), "the warning about the refused service")
-        assert [read_metric(client, name) for name in ("instances", "problems", "failing_seconds")] == [2, 1, 0]
+        assert [read_sync_metric(client, name) for name in ("instances", "problems", "failing_seconds")] == [2, 1, 0]
 
         create_token(client, token, "third", RULES + 'service "web-shop" { policy = "deny" }')
-        writes = read_metric(client, "writes")
+        writes = read_sync_metric(client, "writes")
         until(lambda: re.search("shop/web.*Allow the token to read all", client.log()), "the warning about hidden services", 45)
-        assert read_metric(client, "writes") == writes
-        wait_for(client, "web-shop", "10.1.0.3")
+        assert read_sync_metric(client, "writes") == writes
+        wait_for_addresses(client, "web-shop", "10.1.0.3")
         assert "internal error" not in client.log()

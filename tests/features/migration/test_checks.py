@@ -13,10 +13,10 @@ from discovery.features.migration.from_consul.command import InheritedSettings, 
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.records import RecordType
 from discovery.model.agent import MemberInfo
+from tests.features.migration.snapshot.archives import PEERING, encode_entry
 from tests.support.schema import SCHEMA
 
 from .snapshot.archives import build_archive, encode_record
-from .snapshot.test_conversion import PEERING, encode_entry
 
 SERVER = 'server = true data_dir = "data" bind_addr = "127.0.0.1"'
 OLD = {"ConnectEnabled": False, "EnableCentralServiceConfig": False}

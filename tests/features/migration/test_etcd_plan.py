@@ -5,7 +5,7 @@ import pytest
 from discovery.features.migration.from_etcd.plan import Member, Plan, _check_server
 from discovery.model.urls import parse_url
 from tests.cluster.agents import fresh_address
-from tests.features.etcd.test_command import load_command
+from tests.features.etcd.members import load_command
 
 
 @pytest.mark.parametrize(("scheme", "problems"), [("http", 0), ("https", 1)])

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tests.cluster.agents import Agent, Cluster, running, until
-from tests.cluster.test_tls_agents import files
+from tests.framework.tls import files
 from tests.transport.certificates import Authority
 
 GRPC_TLS_PORT: Final = 8503

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.cluster.agents import Agent, Cluster, run_agent, running, until
-from tests.cluster.test_acl_datacenters import MANAGEMENT, call
+from tests.framework.acls import MANAGEMENT, call
 
 PATH = "discovery/prometheus"
 ACL = f"""-hcl=primary_datacenter = "dc1" acl {{

@@ -16,10 +16,10 @@ import pytest
 import yaml
 
 from tests.cluster.agents import HTTP_PORT, Cluster, fresh_address, running, until
-from tests.cluster.test_acl_datacenters import call
-from tests.cluster.test_init_datacenters import Start, init
-from tests.cluster.test_init_datacenters import start as start
-from tests.cluster.test_monitoring_files import query
+from tests.framework.acls import call
+from tests.framework.init_command import Start, init
+from tests.framework.init_command import start as start
+from tests.framework.metrics import query
 from tests.transport.peers import find, needs
 
 pytestmark = [pytest.mark.processes("other programs"), needs("prometheus")]

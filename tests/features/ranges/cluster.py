@@ -144,3 +144,40 @@ def run_ranges(cluster: RangeCluster, *prefixes: str) -> Iterator[RangeCluster]:
         yield cluster
     finally:
         cluster.stop()
+
+
+def elect(server: Agent) -> None:
+    server.http("POST", f"/v1/operator/raft/transfer-leader?id={(server.data_dir / 'node-id').read_text()}")
+
+
+def gather_leaders(cluster: RangeCluster) -> Agent:
+    """Let the server that leads the range of `r/` lead the main group too, and return it."""
+    server = cluster.find_range_leader("r/")
+    if cluster.leader() is not server:
+        elect(server)
+    until(lambda: cluster.leader() is server, "the transfer")
+    return server
+
+
+def get_range(cluster: RangeCluster) -> Any:
+    return cluster.list_ranges()["Ranges"][0]
+
+
+def list_replica_ids(cluster: RangeCluster) -> set[int]:
+    return {each["ID"] for each in get_range(cluster)["Replicas"]}
+
+
+def count_voters(agent: Agent) -> int:
+    return sum(each["Voter"] for each in agent.http("GET", "/v1/operator/raft/configuration")["Servers"])
+
+
+def wait_for_holders(cluster: RangeCluster, *, without: Sequence[Agent] = ()) -> list[Agent]:
+    """Wait until the range has three healthy replicas on other servers than `without`, and return their servers."""
+
+    def find() -> list[Agent]:
+        found = get_range(cluster)
+        names = {each["Server"] for each in found["Replicas"]} - {each.name for each in without}
+        is_placed = found["State"] == "healthy" and len(names) == 3
+        return [server for server in cluster.servers if is_placed and server.name in names]
+
+    return until(find, f"three replicas, none on {[each.name for each in without]}", SETTLE_SECONDS)

@@ -1,6 +1,5 @@
 """Saves and restores of ranges on plain stores: the rows of an archive, and the change from old ranges to new ones."""
 
-from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -18,41 +17,15 @@ from discovery.model.errors import Moved, NoLeader, RequestFailed
 from discovery.model.records import Session
 from discovery.state.snapshot import InvalidSnapshot, read_rows
 from discovery.state.store import StateStore
+from tests.features.ranges.stores import MOVE, PREFIX, SPAN, apply, change_table, start_move
 from tests.state.store_helpers import encode_snapshot, uuid
 from tests.support.schema import SCHEMA
 
-SPAN = span_of("v/")
-PREFIX = s.RangedPrefix(prefix="v/", max_size=1 << 30)
-MOVE = s.Move(id=2, source=MAIN, target=1, prefix="v/", span=SPAN)
 NEW = s.Range(id=7, prefix="v/", span=SPAN, phase=STAGED)
-
-
-def apply(store: StateStore, *commands: c.Command) -> Any:
-    """Return the result of the last command, and raise the error of any."""
-    results = store.apply(SCHEMA.decode_block(c.encode_block(list(commands))))
-    for result in results:
-        if isinstance(result, Exception):
-            raise result
-    return results[-1]
-
-
-def change_table(main: StateStore, **fields: Any) -> None:
-    assert apply(main, s.SetTable(replace(main.feature(State).table, **fields)))
 
 
 def restore(main: StateStore, saved: bytes) -> None:
     apply(main, c.RestoreChunk("id", saved, last=True))
-
-
-def start_move() -> tuple[StateStore, StateStore]:
-    """Return a main group whose keys under `v/` are frozen, and the range that has loaded them."""
-    main, group = StateStore(SCHEMA), create_range_store(SCHEMA)
-    change_table(main, next_id=3, prefixes=(PREFIX,), ranges=(s.Range(id=1, prefix="v/"),), moves=(MOVE,))
-    apply(main, c.KV("set", "v/a", b"moved", flags=3), s.Begin(MOVE, 1), s.Freeze(MOVE.id, 1))
-    chunk = main.feature(State).read_chunk(MOVE.id, 1, s.Cursor())
-    assert chunk is not None
-    apply(group, s.Load(MOVE, 1, chunk))
-    return main, group
 
 
 def create_groups() -> tuple[StateStore, StateStore]:

@@ -24,7 +24,7 @@ from discovery.tasks import BackgroundTasks
 from discovery.transport.dialer import Dialer
 from tests.discovery_client.servers import until
 
-from .test_group_client import RANGE, WRITE, Rig, rig
+from .rig import RANGE, WRITE, Rig, rig
 
 __all__ = ["rig"]
 

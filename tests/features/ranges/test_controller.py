@@ -5,7 +5,7 @@ import itertools
 import json
 import shutil
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -19,10 +19,14 @@ from tests.cluster.agents import Agent, until
 from .cluster import (
     SETTLE_SECONDS,
     RangeCluster,
+    count_voters,
+    get_range,
     kill_with_range_processes,
     list_range_processes,
     list_replica_directories,
+    list_replica_ids,
     run_ranges,
+    wait_for_holders,
 )
 
 HEALTH = "/v1/operator/autopilot/health"
@@ -67,30 +71,6 @@ def wait_for_writes(written: list[str]) -> None:
 def read_health(agent: Agent) -> Any:
     status, _, body = agent.status_of("GET", HEALTH)
     return json.loads(body) if status in (200, 429) else {}
-
-
-def get_range(cluster: RangeCluster) -> Any:
-    return cluster.list_ranges()["Ranges"][0]
-
-
-def list_replica_ids(cluster: RangeCluster) -> set[int]:
-    return {each["ID"] for each in get_range(cluster)["Replicas"]}
-
-
-def count_voters(agent: Agent) -> int:
-    return sum(each["Voter"] for each in agent.http("GET", "/v1/operator/raft/configuration")["Servers"])
-
-
-def wait_for_holders(cluster: RangeCluster, *, without: Sequence[Agent] = ()) -> list[Agent]:
-    """Wait until the range has three healthy replicas on other servers than `without`, and return their servers."""
-
-    def find() -> list[Agent]:
-        found = get_range(cluster)
-        names = {each["Server"] for each in found["Replicas"]} - {each.name for each in without}
-        is_placed = found["State"] == "healthy" and len(names) == 3
-        return [server for server in cluster.servers if is_placed and server.name in names]
-
-    return until(find, f"three replicas, none on {[each.name for each in without]}", SETTLE_SECONDS)
 
 
 def test_create_and_delete_under_writes_lose_nothing(cluster: RangeCluster) -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from tests.cli.programs import run_in_process
 from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
-from tests.features.history.test_recording import select, wait_for
+from tests.features.history.helpers import select, wait_for
 from tests.features.sql.agents import MANAGEMENT_TOKEN, SQL_PORT
 
 from .cluster import SETTLE_SECONDS, RangeCluster, list_range_processes, run_command, run_ranges

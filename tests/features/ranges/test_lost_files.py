@@ -20,13 +20,12 @@ from discovery.storage.errors import CorruptLog
 from discovery.storage.force_configuration import last_entry
 from discovery.storage.recovery import RecoveredState
 from tests.cluster.agents import SEEDS, Agent, BackEnd, current_back_end
-from tests.cluster.test_lost_files import ENDS, takes_part_in_elections
 from tests.cluster.virtual_agents import run_virtual_agents
-from tests.storage.lost_files import Loss, apply_loss, draw_loss, list_files, list_losses
+from tests.storage.lost_files import ENDS, Loss, apply_loss, draw_loss, list_files, list_losses, takes_part_in_elections
 from tests.support.schema import SCHEMA
 
 from .cluster import RangeCluster, kill_with_range_processes, run_ranges
-from .test_protections import ELECTION_SECONDS, PREFIX, VALUES, locate_replica, read_values, stop, write_values
+from .secure_cluster import ELECTION_SECONDS, PREFIX, VALUES, locate_replica, read_values, stop, write_values
 
 SNAPSHOT_ENTRIES = 20
 FLAGS = (f'-hcl=raft_snapshot_threshold = {SNAPSHOT_ENTRIES} raft_snapshot_interval = "1s" raft_trailing_logs = 2',)

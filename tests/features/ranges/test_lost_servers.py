@@ -12,9 +12,18 @@ from tests.cli.programs import Result, run
 from tests.cluster.agents import HTTP_PORT, Agent, fresh_address, until
 from tests.support.tiers import split_cases
 
-from .cluster import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, list_range_processes, run_ranges
-from .test_controller import count_voters, get_range, list_replica_ids, wait_for_holders
-from .test_processes import PREFIX, SecureCluster
+from .cluster import (
+    SETTLE_SECONDS,
+    RangeCluster,
+    count_voters,
+    get_range,
+    kill_with_range_processes,
+    list_range_processes,
+    list_replica_ids,
+    run_ranges,
+    wait_for_holders,
+)
+from .secure_cluster import PREFIX, SecureCluster
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 

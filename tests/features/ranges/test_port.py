@@ -38,7 +38,7 @@ from discovery.transport.tls import PortableTls, TlsOptions
 from discovery.wire import go_msgpack
 from tests.server.rig import NO_SNAPSHOTS, PORT, RAFT, TIMEOUT, unused_host, wait_until
 
-from .test_backup_state import MOVE, PREFIX, start_move
+from .stores import MOVE, PREFIX, start_move
 
 RANGE: Final = MOVE.target
 REPLICA: Final = s.RangeReplica(id=3, server="own", started=True)

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import signal
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import partial
@@ -17,16 +16,22 @@ from discovery.storage.log import CHECKSUM_SUFFIX, OWNER, LogStore
 from tests.cli.programs import run
 from tests.cluster.agents import SEEDS, Agent, BackEnd, current_back_end, until
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
-from tests.cluster.test_state_comparison import PATH, call, change_log, compare, read_gauge, wait_for_difference, write_key
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.state_comparison import PATH, call, change_log, compare, read_gauge, wait_for_difference, write_key
 from tests.storage.rig import flip_in
 
 from .cluster import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, list_range_processes, run_ranges
-from .test_processes import PREFIX, SecureCluster
-
-VALUES = {f"{PREFIX}key{number}": f"<value {number}>".encode() * 5 for number in range(3)}
-ELECTION_SECONDS = 8
-"""Virtual time in which the replicas of two running servers would elect a leader."""
+from .secure_cluster import (
+    ELECTION_SECONDS,
+    PREFIX,
+    VALUES,
+    SecureCluster,
+    locate_ranges,
+    locate_replica,
+    read_values,
+    stop,
+    write_values,
+)
 
 
 @pytest.fixture(params=SEEDS, ids="seed{}".format, autouse=True)
@@ -41,31 +46,6 @@ def create_cluster(folder: Path, *, has_own_disk: bool = False) -> RangeCluster:
     for server in cluster.servers if has_own_disk else ():
         server.flags += (f'-hcl=ranges {{ data_dir = "{server.data_dir}-ranges" }}',)
     return cluster
-
-
-def locate_ranges(server: Agent) -> Path:
-    return own_disk if (own_disk := Path(f"{server.data_dir}-ranges")).exists() else server.data_dir / "ranges"
-
-
-def locate_replica(server: Agent) -> Path:
-    (directory,) = locate_ranges(server).glob("range-*")
-    return directory
-
-
-def write_values(server: Agent) -> None:
-    for key, value in VALUES.items():
-        until(lambda: server.status_of("PUT", f"/v1/kv/{key}", value)[0] == 200, "a write", SETTLE_SECONDS)  # noqa: B023
-
-
-def read_values(server: Agent) -> dict[str, bytes | None]:
-    path = f"/v1/kv/{PREFIX}?keys&consistent"
-    until(lambda: server.status_of("GET", path)[0] in (200, 404), "a leader of the range", SETTLE_SECONDS)
-    return {key: server.get(key, "&consistent") for key in VALUES}
-
-
-def stop(server: Agent) -> None:
-    server.signal(signal.SIGTERM)
-    server.wait()
 
 
 def kill_all(servers: Sequence[Agent]) -> None:

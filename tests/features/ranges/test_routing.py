@@ -27,7 +27,7 @@ from discovery.model.records import DirEntry
 from discovery.state.change_feed import BATCH_SIZE
 from discovery.state.chunks import join_chunks
 from discovery.state.store import StateStore
-from tests.features.ranges.test_state import Group, Transfer
+from tests.features.ranges.stores import Group, Transfer
 from tests.server.rig import start_cluster
 from tests.state.store_helpers import StoreHarness, kv_op
 from tests.support.schema import SCHEMA

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import MAIN, Ownership, Span, span_of
-from discovery.features.ranges.state import State, create_range_store, owner, source
+from discovery.features.ranges.state import create_range_store, owner, source
 from discovery.model import commands as c
 from discovery.model import requests as r
 from discovery.model.errors import Moved, RequestFailed, is_moved
@@ -19,7 +19,8 @@ from discovery.state.graveyard import LARGE_TREE
 from discovery.state.store import StateStore
 from discovery.transport.rpc.client import RpcError
 from discovery.transport.rpc.forwarder import convert_error
-from tests.state.store_helpers import StoreHarness, kv_op, uuid
+from tests.features.ranges.stores import Group, Transfer
+from tests.state.store_helpers import kv_op, uuid
 from tests.support.schema import SCHEMA
 
 OUT = s.Move(id=2, source=MAIN, target=1, prefix="v/", span=span_of("v/"))
@@ -27,55 +28,6 @@ BACK = replace(OUT, id=3, source=1, target=MAIN)
 TABLE = s.RangeTable(prefixes=(s.RangedPrefix(prefix="v/"),), ranges=(s.Range(id=1, prefix="v/"),), moves=(OUT,))
 SESSION = Session(id=uuid(1), node="n1", lock_delay=7, behavior="release")
 DESTROY = c.SessionChange(r.SessionRequest(op="destroy", session=SESSION))
-
-
-class Group(StoreHarness):
-    """Store that passes each command through the log's encoding, and optionally restarts from a snapshot after it."""
-
-    def __init__(self, create: Callable[[], StateStore], *, restarts: bool = False) -> None:
-        super().__init__(create())
-        self._create, self._restarts = create, restarts
-
-    @property
-    def state(self) -> State:
-        return self.store.feature(State)
-
-    def apply(self, command: c.Command) -> Any:
-        (result,) = self.store.apply(SCHEMA.decode_block(c.encode_block([command])))
-        if self._restarts:
-            snapshot, self.store = self.store.capture(), self._create()
-            self.store.restore(snapshot.chunks())
-        return result
-
-    def list_keys(self) -> list[str]:
-        return list(self.store.kv.ordered)
-
-
-class Transfer:
-    """Attempt of a move, which has begun."""
-
-    def __init__(self, source: Group, target: Group, move: s.Move, attempt: int = 1) -> None:
-        self.source, self.target, self.move, self.attempt = source, target, move, attempt
-        self.loads: list[s.Load] = []
-        assert source.apply(s.Begin(move, attempt)).phase == s.COPYING
-
-    def copy(self, max_keys: int = 2) -> "Transfer":
-        while True:
-            cursor = self.loads[-1].chunk.end if self.loads else s.Cursor()
-            chunk = self.source.state.read_chunk(self.move.id, self.attempt, cursor, max_keys)
-            assert chunk is not None
-            self.loads.append(s.Load(self.move, self.attempt, chunk))
-            assert self.target.apply(self.loads[-1]).cursor == chunk.end
-            if chunk.is_current:
-                return self
-
-    def freeze(self) -> "Transfer":
-        assert self.source.apply(s.Freeze(self.move.id, self.attempt)).phase == s.FROZEN
-        return self
-
-    def finish(self, max_keys: int = 2) -> None:
-        released = self.freeze().copy(max_keys).source.apply(s.Release(self.move.id, self.attempt))
-        assert self.target.apply(s.Own(self.move.id, self.attempt, released.index)).phase == s.OWNED
 
 
 def create_groups(*, restarts: bool = False) -> tuple[Group, Group]:

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from tests.cluster.agents import SEEDS, Agent, BackEnd, until
-from tests.cluster.test_virtual_agents import count_descriptors
 from tests.cluster.virtual_agents import current_links, list_children, run_virtual_agents
+from tests.framework.instruments import count_descriptors
 
 from .cluster import RangeCluster, run_ranges
-from .test_processes import PREFIX, SecureCluster
+from .secure_cluster import PREFIX, SecureCluster
 
 
 @pytest.fixture(scope="module", params=SEEDS, ids="seed{}".format, autouse=True)

@@ -7,9 +7,9 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from tests.cluster.agents import until
+from tests.features.sql.protocol.wire import FIVE, WRONG, converse
 
 from .agents import SQL_PORT, SqlAgent
-from .protocol.test_flows import FIVE, WRONG, converse
 from .protocol.wire import SYNC, bind, describe, execute, parse, query, run
 from .sessions import observe
 

@@ -4,36 +4,17 @@ The key `config/web` changes 120 minutes before the test. Two minutes later, `we
 more. It fails again for ten minutes, one hour before the test. The node `db1` has been down for 30 minutes.
 """
 
-import json
-import re
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from unittest.mock import ANY
 
 import pytest
 import yaml
 
-from discovery.features.sql import pg_catalog
-from discovery.features.sql.engine import Connection, Database, Statement, parse_tree
+from discovery.features.sql.engine import Connection, Database
 from discovery.features.sql.tables import TABLES
-from discovery.features.sql.types import Interval
+from tests.features.sql.examples import DASHBOARD, PAGE, PANELS, SERVICE_VARIABLE, ago, expand_panel, lasting, run
 from tests.framework.paths import ROOT
-
-PAGE = dict(re.findall(r"^## (.*?)\n.*?```sql\n(.*?)```", (ROOT / "docs/sql-queries.md").read_text(), re.MULTILINE | re.DOTALL))
-DASHBOARD = json.loads((ROOT / "monitoring/history-dashboard.json").read_text())
-PANELS = {panel["title"]: panel["targets"][0]["rawSql"] for panel in DASHBOARD["panels"]}
-[SERVICE_VARIABLE] = [variable for variable in DASHBOARD["templating"]["list"] if variable["name"] == "service"]
-NOW = datetime.now(UTC).replace(minute=0, second=0, microsecond=0)
-STEP_SECONDS = 1800
-
-
-def ago(minutes: int) -> datetime:
-    return NOW - timedelta(minutes=minutes)
-
-
-def lasting(minutes: int) -> Interval:
-    return Interval(0, 0, minutes * 60_000_000)
-
 
 CHECK_CHANGES = [
     (ago(20_000), "app2", "web", "web", "http", "passing", "critical"),
@@ -134,30 +115,8 @@ def connection() -> Iterator[Connection]:
     database.close()
 
 
-def run(connection: Connection, text: str) -> list[tuple]:
-    statement = Statement(pg_catalog.rewrite(parse_tree(text)))
-    pg_catalog.install(connection, statement, list)
-    return [tuple(row) for row in connection.run(statement)]
-
-
 def run_panel(connection: Connection, title: str, services: str = SERVICE_VARIABLE["allValue"]) -> list[tuple]:
     return run(connection, expand_panel(title, services))
-
-
-def expand_panel(title: str, services: str) -> str:
-    """Return the query of a panel for the last three hours. Source of the macros: Grafana's documentation of the data source."""
-    start, end = (f"'{time:%Y-%m-%dT%H:%M:%S}Z'" for time in (ago(180), NOW))
-    text = PANELS[title]
-    for macro, expansion in {
-        "${service:sqlstring}": services,
-        "$__timeFilter(time)": f"time BETWEEN {start} AND {end}",
-        "$__timeFrom()": start,
-        "$__timeTo()": end,
-        "$__timeGroupAlias(time, $__interval, 0)": f'floor(extract(epoch from time)/{STEP_SECONDS})*{STEP_SECONDS} AS "time"',
-        "$__interval_ms": str(STEP_SECONDS * 1000),
-    }.items():
-        text = text.replace(macro, expansion)
-    return text
 
 
 @pytest.mark.parametrize("question", PAGE)

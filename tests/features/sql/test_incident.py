@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from discovery.model.authors import Author
 from tests.state.store_helpers import check, intention, serf, service
 
+from .examples import PAGE, SERVICE_VARIABLE, ago, expand_panel, lasting
 from .recorded_cluster import RecordedCluster, Tables, run_cluster
-from .test_examples import PAGE, SERVICE_VARIABLE, ago, expand_panel, lasting
 
 OLD_NODES = ("old1", "old2", "old3")
 

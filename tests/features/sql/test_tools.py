@@ -4,21 +4,20 @@ import asyncio
 import re
 import signal
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import asyncpg
 import psycopg
 import pytest
 import sqlalchemy
-from psycopg.conninfo import make_conninfo
 from psycopg.types import TypeInfo
 
 from discovery.features.sql.tables import TABLES
 from tests.cluster.agents import until
-from tests.transport.peers import find
 
 from .agents import SQL_PORT, SqlAgent
+from .postgres import build_psql_command, run_psql
+from .postgres import reference as reference
 
 RECORDED = {
     f"{path.stem}: {name}": statement
@@ -37,39 +36,10 @@ OWN_RESULTS = {
 """Results for the objects in which a PostgreSQL server differs: its other databases, roles and extensions."""
 
 
-@pytest.fixture(scope="module")
-def reference(postgres: str) -> Iterator[str]:
-    """Create a PostgreSQL database with the same owner and the same tables, and return its connection string."""
-    with psycopg.connect(postgres, autocommit=True) as server:
-        server.execute("CREATE ROLE discovery LOGIN")
-        server.execute("CREATE DATABASE discovery OWNER discovery")
-        conninfo = make_conninfo(postgres, user="discovery", dbname="discovery")
-        with psycopg.connect(conninfo) as connection:
-            connection.execute("ALTER SCHEMA public OWNER TO discovery")
-            for name, table in TABLES.items():
-                columns = ", ".join(f'"{each.name}" {each.type.name.replace("_ARRAY", "[]")}' for each in table.columns)
-                columns = re.sub(r"TEXT(\[])?", r'\g<0> COLLATE "C"', columns)
-                connection.execute(f"CREATE TABLE {name} ({columns})".encode())
-        yield conninfo
-        server.execute("DROP DATABASE discovery WITH (FORCE)")
-        server.execute("DROP ROLE discovery")
-
-
 def query(conninfo: str, statement: str) -> tuple[list[str], list[tuple]]:
     with psycopg.connect(conninfo) as connection:
         cursor = connection.execute(statement.encode())
         return [column.name for column in cursor.description or ()], cursor.fetchall()
-
-
-def build_psql_command(conninfo: str, *commands: str) -> list[str]:
-    program = find("psql") or pytest.skip("psql is neither in PATH nor in the folder that PEERS names")
-    return [str(program), "-XA", conninfo, *(f"--command={command}" for command in commands)]
-
-
-def run_psql(conninfo: str, *commands: str) -> str:
-    result = subprocess.run(build_psql_command(conninfo, *commands), capture_output=True, text=True, timeout=120, check=False)
-    assert (result.returncode, result.stderr) == (0, "")
-    return result.stdout
 
 
 @pytest.mark.parametrize("name", RECORDED)

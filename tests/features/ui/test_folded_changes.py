@@ -10,7 +10,7 @@ from discovery.model import commands as c
 from discovery.model.records import HealthCheck, NodeService, Proxy
 from discovery.model.requests import DeregisterRequest, RegisterRequest
 from discovery.state.store import StateStore
-from tests.server.test_ui_reads import finish, register
+from tests.state.reads import finish, register
 from tests.support.schema import SCHEMA
 
 NOON = "2030-01-31T12:00:00Z"

@@ -25,7 +25,7 @@ from discovery.features.etcd.api.methods import METHODS, Method
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.model.limits import MemoryBudget
 from discovery.transport.grpc.calls import Call, Router
-from tests.features.etcd.test_json import example
+from tests.features.etcd.samples import example
 from tests.fuzz.connections import Loop
 from tests.fuzz.target import Target
 from tests.http.conftest import encode_request

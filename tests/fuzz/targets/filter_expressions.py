@@ -13,8 +13,8 @@ from discovery.model.agent import AgentService
 from discovery.model.filters.evaluation import compile_filter
 from discovery.model.filters.syntax import MAX_DEPTH, And, Comparison, Expression, FilterError, Not, parse_filter
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, ServiceNode
+from tests.framework.filter_samples import INSTANCE, WEB
 from tests.fuzz.target import Target
-from tests.model.filters.test_evaluation import INSTANCE, WEB
 
 _RECORDS: dict[type, list[object]] = {
     ServiceNode: [WEB, ServiceNode()],

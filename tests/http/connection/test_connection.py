@@ -20,12 +20,10 @@ from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.requests import ChangesReply
 from discovery.transport.listeners.options import Listener
-from tests.http.conftest import ApiHarness, Client, encode_request
+from tests.http.conftest import GET, LEADER, ApiHarness, Client, encode_request
 from tests.server.rig import wait_until
 from tests.transport.certificates import Authority
 
-GET = encode_request("GET", "/v1/kv/a")
-LEADER = encode_request("GET", "/v1/status/leader")
 SECRET = "marker-7f3a"
 
 

@@ -6,9 +6,7 @@ import pytest
 
 from discovery.http.options import HttpOptions
 from discovery.model.sections import Limits
-from tests.http.conftest import ApiHarness
-
-from .test_connection import GET, LEADER, encode_request
+from tests.http.conftest import GET, LEADER, ApiHarness, encode_request
 
 
 @pytest.fixture

@@ -18,22 +18,14 @@ from discovery.local.checks import program
 from discovery.local.checks.docker import DockerProbe
 from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.ports import TcpProbe, UdpProbe
-from discovery.local.checks.result import Result
 from discovery.local.checks.script import OsServiceProbe, ScriptProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
 from discovery.model.errors import RequestFailed
+from tests.local.checks.helpers import TIMEOUT, closed_port, http_check, tcp_server
 from tests.transport.certificates import Authority
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-TIMEOUT = 30.0
-
-
-def closed_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
-    with socket.socket(socket.AF_INET, kind) as sock:
-        sock.bind(("127.0.0.1", 0))
-        port: int = sock.getsockname()[1]
-        return port
 
 
 @asynccontextmanager
@@ -52,10 +44,6 @@ def _app(handler: Handler) -> web.Application:
     app = web.Application()
     app.router.add_route("*", "/{tail:.*}", handler)
     return app
-
-
-async def http_check(spec: CheckSpec, *, timeout: float = TIMEOUT, limit: int = 4096) -> Result:
-    return await HttpProbe(spec, timeout, limit).run()
 
 
 # --- HTTP ------------------------------------------------------------------------------------------------------------
@@ -199,18 +187,6 @@ async def test_http_check_is_critical_after_invalid_response() -> None:
 
 
 # --- TCP and UDP --------------------------------------------------------------------------------------------------------
-
-
-@asynccontextmanager
-async def tcp_server(
-    handle: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
-) -> AsyncIterator[str]:
-    server = await asyncio.start_server(handle, "127.0.0.1", 0)
-    host, port = server.sockets[0].getsockname()
-    try:
-        yield f"{host}:{port}"
-    finally:
-        server.close()
 
 
 async def test_tcp_check_passes_if_port_is_open() -> None:

@@ -17,7 +17,7 @@ from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
 from tests.transport.certificates import Authority
 
-from .test_check_types import TIMEOUT, closed_port, tcp_server
+from .helpers import TIMEOUT, closed_port, tcp_server
 
 grpc = pytest.importorskip("grpc", reason="grpcio is not installed")
 health = pytest.importorskip("grpc_health.v1.health", reason="grpcio-health-checking is not installed")

@@ -27,9 +27,14 @@ from discovery.model.definitions import CheckSpec
 from discovery.tasks.event_loop import EventLoop
 from tests.transport.certificates import Authority
 
+from .helpers import (
+    TIMEOUT,
+    closed_port,
+    http_check,
+    remove_proxies,  # noqa: F401 (fixture)
+    tcp_server,
+)
 from .odd_cases import BODY, CHUNKED, OK, ORIGIN, STALL, run_target
-from .test_check_types import TIMEOUT, closed_port, http_check, tcp_server
-from .test_odd_targets import remove_proxies  # noqa: F401 (fixture)
 
 GZIP = b"Content-Encoding: gzip\r\n"
 

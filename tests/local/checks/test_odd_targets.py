@@ -19,16 +19,9 @@ from discovery.model.definitions import CheckSpec
 from tests.transport.certificates import Authority
 
 from . import odd_cases as odd
+from .helpers import TIMEOUT, http_check, tcp_server
+from .helpers import remove_proxies as remove_proxies
 from .odd_cases import BODY, OK, ORIGIN, run_target
-from .test_check_types import TIMEOUT, http_check, tcp_server
-
-
-@pytest.fixture(autouse=True)
-def remove_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("http_proxy", "https_proxy", "no_proxy"):
-        monkeypatch.delenv(name, raising=False)
-        monkeypatch.delenv(name.upper(), raising=False)
-
 
 # --- Responses -------------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from discovery.http.openapi.parameters import PARAMETERS
 from discovery.http.router import list_routes
 from discovery.server.execution.consul_clients import create_translations
 from discovery.transport.rpc.batches import BATCH, MAX_BYTES
-from tests.server.access.test_methods import CASES
+from tests.server.access.cases import CASES
 from tests.support.schema import METHODS, SCHEMA
 
 from .growth import Place, list_places, to_document

@@ -22,7 +22,7 @@ from tests.cluster.virtual_agents import run_virtual_agents
 
 from .counting import LoopStopped, count_work
 from .grpc_client import Connection, pack
-from .test_streams import delta, full
+from .streams import delta, full
 
 MAX_CALLS: Final = 400_000
 """Budget of one step. Most need less than 50,000 calls."""

@@ -26,7 +26,7 @@ from tests.features.cases import CLUSTER_ID, Filter, collect_cases
 from tests.features.mesh.cases import register_closed_gateway
 from tests.features.peering.cases import create_exports
 
-from .test_methods import CASES, COORDINATE, Server, load_rules
+from .cases import CASES, COORDINATE, Server, load_rules
 from .tokens import start_protected_cluster
 
 NODES, SERVICES, KEYS, QUERIES = ([f"{kind}-{letter}" for letter in "abc"] for kind in ("node", "service", "key", "query"))

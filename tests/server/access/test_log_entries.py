@@ -1,7 +1,7 @@
 """Calls that must add no entry to the log: reads, and all calls with a token that may not write.
 
 Each entry costs every server a write to disk, and stays until the next snapshot. The requests are those of the table in
-`test_methods.py`, one request of each method with all fields set, and their variants.
+`cases.py`, one request of each method with all fields set, and their variants.
 """
 
 import contextlib
@@ -27,8 +27,8 @@ from discovery.server.context import ServerContext
 from tests.server.rig import client_member, wait_until
 from tests.support.schema import METHODS
 
-from .test_methods import CASES, Server, load_rules
-from .test_methods import server as server
+from .cases import CASES, Server, load_rules
+from .cases import server as server
 from .tokens import ROOT
 
 UNKNOWN_ID: Final = "aaaaaaaa-2222-3333-4444-555555555555"

@@ -10,10 +10,10 @@ from discovery.model import acl as a
 from discovery.model import methods
 from discovery.model.acl import TokenUseRequest
 from discovery.server.access.token_use import TokenUseLog
-from tests.server.endpoints.test_acl import MANAGED, SECRET, create_token
+from tests.server.calls import MANAGED, SECRET, create_token
 from tests.server.rig import start_cluster
 
-from .test_resolver import Rig
+from .rig import Rig
 
 
 def test_each_request_counts_as_use() -> None:

@@ -4,7 +4,6 @@ import asyncio
 import threading
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -20,19 +19,8 @@ from discovery.model import methods
 from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.hcl import Table
 from discovery.server.leader import access
+from tests.server.calls import ENABLED, MANAGED, SECRET, bootstrap, create_token
 from tests.server.rig import TIMEOUT, Node, start_cluster, wait_until
-
-ENABLED = AccessOptions(enabled=True, allow_by_default=False)
-SECRET = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
-MANAGED = AccessOptions(enabled=True, allow_by_default=False, initial_management=SECRET)
-
-
-async def bootstrap(node: Node) -> a.AclToken:
-    return await node.call(methods.ACL_BOOTSTRAP_TOKENS, a.BootstrapTokensRequest())
-
-
-async def create_token(node: Node, **fields: Any) -> a.AclToken:
-    return await node.call(methods.ACL_TOKEN_SET, a.TokenSetRequest(acl_token=a.AclToken(**fields), token=SECRET))
 
 
 async def create_policy(node: Node, rules: str, policy_id: str = "") -> a.AclPolicy:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
-from contextlib import ExitStack, aclosing, asynccontextmanager, closing
+from contextlib import aclosing, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import AsyncMock, Mock
@@ -25,7 +25,7 @@ from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.server import RpcServer
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
 from tests.local.helpers import now, simulate
-from tests.server.rig import start_cluster, wait_until
+from tests.server.rig import reserve_all, start_cluster, wait_until
 from tests.transport.rpc.helpers import RawConnection, open_pool, start_listener
 
 T = TypeVar("T")
@@ -37,14 +37,6 @@ LARGE, SMALL = KeyRequest(key="large"), KeyRequest(key="small")
 @pytest.fixture(autouse=True)
 def _long_patience(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(response_memory, "STALL_SECONDS", 3600.0)
-
-
-def reserve_all(client: str) -> ExitStack:
-    """Reserve all memory of `client` until the result is closed."""
-    stack = ExitStack()
-    for _ in range(2):
-        assert stack.enter_context(closing(Share(client))).try_acquire()
-    return stack
 
 
 async def call_for_app(call: Awaitable[T]) -> T:

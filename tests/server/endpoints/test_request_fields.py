@@ -14,9 +14,9 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import PREPARED_QUERY_EXECUTE
 from discovery.model.records import Record
 from discovery.model.requests import ConfigEntryRequest, PingRequest, PreparedQueryExecuteRequest, QuerySource, Request
-from tests.peers.test_rpc_methods import OWN_NAMES
-from tests.server.access.test_methods import CASES, Server
-from tests.server.access.test_methods import server as server
+from tests.framework.consul import OWN_NAMES
+from tests.server.access.cases import CASES, Server
+from tests.server.access.cases import server as server
 from tests.support.schema import METHODS
 
 CONSUL_METHODS: Final = [method for name, method in METHODS.items() if not OWN_NAMES.match(name)]

@@ -11,43 +11,18 @@ from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import agent_uri, gateway_uri, service_uri
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_GET,
-    CONNECT_CA_CONFIGURATION_SET,
-    CONNECT_CA_ROOTS,
     CONNECT_CA_SIGN,
-    CaConfiguration,
-    CaConfigurationRequest,
-    CaRoot,
-    CaRoots,
     CaSignRequest,
-    IssuedCertificate,
 )
 from discovery.model.errors import CertificateRateExceeded, DiscoveryError
 from discovery.model.requests import DCSpecificRequest
-from tests.features.mesh.ca.test_certificates import verify
+from tests.features.mesh.ca.openssl import verify
 from tests.server.access.tokens import start_protected_cluster
-from tests.server.rig import Node, start_cluster
+from tests.server.leader.ca_calls import active, configure, read_roots, sign
+from tests.server.rig import start_cluster
 from tests.support.archives import MemorySink
 
 OPTIONS = {"LeafCertTTL": "48h"}
-
-
-async def read_roots(node: Node, **options: Any) -> CaRoots:
-    return await node.call(CONNECT_CA_ROOTS, DCSpecificRequest(**options))
-
-
-async def sign(node: Node, service: str = "web", **fields: Any) -> IssuedCertificate:
-    domain = (await read_roots(node)).trust_domain
-    csr, _ = certificates.create_signing_request(service_uri(domain, "dc1", service))
-    return await node.call(CONNECT_CA_SIGN, CaSignRequest(csr=csr, **fields))
-
-
-async def configure(node: Node, provider: str = "consul", **config: Any) -> None:
-    request = CaConfigurationRequest(config=CaConfiguration(provider=provider, config=config))
-    await node.call(CONNECT_CA_CONFIGURATION_SET, request)
-
-
-def active(roots: CaRoots) -> CaRoot:
-    return next(root for root in roots.roots or () if root.id == roots.active_root_id)
 
 
 async def test_all_servers_use_the_same_authority(tmp_path: Path) -> None:

@@ -8,9 +8,7 @@ import pytest
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.server.leader.autopilot import DEFAULTS
-from tests.server.rig import ALIVE, FAILED, Node, client_member, node_id, start_cluster, wait_until
-
-from .test_wrong_gossip import keep_working
+from tests.server.rig import ALIVE, FAILED, Node, client_member, keep_working, node_id, start_cluster, wait_until
 
 KEEPS_THREE = msgspec.structs.replace(DEFAULTS, min_quorum=3)
 

@@ -18,10 +18,9 @@ from discovery.model.errors import RequestFailed
 from discovery.model.records import PreparedQuery, QueryDNS, QueryService, QueryTemplate, Session
 from tests.features.cases import CLUSTER_ID
 from tests.security.cost.counting import count_work
+from tests.server.calls import destroy_session, exists, renew
 from tests.server.rig import Node, start_cluster, wait_until
 from tests.state.store_helpers import uuid
-
-from .test_session_timers import destroy_session, exists, renew
 
 ZEROS: Final = "0s" * 50_000
 MAX_CALLS: Final = 20_000

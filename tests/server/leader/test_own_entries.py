@@ -17,7 +17,7 @@ from discovery.model.replication import Origin
 from discovery.state.store import StateStore
 from tests.state.store_helpers import config_entry, intention
 
-from .test_replication_rule import Log, choose_seeds, create_mesh_copier, create_store, describe_mesh, generate_mesh_history
+from .primaries import Log, choose_seeds, create_mesh_copier, create_store, describe_mesh, generate_mesh_history
 
 NAMES = ["a", "b", "*"]
 PATHS = ["/x", "/y"]

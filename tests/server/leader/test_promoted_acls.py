@@ -16,12 +16,12 @@ from discovery.model import methods
 from discovery.model.errors import RequestFailed
 from discovery.server.execution.datacenters import Datacenters
 from discovery.state.store import StateStore
-from tests.server.endpoints.test_acl import ENABLED, MANAGED, SECRET, bootstrap
+from tests.server.calls import ENABLED, MANAGED, SECRET, bootstrap
 from tests.server.rig import Node, start_cluster, wait_until
-from tests.state.test_acl import apply
+from tests.state.store_helpers import apply
 from tests.support.schema import SCHEMA
 
-from .test_secondary import Link
+from .primaries import Link
 
 ANONYMOUS = a.TokenRow(ANONYMOUS_ACCESSOR, "anonymous")
 POLICIES = list(BUILTIN_POLICIES)

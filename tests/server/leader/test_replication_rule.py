@@ -5,9 +5,8 @@ The replicators and the stores are real. The log and the link between the datace
 
 import asyncio
 import contextlib
-import logging
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain, count
 from types import SimpleNamespace
 from typing import Any, cast
@@ -15,12 +14,11 @@ from unittest import mock
 from unittest.mock import AsyncMock
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
-from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange, ReplicationStart, needs_space
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.chain_check import ChainChecker
@@ -35,65 +33,27 @@ from discovery.server.endpoints.acl_base import summarize
 from discovery.server.leader import acl_replication
 from discovery.server.leader.copying import Replication
 from discovery.state.acl import with_hash
-from discovery.state.config_entries import without_indexes
 from discovery.state.store import StateStore
 from discovery.tasks import Pacing
 from discovery.telemetry import Metrics
+from tests.server.leader.primaries import (
+    LOG,
+    PERMISSIONS,
+    SERVICES,
+    Log,
+    choose_seeds,
+    create_mesh_copier,
+    create_store,
+    describe_mesh,
+    generate_mesh_history,
+    resolve,
+)
 from tests.state.store_helpers import config_entry, intention, uuid
 from tests.support.schema import SCHEMA
 from tests.support.tiers import split_examples
 
-LOG = logging.getLogger(__name__)
 separate_entries = mock.patch.object(leader, "MAX_BLOCK_BYTES", 0)
 """Gives each group its own log entry, as in a large round, so that a leader can stop after any of them."""
-
-
-def choose_seeds(number: int) -> st.SearchStrategy[random.Random]:
-    """Return `number` fixed generators, except when exploring. Hypothesis would add constants of the imported modules."""
-    return st.integers(0, number - 1 if settings().derandomize else 2**32).map(random.Random)
-
-
-class Log:
-    """Replica that gives each proposal a log entry of its own. It loses its leadership after `limit` more of them."""
-
-    def __init__(self, store: StateStore) -> None:
-        self.store = store
-        self.limit = -1
-        self.term = 1
-        self.has_space: Callable[[c.Command], bool] = lambda _command: True
-        self.blocks: list[bytes] = []
-        self.hooks = SimpleNamespace(require_capability=lambda _capability: None)
-
-    async def finish_entry(self) -> None:
-        return
-
-    def propose(self, command: c.Command) -> "asyncio.Future[Any]":
-        return resolve(self.propose_group([command]).result()[0])
-
-    def propose_group(self, commands: Sequence[c.Command]) -> "asyncio.Future[Any]":
-        if self.limit == 0:
-            raise NoLeader
-        if not all(map(self.has_space, commands)):
-            raise RequestFailed("no space")
-        try:
-            self.blocks.append(c.encode_block(commands))
-        except ValueError as error:
-            raise InvalidRequest(str(error)) from None
-        self.limit -= 1
-        return resolve(self.store.apply(SCHEMA.decode_block(self.blocks[-1])))
-
-
-def resolve(value: object) -> "asyncio.Future[Any]":
-    future = asyncio.get_running_loop().create_future()
-    future.set_result(value)
-    return future
-
-
-def create_store(commands: Sequence[c.Command]) -> StateStore:
-    """Return the state after those of `commands` that the store accepts."""
-    store = StateStore(SCHEMA)
-    store.apply(commands)
-    return store
 
 
 # --- Policies, roles and tokens ---
@@ -293,85 +253,10 @@ def test_token_that_cannot_be_stored_delays_no_revocation(hides_secrets: bool) -
 
 # --- Configuration entries and intentions ---
 
-SERVICES = ["a", "b", "c", "d"]
-PERMISSIONS = [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]
-DECISIONS: list[dict[str, Any]] = [{"Action": "deny"}, {"Permissions": PERMISSIONS}]
-
-
-def generate_mesh_history(rng: random.Random) -> list[c.Command]:
-    """Return changes of entries that depend on each other. The store refuses many of them."""
-    usual = rng.choice(["http", "grpc"])
-
-    def protocol() -> str:
-        return rng.choice([usual] * 5 + ["http", "grpc", "tcp"])
-
-    def service() -> str:
-        return rng.choice([*SERVICES * 3, "B"])
-
-    def target() -> dict[str, str]:
-        return {"Service": service(), **rng.choice([{}, {}, {"ServiceSubset": "v1"}, {"ServiceSubset": "v2"}])}
-
-    def change() -> c.Command:
-        subsets: dict[str, Any] = {"Subsets": {name: {} for name in rng.sample(["v1", "v2"], rng.randrange(3))}}
-        redirect = target() | rng.choice([{}, {"Datacenter": "dc2"}])
-        source: dict[str, Any] = {"Name": service(), **rng.choice(DECISIONS)}
-        jwt: dict[str, Any] = rng.choice([{}, {"JWT": {"Providers": [{"Name": "a"}]}}])
-        listeners = [{"Protocol": protocol(), "Services": [{"Name": service()}]} for _ in range(rng.randint(1, 2))]
-        choices: list[tuple[str, str, dict[str, Any]]] = [
-            ("proxy-defaults", "global", {"Config": {"protocol": protocol()}}),
-            *[("service-defaults", service(), {"Protocol": protocol()})] * 3,
-            ("service-defaults", service(), {"Protocol": protocol(), "ExternalSNI": "external"}),
-            ("service-resolver", service(), subsets),
-            ("service-resolver", service(), {"Redirect": redirect}),
-            *[("service-resolver", service(), {**subsets, "Failover": {rng.choice(["*", "v1", "v2"]): target()}})] * 2,
-            ("service-splitter", service(), {"Splits": [{"Weight": 50, **target()}, {"Weight": 50, **target()}]}),
-            ("service-router", service(), {"Routes": [{"Destination": target()}]}),
-            ("service-intentions", service(), {"Sources": [source], **jwt}),
-            ("jwt-provider", "a", {}),
-            ("ingress-gateway", service(), {"Listeners": listeners}),
-        ]
-        if rng.random() < 0.2:
-            fields = {"action": rng.choice(["allow", "deny"]), "source_ns": rng.choice(["default"] * 3 + ["other"])}
-            return intention(rng.randint(1, 5), service(), service(), op=rng.choice(["create"] * 3 + ["delete"]), **fields)
-        kind, name, entry = rng.choice(choices)
-        return config_entry(kind, name, op=rng.choice(["upsert"] * 6 + ["delete"]), **entry)
-
-    return [change() for _ in range(rng.randrange(120))]
-
-
-def describe_mesh(store: StateStore) -> list[object]:
-    found = store.feature(MeshState).read_configuration().value
-    intentions = [replace(row, create_index=0, modify_index=0) for row in found.intentions]
-    return [*map(without_indexes, found.entries), *sorted(intentions, key=repr)]
-
 
 def copy_mesh(primary: StateStore, log: Log) -> None:
     """Run one round of the replication on a new leader, and raise its error."""
     create_mesh_copier(log)(primary)
-
-
-def create_mesh_copier(log: Log, *, allows_by_default: bool = True) -> Callable[[StateStore], None]:
-    """Return a function that runs one round on the same leader, and raises its error."""
-    primaries: list[StateStore] = []
-
-    async def read(*_arguments: object) -> object:
-        return primaries[-1].feature(MeshState).read_configuration().value
-
-    def add_replication(_kind: str, read_remote: Any, store: Any, _warning: str) -> object:
-        async def run_once() -> None:
-            await store(await read_remote(0))
-
-        return SimpleNamespace(run=run_once)
-
-    def copy(primary: StateStore) -> None:
-        primaries.append(primary)
-        asyncio.run(replicator.run())
-
-    access = AccessOptions(default_intention_policy="allow" if allows_by_default else "deny")
-    server = SimpleNamespace(replica=log, store=log.store, log=LOG, options=SimpleNamespace(datacenter="dc2", access=access))
-    link = SimpleNamespace(name="dc1", read=read, add_replication=add_replication)
-    replicator = EntryReplicator(cast(Any, server), cast(Any, link))
-    return copy
 
 
 def validate_chains(store: StateStore) -> None:

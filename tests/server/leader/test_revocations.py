@@ -10,7 +10,7 @@ from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import methods
 from tests.cluster.virtual_time import in_virtual_time
-from tests.server.endpoints.test_acl import MANAGED, SECRET, create_token
+from tests.server.calls import MANAGED, SECRET, create_token
 from tests.server.rig import start_cluster
 
 LEAKED = "a secret that has leaked"

@@ -7,36 +7,22 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
 from discovery.features.mesh import INTERMEDIATE_OVERDUE, ROOT_EXPIRY, SIGNER_EXPIRY
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_VALIDATE
-from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RemoteError, RequestFailed
+from discovery.model.errors import NoPathToDatacenter, RemoteError, RequestFailed
 from discovery.model.requests import ConfigEntryRequest
 from discovery.server.execution.datacenters import Datacenters
 from discovery.tasks.runtime import Runtime, use_runtime
-from tests.features.mesh.ca.test_certificates import verify
+from tests.features.mesh.ca.openssl import verify
 from tests.server.rig import Node, start_cluster, wait_until
 from tests.support.archives import MemorySink
 
-from .test_connect_ca import active, configure, read_roots, sign
+from .ca_calls import active, configure, read_roots, sign
+from .primaries import Link
 
 DAY = 86400
-
-
-class Link:
-    """Link to the primary datacenter. Calls fail with `error`, which is set at first."""
-
-    def __init__(self, primary: Node, secondary: Node) -> None:
-        self.primary, self.secondary = primary, secondary
-        self.error: DiscoveryError | None = NoPathToDatacenter()
-
-    async def call(self, _datacenter: str, method: Any, request: Any) -> Any:
-        reply = None if self.error else await self.primary.call(method, replace(request, datacenter=""))
-        if self.error:
-            raise self.error
-        return reply
 
 
 @pytest.fixture

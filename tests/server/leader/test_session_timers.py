@@ -12,21 +12,11 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry, Session
+from tests.server.calls import count_timers, create_session, destroy_session, exists, renew
 from tests.server.rig import Node, start_cluster, wait_until
 
 SHORT = "300ms"
 OPTIONS: dict[str, Any] = {"session_ttl_min": 0.1}
-
-
-async def create_session(node: Node, **fields: Any) -> str:
-    """Create a session without health checks on a new node, and return its id."""
-    await node.register("worker")
-    session = Session(node="worker", node_checks=[], **fields)
-    return await node.call(methods.SESSION_APPLY, r.SessionRequest(op="create", session=session))
-
-
-async def destroy_session(node: Node, session: str) -> None:
-    await node.call(methods.SESSION_APPLY, r.SessionRequest(op="destroy", session=Session(id=session)))
 
 
 async def lock(node: Node, session: str, key: str = "lock") -> bool:
@@ -37,19 +27,6 @@ async def lock(node: Node, session: str, key: str = "lock") -> bool:
 async def unlock(node: Node, session: str, key: str = "lock") -> bool:
     request = r.KVSRequest(op="unlock", dir_ent=DirEntry(key=key, value=b"", session=session))
     return await node.call(methods.KVS_APPLY, request)
-
-
-async def renew(node: Node, session: str, **options: Any) -> list[Session]:
-    reply = await node.call(methods.SESSION_RENEW, r.SessionSpecificRequest(session_id=session, **options))
-    return reply.sessions
-
-
-def exists(node: Node, session: str) -> bool:
-    return node.server.store.sessions.get(session).value is not None
-
-
-def count_timers(node: Node) -> int:
-    return node.server.duties.sessions.active
 
 
 async def test_session_expires_after_twice_its_ttl(tmp_path: Path) -> None:

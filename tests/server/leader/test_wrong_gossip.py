@@ -6,24 +6,7 @@ from pathlib import Path
 import msgspec
 
 from discovery.model.server_members import CONFIRMATION_TIME
-from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, Node, client_member, node_id, start_cluster, wait_until
-
-SEVERAL_LEASES = 1.5
-"""Seconds. Long enough to notice a lost connection and to reconcile members again."""
-
-
-async def keep_working(cluster: Cluster, seconds: float = SEVERAL_LEASES) -> Node:
-    """Write for a while, and check that the leader and all voters remain. Return the leader."""
-    leader = await cluster.leader()
-    term, voters = leader.server.replica.term, {node.id for node in cluster.nodes if node.running}
-    loop = asyncio.get_running_loop()
-    end = loop.time() + seconds
-    while loop.time() < end:
-        assert await leader.put("key") is True
-        assert leader.voters() == voters
-        await asyncio.sleep(0.05)
-    assert (leader.server.replica.is_leader, leader.server.replica.term) == (True, term)
-    return leader
+from tests.server.rig import ALIVE, FAILED, LEFT, client_member, keep_working, node_id, start_cluster, wait_until
 
 
 async def test_running_voters_remain_whatever_gossip_reports(tmp_path: Path) -> None:

@@ -1,11 +1,9 @@
 """Failed, full, slow and damaged disks. The server stops, the others continue, and no acknowledged write is lost."""
 
 import asyncio
-import contextlib
 import threading
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +16,9 @@ from discovery.model.records import DirEntry, HealthCheck, Session
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.storage.errors import DataDirectoryLocked, DataDirectoryOwnerMismatch, StorageFailed
 from discovery.storage.log import LogStore
+from tests.server.replication.disks import fill_disk, start_on_small_disks
 from tests.server.rig import FAILED, Cluster, Node, start_cluster, wait_until
-from tests.storage.rig import flip_bit, small_disk
+from tests.storage.rig import flip_bit
 
 
 def break_disk(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,28 +79,6 @@ async def test_single_server_does_not_acknowledge_failed_write(tmp_path: Path, m
         await only.start()
         await cluster.leader()
         assert await only.get("before") == b"1"
-
-
-def fill_disk(directory: Path) -> Path:
-    """Use up all space with a file, and return it."""
-    ballast = directory / "ballast"
-    with contextlib.suppress(OSError), ballast.open("wb", buffering=0) as file:
-        while file.write(bytes(4096)):
-            pass
-    return ballast
-
-
-@asynccontextmanager
-async def start_on_small_disks(folder: Path, size: int, disk_size: str = "3m") -> AsyncIterator[Cluster]:
-    """Start a cluster in which each server has its own small disk."""
-    with contextlib.ExitStack() as disks:
-        async with start_cluster(folder) as cluster:
-            nodes = [cluster.add_node(expect=size) for _ in range(size)]
-            for node in nodes:
-                node.directory = disks.enter_context(small_disk(folder / f"disk-{node.name}", disk_size)) / "raft"
-            await asyncio.gather(*(node.start() for node in nodes))
-            await cluster.wait_for_reconciliation()
-            yield cluster
 
 
 def is_full(node: Node) -> bool:

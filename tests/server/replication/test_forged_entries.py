@@ -22,7 +22,7 @@ from discovery.storage.snapshots import SnapshotStore
 from discovery.transport.connection_types import RAFT
 from discovery.transport.raft.frames import FrameConnection
 from tests.cluster.raft_attacks import encode_frame, encode_hello, forge_messages
-from tests.server.replication.test_snapshots import OFTEN, fill, restore, save
+from tests.server.replication.disks import OFTEN, fill, restore, save
 from tests.server.rig import PORT, Cluster, Node, start_cluster, wait_until
 
 

@@ -22,13 +22,12 @@ from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.state.snapshot import OLD_MAX_FRAME_BYTES, InvalidSnapshot, Snapshot, read_rows
 from discovery.state.store import StateStore, pass_verified, verify_backup, verify_snapshot
 from discovery.transport.raft.frames import MAX_FRAME_BYTES
-from tests.cli.commands.test_snapshot import META
 from tests.features.etcd.state.helpers import command
+from tests.framework.snapshots import restore_commands, restore_store
 from tests.server.rig import Node, start_cluster, wait_until
+from tests.state.fixed_log import FEATURE_LOGS, take_last_snapshot, take_snapshots
 from tests.state.store_helpers import check, deregistration, encode_snapshot, registration, service
-from tests.state.test_fixed_log import FEATURE_LOGS, take_last_snapshot, take_snapshots
-from tests.state.test_snapshot import restore_commands, restore_store
-from tests.support.archives import MemorySink, iterate, pack
+from tests.support.archives import META, MemorySink, iterate, pack
 from tests.support.schema import SCHEMA
 from tests.support.tiers import split_cases
 

@@ -1,7 +1,6 @@
 """After data is deleted, its disk space returns and writes are accepted again, without a restart."""
 
 import asyncio
-import contextlib
 import math
 import shutil
 from pathlib import Path
@@ -16,20 +15,9 @@ from discovery.model.errors import RequestFailed
 from discovery.model.records import PreparedQuery, QueryService
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.server.replication.snapshots import SnapshotPolicy
-from tests.server.replication.test_disk import fill_disk, start_on_small_disks
+from tests.server.replication.disks import MIB, VALUE, fill_disk, measure, start_on_small_disks, wait_for_space
 from tests.server.rig import Cluster, Node, start_cluster, wait_until
 from tests.storage.rig import cut
-
-MIB = 1 << 20
-VALUE = bytes(400_000)
-
-
-def measure(node: Node) -> int:
-    size = 0
-    for path in node.directory.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            size += path.stat().st_size
-    return size
 
 
 async def write(node: Node, prefix: str, count: int) -> None:
@@ -39,11 +27,6 @@ async def write(node: Node, prefix: str, count: int) -> None:
 
 async def delete(cluster: Cluster, prefix: str) -> None:
     await (await cluster.leader()).server.replica.propose(c.KV("delete-tree", prefix))
-
-
-async def wait_for_space(cluster: Cluster, max_bytes: int = 2 * MIB) -> None:
-    await wait_until(lambda: all(measure(node) < max_bytes for node in cluster.nodes), "the space to return")
-    await wait_until(lambda: not any(node.server.replica.space.is_low for node in cluster.nodes), "writes to be accepted")
 
 
 @pytest.mark.parametrize(("servers", "writers"), [(1, 1), (1, 30), (3, 1)])

@@ -5,7 +5,7 @@ import logging
 import os
 import shutil
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -27,27 +27,16 @@ from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
 from discovery.tasks import MinimumRate
 from discovery.transport.raft.snapshots import SnapshotRefused
-from tests.server.leader.test_session_timers import count_timers, create_session
+from tests.server.calls import count_timers, create_session
+from tests.server.replication.disks import OFTEN, fill, restore, save, snapshot_files
 from tests.server.rig import Cluster, Node, start_cluster, wait_until
 from tests.storage.rig import small_disk
 from tests.support.archives import MemorySink
-
-OFTEN = SnapshotPolicy(threshold=50, interval=0.05, trailing=10)
-
-
-def snapshot_files(node: Node) -> list[str]:
-    return sorted(path.name for path in (node.directory / "snapshots").glob("*.snapshot"))
 
 
 def log_length(node: Node) -> int:
     raft = node.server.replica._raft
     return raft.last_index - raft.first_index + 1
-
-
-async def fill(node: Node, count: int, prefix: str = "k") -> None:
-    """Write `count` keys one after the other, so that each command is a log entry of its own."""
-    for number in range(count):
-        await node.put(f"{prefix}/{number}", str(number).encode())
 
 
 async def check(node: Node, count: int, prefix: str = "k") -> None:
@@ -245,19 +234,6 @@ async def test_failed_snapshot_leaves_log_unchanged(tmp_path: Path, monkeypatch:
 
 
 # --- Archives ---
-
-
-async def save(node: Node, *, stale: bool = False) -> bytes:
-    await node.server.save_snapshot(sink := MemorySink(), datacenter="dc1", token="", stale=stale)
-    return sink.data
-
-
-async def restore(node: Node, archive: bytes) -> None:
-    async def iterate_chunks() -> AsyncIterator[bytes]:
-        for start in range(0, len(archive), 1000):
-            yield archive[start : start + 1000]
-
-    await node.server.restore_snapshot(iterate_chunks(), datacenter="dc1", token="")
 
 
 async def test_any_server_can_save_and_restore_archive(tmp_path: Path) -> None:

@@ -4,8 +4,6 @@ import asyncio
 import ssl
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,13 +21,13 @@ from discovery.model.acl import TokenRow
 from discovery.model.records import HealthCheck, NodeService
 from discovery.model.varint import read_varint
 from discovery.server.subscriptions import consul_stream, publisher
-from discovery.tasks import BackgroundTasks
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import health_events
 from discovery.wire.protobuf import encode_duration, encode_message, encode_struct
 from tests.server.access.tokens import ROOT, start_protected_cluster
-from tests.server.rig import PORT, Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.subscriptions.helpers import connect
 from tests.support.archives import MemorySink, iterate
 from tests.transport.certificates import Authority
 
@@ -95,41 +93,6 @@ class Stream:
 
 def request(token: str = "", *, index: int = 0, datacenter: str = "dc1", topic: int = 1, peer: str = "") -> bytes:
     return encode_message({1: topic, 3: token, 4: index, 5: datacenter, 10: encode_message({1: "web", 4: peer})})
-
-
-@asynccontextmanager
-async def connect(node: Node, context: ssl.SSLContext | None = None) -> AsyncIterator[Any]:
-    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            with suppress(OSError):
-                while data := await reader.read(65536):
-                    writer.write(data)
-        finally:
-            writer.close()
-
-    async def relay(client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
-        try:
-            reader, writer = await asyncio.open_connection(node.host, PORT)
-            if context is not None:
-                writer.write(b"\x03")
-                await writer.start_tls(context)
-            writer.write(b"\x08")
-            await asyncio.gather(copy(reader, client_writer), copy(client_reader, writer))
-        finally:
-            client_writer.close()
-
-    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        tasks.spawn(relay(reader, writer), expected=(OSError,))
-
-    tasks = BackgroundTasks()
-    listener = await asyncio.start_server(accept, "127.0.0.1", 0)
-    try:
-        address = f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-        async with grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
-            yield channel
-    finally:
-        listener.close()
-        await tasks.cancel_all()
 
 
 async def register(server: Node, node: str, status: str = "passing", **fields: Any) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -10,16 +10,15 @@ from unittest import mock
 import msgspec
 import pytest
 
-from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
 from discovery.model import methods
 from discovery.model import requests as r
-from discovery.model.errors import RequestFailed
-from discovery.model.records import CheckServiceNode, Connect, HealthCheck, NodeService, Proxy
+from discovery.model.records import CheckServiceNode, HealthCheck
 from discovery.server.subscriptions import sources, topics
 from discovery.server.subscriptions.publisher import Subscription
 from discovery.server.subscriptions.topics import Format
 from tests.cluster.virtual_time import in_virtual_time
 from tests.server.rig import TIMEOUT, Node, start_cluster
+from tests.server.subscriptions.helpers import write_randomly
 from tests.support.tiers import split_cases
 
 FORMAT = Format(lambda instance, is_removed: msgspec.json.encode((instance, is_removed)), lambda _index, parts, _: list(parts))
@@ -53,30 +52,6 @@ class View:
 
 def as_json(instance: CheckServiceNode) -> Any:
     return msgspec.json.decode(msgspec.json.encode(instance))
-
-
-async def write_randomly(server: Node, rng: random.Random) -> None:
-    node, service_id, check_id = rng.choice("aAbcde"), rng.choice("sStuvw"), rng.choice("xXyz")
-    name = rng.choice(["web", "web", "Web", "db"])
-    service = rng.choice([
-        NodeService(id=service_id, service=name, port=rng.randint(1, 3), connect=Connect(native=rng.random() < 0.5)),
-        NodeService(id=service_id, service=name),
-        NodeService(id=service_id, service="proxy", port=1, kind="connect-proxy", proxy=Proxy(destination_service_name=name)),
-        NodeService(id=service_id, service="gateway", port=1, kind="terminating-gateway"),
-    ])  # fmt: skip
-    check = HealthCheck(check_id=check_id, service_id=rng.choice(["", service_id]), status=rng.choice(["passing", "critical"]))
-    entry = {"Kind": "terminating-gateway", "Name": "gateway", "Services": [{"Name": rng.choice([name, "*"])}]}
-    writes: list[tuple[Any, Any]] = [
-        (methods.CATALOG_REGISTER, r.RegisterRequest(node=node, address=f"10.0.0.{rng.randint(1, 2)}", service=service)),
-        (methods.CATALOG_REGISTER, r.RegisterRequest(node=node, address="10.0.0.1", skip_node_update=True, check=check)),
-        (methods.CATALOG_DEREGISTER, r.DeregisterRequest(node=node, service_id=service_id)),
-        (methods.CATALOG_DEREGISTER, r.DeregisterRequest(node=node, check_id=check_id)),
-        (methods.CATALOG_DEREGISTER, r.DeregisterRequest(node=node)),
-        (CONFIG_ENTRY_APPLY, r.ConfigEntryRequest(op="upsert", kind="terminating-gateway", name="gateway", entry=entry)),
-    ]
-    # The instance of a check may be missing.
-    with suppress(RequestFailed):
-        await server.call(*rng.choices(writes, [12, 10, 2, 2, 0.5, 1])[0])
 
 
 @pytest.mark.parametrize("seed", split_cases(short=range(2), long=range(2, 4)))

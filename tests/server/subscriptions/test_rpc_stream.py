@@ -23,7 +23,7 @@ from discovery.transport.rpc.forwarder import Forwarder, ServerList
 from discovery.wire import yamux
 from tests.server.access.tokens import ROOT, start_protected_cluster
 from tests.server.rig import TIMEOUT, Node, start_cluster, wait_until
-from tests.server.subscriptions.test_publisher import write_randomly
+from tests.server.subscriptions.helpers import write_randomly
 from tests.support.archives import MemorySink, iterate
 from tests.support.tiers import split_cases
 

@@ -5,6 +5,7 @@ import gzip
 import random
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,10 +15,13 @@ from discovery.model.errors import NoLeader
 from discovery.model.methods import Method
 from discovery.model.requests import QueryMeta
 from discovery.transport import connection_types
+from discovery.transport.connection_types import RAFT, RPC, RPC_MULTIPLEXED
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.server import RpcServer
+from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import msgpack_rpc
+from tests.transport.certificates import Authority
 from tests.wire import vectors as v
 
 KVS_APPLY = Method("KVS.Apply", v.KVSRequest, bool)
@@ -31,6 +35,7 @@ METHODS: dict[str, Method[Any, Any]] = {
 }
 
 Dispatch = Callable[[str, Any], Awaitable[Any]]
+SERVER = "server.dc1.consul"
 
 
 @asynccontextmanager
@@ -133,3 +138,31 @@ class FakeSnapshotDelegate:
     async def restore_snapshot(self, archive: AsyncIterable[bytes], *, datacenter: str, token: str) -> None:
         self.requests.append({"datacenter": datacenter, "token": token})
         self.archive = b"".join([chunk async for chunk in archive])
+
+
+async def return_large_list(method: str, request: object) -> object:
+    return ["x" * 300_000]
+
+
+class Certificates:
+    """Certificates of two authorities. `tls` returns TLS contexts that trust the first one."""
+
+    def __init__(self, directory: Path) -> None:
+        self.authority = Authority(directory)
+        self.other_authority = Authority(directory, "other_authority")
+        self.server = self.authority.issue("server", SERVER)
+        self.client = self.authority.issue("client", "client.dc1.consul")
+        self.expired = self.authority.issue("expired", SERVER, days=-1)
+        self.server_of_other_authority = self.other_authority.issue("server_of_other_authority", SERVER)
+
+    def tls(self, pair: tuple[str, str] | None, **flags: Any) -> Tls:
+        cert_file, key_file = pair or ("", "")
+        return Tls(TlsOptions(ca_file=self.authority.file, cert_file=cert_file, key_file=key_file, **flags))
+
+
+@asynccontextmanager
+async def start_tls_server(tls: Tls | None, **options: Any) -> AsyncIterator[str]:
+    server = RpcServer(return_large_list, METHODS)
+    protocols = {RPC: server.accept_single_stream, RPC_MULTIPLEXED: server.accept_multiplexed, RAFT: server.accept_single_stream}
+    async with start_listener(Listener(protocols, tls, **options)) as address:
+        yield address

@@ -13,7 +13,7 @@ from discovery.tasks import LARGE_GROUP
 from discovery.transport.rpc import forwarder as forwarder_module
 from discovery.transport.rpc.forwarder import Forwarder
 
-from .test_forwarder import WRITE, Cluster, Handler, Server, never_reply, raise_error, return_entry, stop_on_request
+from .fake_servers import WRITE, Cluster, Handler, Server, never_reply, raise_error, return_entry, stop_on_request
 
 ALL_WRITTEN = [True] * LARGE_GROUP
 

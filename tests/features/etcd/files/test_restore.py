@@ -13,9 +13,8 @@ import pytest
 
 from discovery.features.etcd.files.folder import EtcdFolder, UnusableFolder
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, fresh_address, run_agent, until
-from tests.features.etcd.helpers import ETCD_PORT, Client, etcdctl, run_etcd_agent, run_real_etcd
-from tests.features.etcd.test_configuration_file import Member, run_members
-from tests.features.etcd.test_snapshots import etcdutl
+from tests.features.etcd.helpers import ETCD_PORT, Client, etcdctl, etcdutl, run_etcd_agent, run_real_etcd
+from tests.features.etcd.members import Member, run_members
 
 from .databases import add_digest, build_file, encode_put
 

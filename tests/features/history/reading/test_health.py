@@ -14,7 +14,7 @@ from discovery.features.history.schema import HEALTH
 from discovery.model.errors import InvalidRequest
 from discovery.model.timestamp import Timestamp
 
-from .test_reader import ALL_NODES, WEB, Rig, check, identify
+from .rig import ALL_NODES, WEB, Rig, check, identify
 
 
 def registration(second: int, node: str = "n1", action: str = "created", service: str = "web") -> CatalogRow:

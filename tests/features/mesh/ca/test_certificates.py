@@ -1,6 +1,5 @@
 """Certificates, checked by OpenSSL as a proxy would check them."""
 
-import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +13,12 @@ from discovery.features.mesh.ca.renewal import choose_renewal_time
 from discovery.features.mesh.ca.settings import InvalidSettings
 from discovery.features.mesh.schema import CaRoot, IssuedCertificate
 from discovery.model.errors import RequestFailed
+from tests.features.mesh.ca.openssl import NOW, verify
 
 CLUSTER = "11111111-2222-3333-4444-555555555555"
 DOMAIN = trust_domain(CLUSTER)
 HOUR = 3600 * 10**9
 DAY = 24 * HOUR
-NOW = 1_800_000_000 * 10**9
 URI = service_uri(DOMAIN, "dc1", "web")
 
 
@@ -31,25 +30,6 @@ def create_root(key_type: str = "ec", bits: int = 256, serial: int = 7, lifetime
 def issue(root: CaRoot, key: str, uri: str = URI, *names: Any) -> tuple[IssuedCertificate, str]:
     csr, private_key = certificates.create_signing_request(uri, *names)
     return certificates.sign(certificates.parse_signing_request(csr), root, key, 8, NOW, 72 * HOUR), private_key
-
-
-def verify(folder: Path, trusted: str, chain: str, at: int = NOW) -> str:
-    """Return OpenSSL's verdict about the first certificate of `chain`. The others connect it with a trusted one."""
-    (folder / "trusted.pem").write_text(trusted)
-    (folder / "chain.pem").write_text(chain)
-    command = [
-        "openssl",
-        "verify",
-        "-x509_strict",
-        "-attime",
-        str(at // 10**9),
-        "-CAfile",
-        "trusted.pem",
-        "-untrusted",
-        "chain.pem",
-    ]
-    done = subprocess.run([*command, "chain.pem"], cwd=folder, capture_output=True, text=True, check=False)
-    return done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(("key_type", "bits"), [("ec", 224), ("ec", 256), ("ec", 384), ("ec", 521), ("rsa", 2048)])

@@ -18,7 +18,7 @@ from discovery.model.records import NodeService
 
 from .cases import INGRESS, Situation, list_cases
 from .paths import SERVICE
-from .test_fields import Site, back_end, site
+from .sites import Site, back_end, site
 
 __all__ = ["back_end", "site"]
 

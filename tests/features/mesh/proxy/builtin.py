@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import socket
 import socketserver
+import ssl
 import subprocess
 import sys
 import threading
@@ -12,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from discovery.transport.tls_handshake import load_issued_certificate
 from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 
 DISCOVERY = (sys.executable, "-m", "discovery")
@@ -126,3 +128,13 @@ def always(condition: Callable[[], bool]) -> Iterator[None]:
         finally:
             ended.set()
         result.result()
+
+
+def create_context(host: Host, service: str = "") -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.load_verify_locations(cadata=host.http("GET", "connect/ca/roots?pem=true").decode())
+    if service:
+        leaf = host.http("GET", f"agent/connect/ca/leaf/{service}")
+        load_issued_certificate(context, leaf["CertPEM"], leaf["PrivateKeyPEM"])
+    return context

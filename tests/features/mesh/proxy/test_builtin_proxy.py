@@ -17,11 +17,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from discovery.__main__ import main
-from discovery.transport.tls_handshake import load_issued_certificate
 from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
 from tests.transport.peers import find, needs
 
-from .builtin import ECHO_PORT, Host, Proxy, always, echoes, fresh_port
+from .builtin import ECHO_PORT, Host, Proxy, always, create_context, echoes, fresh_port
 
 TO_API, TO_IMPOSTOR = fresh_port(), fresh_port()
 
@@ -47,16 +46,6 @@ def pair(host: Host) -> Pair:
     pair = Pair(host.start_proxy("-sidecar-for=web"), host.start_proxy("-proxy-id=api-sidecar-proxy"), port)
     host.wait_until_allowed(TO_API)
     return pair
-
-
-def create_context(host: Host, service: str = "") -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.load_verify_locations(cadata=host.http("GET", "connect/ca/roots?pem=true").decode())
-    if service:
-        leaf = host.http("GET", f"agent/connect/ca/leaf/{service}")
-        load_issued_certificate(context, leaf["CertPEM"], leaf["PrivateKeyPEM"])
-    return context
 
 
 def read_certificate(host: Host, port: int, context: ssl.SSLContext) -> Any:

@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import queue
+import ssl
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -152,3 +153,25 @@ def subscribe(agent: Agent, proxy_id: str, kind: str, token: str = "") -> Iterat
             yield requests, call(iter(requests.get, None), timeout=TIMEOUT_SECONDS, metadata=[("x-consul-token", token)])
         finally:
             requests.put(None)
+
+
+def add_external(mesh: Mesh, service_id: str, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> None:
+    """Start a server on a node without an agent. It responds with its ID and the path, and on `/headers` with those."""
+
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+        wbufsize = -1
+
+        def do_GET(self) -> None:
+            headers = {name.lower(): value for name, value in self.headers.items()}
+            body = (json.dumps(headers) if self.path == "/headers" else f"{service_id}{self.path.rstrip('/')}").encode()
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+
+    server = mesh.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
+    if tls:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+    threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()
+    mesh.callback(server.shutdown)
+    name, _, version = service_id.partition("-")
+    service = {"ID": service_id, "Service": name, "Address": host, "Port": server.server_port, "Meta": {"version": version}}
+    mesh.api("PUT", "catalog/register", {"Node": "outside", "Address": "127.0.0.1", "Service": service})

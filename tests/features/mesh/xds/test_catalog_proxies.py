@@ -14,7 +14,7 @@ from discovery.wire.grpc import Status
 from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running, until
 from tests.cluster.unapplied_entries import failing_to_apply
 from tests.cluster.virtual_agents import current_links, disk_of, run_virtual_agents
-from tests.security.cost.test_streams import record_instances
+from tests.framework.instruments import record_instances
 
 from .dataplanes import NODE, Dataplane, register, register_sidecar
 from .proxies import ACL, MANAGEMENT_TOKEN, Mesh

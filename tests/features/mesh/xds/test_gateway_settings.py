@@ -11,8 +11,7 @@ from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
 from tests.cluster.agents import Agent, until
 from tests.transport.peers import needs
 
-from .proxies import Mesh, new_port, subscribe
-from .test_gateways import add_external
+from .proxies import Mesh, add_external, new_port, subscribe
 
 OTHER = {"other": {"Address": "127.0.0.9", "Port": 9}}
 

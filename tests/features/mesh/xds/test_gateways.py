@@ -7,10 +7,8 @@ import http.client
 import json
 import ssl
 import subprocess
-import threading
 from collections import Counter
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -21,7 +19,7 @@ from tests.cluster.protections import storing_protections
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
 
-from .proxies import ACL, REFUSED, Mesh, new_port, request
+from .proxies import ACL, REFUSED, Mesh, add_external, new_port, request
 
 pytestmark = needs("envoy")
 
@@ -70,28 +68,6 @@ def mesh(shared_mesh: Mesh) -> Iterator[Mesh]:
     start = len(shared_mesh.agent.log())
     yield shared_mesh
     assert [text for text in ("Traceback", "PRIVATE KEY") if text in shared_mesh.agent.log()[start:]] == []
-
-
-def add_external(mesh: Mesh, service_id: str, tls: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> None:
-    """Start a server on a node without an agent. It responds with its ID and the path, and on `/headers` with those."""
-
-    class Handler(BaseHTTPRequestHandler):
-        protocol_version = "HTTP/1.1"
-        wbufsize = -1
-
-        def do_GET(self) -> None:
-            headers = {name.lower(): value for name, value in self.headers.items()}
-            body = (json.dumps(headers) if self.path == "/headers" else f"{service_id}{self.path.rstrip('/')}").encode()
-            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
-
-    server = mesh.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Handler))
-    if tls:
-        server.socket = tls.wrap_socket(server.socket, server_side=True)
-    threading.Thread(target=server.serve_forever, args=(0.1,), daemon=True).start()
-    mesh.callback(server.shutdown)
-    name, _, version = service_id.partition("-")
-    service = {"ID": service_id, "Service": name, "Address": host, "Port": server.server_port, "Meta": {"version": version}}
-    mesh.api("PUT", "catalog/register", {"Node": "outside", "Address": "127.0.0.1", "Service": service})
 
 
 def set_status(mesh: Mesh, service_id: str, status: str) -> None:

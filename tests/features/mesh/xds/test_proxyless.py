@@ -30,9 +30,9 @@ from discovery.model.errors import InvalidRequest
 from discovery.transport.grpc.calls import Metadata
 from discovery.wire.grpc import GrpcError
 from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
-from tests.cluster.test_grpc import NO_PROXY
-from tests.cluster.test_tls_agents import files
 from tests.consul_clients.go_suite import has_suitable_go
+from tests.framework.grpc_calls import NO_PROXY
+from tests.framework.tls import files
 from tests.support.namespaces import package_registries
 from tests.transport.certificates import Authority
 

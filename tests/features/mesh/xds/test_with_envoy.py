@@ -25,8 +25,8 @@ from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.xds.messages import LISTENERS, SECRETS
 from tests.cluster.agents import Agent, Cluster, running, until
 from tests.cluster.protections import storing_protections
-from tests.cluster.test_grpc import NO_PROXY, is_serving
-from tests.cluster.test_tls_agents import files
+from tests.framework.grpc_calls import NO_PROXY, is_serving
+from tests.framework.tls import files
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgpack
 
-from discovery.features.migration.snapshot.records import split_records
+from discovery.features.migration.snapshot.records import RecordType, split_records
 from discovery.wire import archive
 from tests.support.archives import pack as pack_archive
 
@@ -31,3 +31,11 @@ def read_records() -> list[bytes]:
 def build_archive(records: Iterable[bytes]) -> io.BytesIO:
     meta = archive.verify(io.BytesIO(PROTECTED.read_bytes()))
     return io.BytesIO(pack_archive(meta, pack({"LastIndex": 1}) + b"".join(records)))
+
+
+PEERING = encode_record(RecordType.PEERING, b"\n$415ca51d-bcdf-054a-c265-64be4c976dde\x12\x04east0\x01X\x0c`\x10")
+"""Record from a snapshot of Consul 1.16.4."""
+
+
+def encode_entry(kind: str, **entry: Any) -> bytes:
+    return encode_record(RecordType.CONFIG_ENTRY, pack(kind) + pack({"Entry": {"CreateIndex": 1, "ModifyIndex": 1, **entry}}))

@@ -20,14 +20,7 @@ from discovery.state.snapshot import InvalidSnapshot, SnapshotReader
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA
 
-from .archives import MESH, build_archive, encode_record, pack, read_records
-
-PEERING = encode_record(RecordType.PEERING, b"\n$415ca51d-bcdf-054a-c265-64be4c976dde\x12\x04east0\x01X\x0c`\x10")
-"""Record from a snapshot of Consul 1.16.4."""
-
-
-def encode_entry(kind: str, **entry: Any) -> bytes:
-    return encode_record(RecordType.CONFIG_ENTRY, pack(kind) + pack({"Entry": {"CreateIndex": 1, "ModifyIndex": 1, **entry}}))
+from .archives import MESH, PEERING, build_archive, encode_entry, encode_record, pack, read_records
 
 
 def restore(store: StateStore, chunks: Iterable[bytes]) -> StateStore:

@@ -9,11 +9,11 @@ import pytest
 
 from tests.cluster.agents import until
 from tests.features.etcd.clients.programs import install_python_client, run, run_in_background
+from tests.features.sql.postgres import reference, run_psql
 from tests.support.ports import free_port
 from tests.transport.peers import find, needs
 
 from ..postgres import NOT_ROOT
-from ..test_tools import reference, run_psql
 from .conftest import Account
 
 __all__ = ["reference"]

@@ -1,17 +1,12 @@
 """Exchanges of messages, compared with those of a real PostgreSQL. Only the texts of errors may differ."""
 
-import socket
-import struct
-
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from ..agents import SQL_PORT, SqlAgent
-from .wire import FLUSH, SYNC, bind, close, describe, encode, execute, parse, query, run, summarize
+from .wire import FIVE, FLUSH, SYNC, WRONG, bind, close, converse, describe, encode, execute, parse, query, run
 
-FIVE = "SELECT n FROM generate_series(1, 5) AS n"
 ONE = "SELECT 1 AS a"
-WRONG = "SELECT * FROM missing"
 CURSOR = query("BEGIN") + parse(FIVE, "s") + bind(statement="s", portal="p") + execute("p", 2) + SYNC
 FLOWS = {
     "empty queries": query("") + query(" ; -- comment") + parse("") + describe("S") + bind() + describe("P") + execute() + SYNC,
@@ -52,15 +47,6 @@ FLOWS = {
     + query("ROLLBACK")
     + query(f"SET application_name = b; {WRONG}"),
 }
-
-
-def converse(host: str, port: int, database: str, data: bytes) -> list[str]:
-    """Log in, send `data`, and return the responses to it."""
-    startup = b"\0\3\0\0user\0postgres\0database\0" + database.encode() + b"\0\0"
-    with socket.create_connection((host, port)) as connection, connection.makefile("rb") as reader:
-        connection.sendall(struct.pack("!i", len(startup) + 4) + startup + data + encode(b"X"))
-        responses = summarize(reader.read())
-    return responses[responses.index("ZI") + 1 :]
 
 
 @pytest.mark.parametrize("name", FLOWS)

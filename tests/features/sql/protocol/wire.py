@@ -1,10 +1,13 @@
 """The client's side of the protocol, written without the code that it tests."""
 
+import socket
 import struct
 from collections.abc import Sequence
 
 Message = tuple[bytes, bytes]
 """Kind and body."""
+FIVE = "SELECT n FROM generate_series(1, 5) AS n"
+WRONG = "SELECT * FROM missing"
 
 
 def encode(kind: bytes, body: bytes = b"") -> bytes:
@@ -73,3 +76,12 @@ def summarize(data: bytes) -> list[str]:
         else:
             summaries.append((kind + body).decode("latin-1").rstrip("\0"))
     return summaries
+
+
+def converse(host: str, port: int, database: str, data: bytes) -> list[str]:
+    """Log in, send `data`, and return the responses to it."""
+    startup = b"\0\3\0\0user\0postgres\0database\0" + database.encode() + b"\0\0"
+    with socket.create_connection((host, port)) as connection, connection.makefile("rb") as reader:
+        connection.sendall(struct.pack("!i", len(startup) + 4) + startup + data + encode(b"X"))
+        responses = summarize(reader.read())
+    return responses[responses.index("ZI") + 1 :]

@@ -14,12 +14,12 @@ from discovery.features.sql.errors import SqlError
 from discovery.features.sql.errors import State as SqlState
 from discovery.features.sql.tables import TABLES, failures
 from discovery.features.sql.tables.history import CREATE_FOLD, NEVER
-from tests.features.history.reading.test_reader import ALL_NODES, identify
+from tests.features.history.reading.rig import ALL_NODES, identify
+from tests.features.sql.examples import ago, expand_panel, run
 from tests.state.store_helpers import check, serf, service
 from tests.support.tiers import split_cases
 
 from ..recorded_cluster import RETENTION_SECONDS, RecordedCluster, Tables, run_cluster
-from ..test_examples import ago, expand_panel, run
 
 START = datetime(2030, 1, 31, tzinfo=UTC)
 NODES, IDS, SERVICES = ("n1", "n2", "n3"), ("a", "b"), ("web", "db")
