@@ -33,6 +33,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from tests.framework.waiting import until
+
 from .compare.comparison import print_release
 
 SERVERS, CLIENTS = 3, 3
@@ -57,8 +59,8 @@ class System:
         for address in (*self.servers, *self.clients):
             self.start_agent(address)
         for address in (*self.servers, *self.clients):
-            until(partial(get, address, "/v1/status/leader"), f"{address} to see a leader")
-        until(lambda: len(get(self.servers[0], "/v1/catalog/nodes")) == SERVERS + CLIENTS, "all nodes")
+            until(partial(get, address, "/v1/status/leader"), f"{address} to see a leader", TIMEOUT)
+        until(lambda: len(get(self.servers[0], "/v1/catalog/nodes")) == SERVERS + CLIENTS, "all nodes", TIMEOUT)
 
     def start_agent(self, address: str) -> None:
         number = address.rpartition(".")[2]
@@ -123,16 +125,6 @@ def resolves(address: str) -> bool:
         return int.from_bytes(udp.recv(4096)[6:8]) > 0
 
 
-def until(probe: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while time.monotonic() < deadline:
-        with contextlib.suppress(OSError, ValueError):
-            if probe():
-                return
-        time.sleep(0.05)
-    raise SystemExit(f"waited {TIMEOUT:.0f} s for {what}")
-
-
 class Poller(threading.Thread):
     """Polls `probe` and records when it first returns False. Errors are ignored."""
 
@@ -171,7 +163,7 @@ def measure_failure(system: System, failure: str) -> dict[str, float]:
     with service(owner) as process:
         check = {"TCP": f"{owner}:{SERVICE_PORT}", "Interval": "1s", "Timeout": "1s"}
         put(owner, "/v1/agent/service/register", {"Name": "victim", "Check": check})
-        until(lambda: is_passing(server) and resolves(server) and resolves(other), "the service in every view")
+        until(lambda: is_passing(server) and resolves(server) and resolves(other), "the service in every view", TIMEOUT)
         time.sleep(1.5)
         pollers = {
             "http server": Poller(lambda: is_passing(server)),
@@ -192,7 +184,7 @@ def measure_failure(system: System, failure: str) -> dict[str, float]:
                 raise SystemExit(f"{failure}: still returned after {TIMEOUT:.0f} s by {name}")
         if failure != "service":
             system.recover(owner, failure)
-            until(lambda: is_passing(server), "the service to recover")
+            until(lambda: is_passing(server), "the service to recover", TIMEOUT)
         return {name: poller.removed_at - failed_at for name, poller in pollers.items()}
 
 

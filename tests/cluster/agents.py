@@ -12,35 +12,32 @@ import re
 import signal
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from dnslib import DNSRecord
 
 from discovery.tasks import runtime
+from tests.framework.waiting import TIMEOUT_SECONDS, Clock, until, use_clock
 
 HTTP_PORT, DNS_PORT, SERVER_PORT, SERF_PORT = 8500, 8600, 8300, 8301
-TIMEOUT_SECONDS = 30.0
 START_SECONDS = 90.0
 """Time limit for a start. If a gossip message is lost, agents learn of each other only at their next full exchange."""
 SHORT_TIMEOUTS = "-hcl=performance { raft_multiplier = 1 }"
 """Flag for a test whose subject is an election. With it, a busy machine can cause further elections."""
-_MIN_PAUSE_SECONDS = 0.05
 
-T = TypeVar("T")
 _numbers = itertools.count(1)
 SEEDS = [int(seed) for seed in os.environ.get("CLUSTER_SEEDS", "0").split(",")]
 """Seeds of the virtual back end."""
 
 
-class BackEnd:
+class BackEnd(Clock):
     """Real processes and the real clock. `virtual_agents.py` has the other back end."""
 
     is_virtual = False
@@ -53,19 +50,9 @@ class BackEnd:
         """Return the context of one test."""
         return contextlib.nullcontext()
 
-    def now(self) -> float:
-        return time.monotonic()
-
     def create_address(self) -> str:
         block, number = divmod(next(_numbers), 250)
         return f"127.{16 + os.getpid() % 64}.{number + 1}.{block + 1}"
-
-    def sleep(self, seconds: float) -> None:
-        time.sleep(seconds)
-
-    def choose_pause(self, waited_seconds: float) -> float:
-        """Return the seconds until the next probe of `until`."""
-        return _MIN_PAUSE_SECONDS
 
     def create_executor(self, workers: int) -> Executor:
         return ThreadPoolExecutor(workers)
@@ -84,7 +71,8 @@ def use_back_end(back_end: BackEnd) -> Iterator[None]:
     global _back_end
     previous, _back_end = _back_end, back_end
     try:
-        yield
+        with use_clock(back_end):
+            yield
     finally:
         _back_end = previous
 
@@ -110,30 +98,6 @@ def fresh_address() -> str:
 def time_of_day() -> float:
     """Return the Unix time in seconds that the agents have. In virtual time, `time.time` is hours away from it."""
     return runtime.time()
-
-
-def until(probe: Callable[[], T], what: str, timeout: float = TIMEOUT_SECONDS) -> T:
-    """Call `probe` until its result is true, and return the result. Ignore connection and HTTP errors.
-
-    `what` completes the error message "waited 30 s for ...". `timeout` is in seconds.
-    """
-    started = _back_end.now()
-    last: object = None
-    is_last = False
-    while not is_last:
-        # The last call begins after the deadline, so that a pause of this process cannot use up the time.
-        is_last = _back_end.now() >= started + timeout
-        try:
-            result = probe()
-            if result:
-                return result
-            last = result
-        except (OSError, ValueError) as error:
-            last = error
-        waited = _back_end.now() - started
-        _back_end.sleep(max(_MIN_PAUSE_SECONDS, min(_back_end.choose_pause(waited), timeout - waited)))
-    body = f" {last.read(2000)!r}" if isinstance(last, urllib.error.HTTPError) else ""
-    raise AssertionError(f"waited {timeout:.0f} s for {what}; last result: {last!r}{body}")
 
 
 def _search(pattern: str, text: str) -> str:

@@ -9,6 +9,7 @@ from typing import Any, Final
 import pytest
 
 from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.waiting import wait_until
 
 pytestmark = pytest.mark.processes("real clock")
 
@@ -103,9 +104,7 @@ def metric(agent: Agent, name: str) -> float:
 
 
 async def wait_for_blocking_queries(agent: Agent, count: int) -> None:
-    async with asyncio.timeout(20):
-        while metric(agent, "consul_rpc_queries_blocking") != count:  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+    await wait_until(lambda: metric(agent, "consul_rpc_queries_blocking") == count, f"{count} queries", pause_seconds=0.02)
 
 
 async def test_blocking_queries_wake_only_for_relevant_writes(agent: Agent) -> None:

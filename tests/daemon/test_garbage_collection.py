@@ -9,6 +9,7 @@ import pytest
 from discovery.daemon.garbage_collection import CollectionSchedule, HeapSize, collect_when_grown, configure_collector
 from discovery.telemetry import Metrics, process_memory
 from discovery.telemetry.process_memory import read_resident_bytes
+from tests.framework.waiting import wait_until
 
 ALL_OBJECTS = 2
 """Oldest generation."""
@@ -70,9 +71,7 @@ async def test_few_old_cycles_with_many_bytes_are_returned_to_the_system(monkeyp
     count = len(circles)
     gc.collect(ALL_OBJECTS - 1)
     del circles
-    async with asyncio.timeout(60):
-        while not metrics.full_gc_pause.count:  # noqa: ASYNC110 - metrics have no event
-            await asyncio.sleep(0.01)
+    await wait_until(lambda: metrics.full_gc_pause.count, "a full collection", 60)
     collector.cancel()
     assert in_use
     assert metrics.full_gc_freed_objects.total >= count

@@ -1,9 +1,8 @@
 """Servers with ACLs for the tests of the resolver, the watches and the lock: ours, and real Consul."""
 
-import asyncio
 import contextlib
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,6 +10,7 @@ import pytest
 
 from discovery_client import AsyncClient, Client
 from tests.framework.consul import ConsulAgent, run_agent
+from tests.framework.waiting import until
 
 from ..cluster import agents
 from ..docs.pages import DOCS
@@ -42,7 +42,7 @@ class Server:
         return self.process.http(method, f"{path}{'&' if '?' in path else '?'}token={TOKEN}", body)
 
     def wait_until_ready(self) -> None:
-        agents.until(lambda: self.http("GET", f"/v1/health/node/{self.process.name}"), "the server to be in the catalog", 90)
+        until(lambda: self.http("GET", f"/v1/health/node/{self.process.name}"), "the server to be in the catalog", 90)
 
     def create_token(self, name: str, rules: str) -> str:
         self.http("PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
@@ -70,8 +70,3 @@ def read_examples(heading: str) -> list[str]:
     """Return the Python code in a section of the library's page."""
     section = (DOCS / "python-client.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return re.findall(r"(?s)```python\n(.*?)```", section)
-
-
-async def until(probe: Callable[[], object], what: str) -> None:
-    """Wait in a thread, so that the event loop keeps running."""
-    await asyncio.to_thread(agents.until, probe, what, 90)

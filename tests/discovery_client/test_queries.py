@@ -9,9 +9,10 @@ import pytest
 
 from discovery.dns.names import PreparedQueryLookup, Zones, classify
 from discovery_client import Client, NoInstance, Resolver, resolver
+from tests.framework.waiting import wait_until
 
 from .helpers import ERRORS, LIBRARIES, list_watches, open_client, start_backend, wait_for_only
-from .servers import Server, until, with_long_consul
+from .servers import Server, with_long_consul
 
 __all__ = ["start_backend"]
 
@@ -86,7 +87,7 @@ async def test_unused_query_is_not_executed_and_its_old_result_not_used(
     url = f"http://{name}.query.consul/"
     async with open_client("aiohttp", server.connect_synchronously(), idle_seconds=3600) as send:
         assert await send(url) == old.port
-        await until(lambda: not list_watches(name), "the end of the watch")
+        await wait_until(lambda: not list_watches(name), "the end of the watch", 90)
         server.register(name, new.port)
         server.deregister(name, old.port)
         assert await send(url) == new.port

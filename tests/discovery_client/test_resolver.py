@@ -22,12 +22,13 @@ from discovery_client import Client
 from discovery_client.httpx import Transport
 from discovery_client.requests import Session
 from discovery_client.resolver import get_default_resolver
+from tests.framework.waiting import wait_until
 from tests.support.ports import free_port
 
 from ..transport.certificates import Authority
 from .helpers import ERRORS, LIBRARIES, list_watches, open_client, wait_for_only
 from .helpers import start_backend as start_backend
-from .servers import TOKEN, Server, read_examples, run_server, until
+from .servers import TOKEN, Server, read_examples, run_server
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
@@ -159,7 +160,7 @@ async def test_unused_watch_ends_and_starts_again(server: Server, start_backend,
     server.register(name, first.port)
     async with open_client("aiohttp", server.connect_synchronously(), idle_seconds=0.1) as send:
         assert await send(url) == first.port
-        await until(lambda: not list_watches(name), "the watch to end")
+        await wait_until(lambda: not list_watches(name), "the watch to end", 90)
         server.deregister(name, first.port)
         server.register(name, second.port)
         assert await send(url) == second.port
@@ -174,7 +175,7 @@ async def test_last_list_is_used_while_the_agent_is_away(tmp_path: Path, start_b
         )
         async with open_client("aiohttp", agent) as send, open_client("httpx", agent, idle_seconds=0.1) as send_rarely:
             assert await send(url) == await send_rarely(url) == first.port
-            await until(lambda: len(list_watches(name)) == 1, "the unused watch to end")
+            await wait_until(lambda: len(list_watches(name)) == 1, "the unused watch to end", 90)
             server.process.signal(signal.SIGSTOP)
             assert await send(url) == first.port
             server.process.kill()

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from discovery_client import AgentError, AsyncClient, Client, HeldLock, PermissionDenied, Service, connection, registration
+from tests.framework.waiting import wait_until
 
 from .helpers import before_blocking_query
-from .servers import Server, until, with_long_consul
+from .servers import Server, with_long_consul
 from .web_servers import WAIT_SECONDS, wait_for
 
 pytestmark = with_long_consul
@@ -86,7 +87,7 @@ async def test_watch_waits_for_a_file_that_follows_late(
         server.http("DELETE", token.url)
         server.http("PUT", f"/v1/kv/{name}", b"new")
         following = asyncio.ensure_future(anext(entries))
-        await until(lambda: errors or following.done(), "the refusal")
+        await wait_until(lambda: errors or following.done(), "the refusal", 90)
         token.replace()
         assert await following
         monkeypatch.setattr(connection, "_REPLACEMENT_SECONDS", 0)

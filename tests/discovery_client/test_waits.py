@@ -11,9 +11,10 @@ import pytest
 
 import discovery_client
 from discovery_client import AgentUnavailable, AsyncClient, Client, PermissionDenied, locks, watches
+from tests.framework.waiting import until, wait_until
 
 from .helpers import before_blocking_query, finish
-from .servers import TOKEN, Server, read_examples, until, with_long_consul
+from .servers import TOKEN, Server, read_examples, with_long_consul
 from .web_servers import WAIT_SECONDS, wait_for
 
 both_forms = pytest.mark.parametrize("form", [Client, AsyncClient])
@@ -61,14 +62,14 @@ async def test_close_ends_waits_and_elections_but_not_a_held_lock(
     client = form(server.address, token=TOKEN)
     is_watching = before_blocking_query(client, lambda: None)
     watching = asyncio.ensure_future(collect(client.kv.watch(f"{name}/key")))
-    await until(lambda: is_watching, "the watch to wait")
+    await wait_until(lambda: is_watching, "the watch to wait", 90)
     lock = client.lock(name, ttl=60)
     held = lock.__enter__() if form is Client else await lock.__aenter__()
     election = client.elect(f"{name}/leader", ttl=60)
-    await until(lambda: election.is_leader, "a leader")
+    await wait_until(lambda: election.is_leader, "a leader", 90)
     is_contending = before_blocking_query(client, lambda: None, b"consistent=&index=")
     contending, unstarted = asyncio.ensure_future(enter(client.lock(name, ttl=60))), client.services.watch(name)
-    await until(lambda: is_contending, "the contender to wait")
+    await wait_until(lambda: is_contending, "the contender to wait", 90)
     await finish(client.close())
     async with asyncio.timeout(WAIT_SECONDS):
         assert await watching == [None]
@@ -76,7 +77,7 @@ async def test_close_ends_waits_and_elections_but_not_a_held_lock(
         with pytest.raises(discovery_client.ClientClosed):
             await contending
     assert not election.is_leader
-    await until(lambda: not server.http("GET", f"/v1/kv/{name}/leader")[0].get("Session"), "the release")
+    await asyncio.to_thread(until, lambda: not server.http("GET", f"/v1/kv/{name}/leader")[0].get("Session"), "the release", 90)
     assert (await finish(client.kv.get_entry(name))).session
     assert held.is_held
     lock.__exit__(None, None, None) if form is Client else await lock.__aexit__(None, None, None)
@@ -100,7 +101,7 @@ async def test_outage_of_renewals_is_logged_once(
     async with server.connect() as client, client.lock(name, ttl=60):
         await is_renewed.wait()
         assert caplog.text.count("cannot renew the session") == 1
-        await until(lambda: "is renewed again" in caplog.text, "the end of the outage")
+        await wait_until(lambda: "is renewed again" in caplog.text, "the end of the outage", 90)
 
 
 @both_forms

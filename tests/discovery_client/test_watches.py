@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from discovery_client import AgentError, Entry, Instance, PermissionDenied
+from tests.framework.waiting import wait_until
 
-from .servers import Server, run_server, until
+from .servers import Server, run_server
 
 
 def get_value(entry: Entry | None) -> bytes | None:
@@ -66,7 +67,7 @@ async def test_watch_continues_after_a_restart_with_lower_indexes(tmp_path: Path
             server.process.kill()
             shutil.rmtree(server.process.data_dir)
             following = asyncio.ensure_future(anext(entries))
-            await until(lambda: len(errors) > 1, "the watch to try again")
+            await wait_until(lambda: len(errors) > 1, "the watch to try again", 90)
             # These calls block the event loop, so the watch does not see the moment in which the token is still unknown.
             server.process.start()
             server.wait_until_ready()

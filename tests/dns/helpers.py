@@ -1,8 +1,7 @@
 """DNS server on loopback sockets, and a client that decodes its responses with dnspython."""
 
-import asyncio
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 import dns.asyncquery
@@ -76,15 +75,6 @@ class Client:
             size=len(message.wire or b""),
             message=message,
         )
-
-
-async def wait_until(condition: Callable[[], bool]) -> None:
-    """Run the event loop until `condition` is true."""
-    for _ in range(100_000):
-        if condition():
-            return
-        await asyncio.sleep(0)
-    raise AssertionError("condition did not become true")
 
 
 def make_server(

@@ -17,7 +17,8 @@ from discovery.dns.cache import (
 )
 from discovery.dns.options import DnsOptions
 from tests.dns.catalog import FakeCatalog, FakeWatch, reference_catalog
-from tests.dns.helpers import running_server, wait_until
+from tests.dns.helpers import running_server
+from tests.framework.waiting import wait_until
 
 KEY: Final = b"query"
 
@@ -234,14 +235,14 @@ async def test_repeated_lookups_on_remote_server_are_cached() -> None:
         for _ in range(10):
             assert len((await client.query("web.service.consul", edns=1232)).answer) == 2
         assert client.server.hits == 8
-        await wait_until(lambda: catalog.blocked_queries == 1)
+        await wait_until(lambda: catalog.blocked_queries == 1, "the blocking query", pause_seconds=0)
         catalog.add_service(catalog.nodes[0], "web", 82, address="10.1.2.4")
-        await wait_until(lambda: catalog.blocked_queries == 1)
+        await wait_until(lambda: catalog.blocked_queries == 1, "the blocking query", pause_seconds=0)
         for _ in range(2):
             assert len((await client.query("web.service.consul", edns=1232)).answer) == 3
         assert client.server.hits == 9
         catalog.remove("web")
-        await wait_until(lambda: catalog.blocked_queries == 1)
+        await wait_until(lambda: catalog.blocked_queries == 1, "the blocking query", pause_seconds=0)
         assert (await client.query("web.service.consul")).rcode == "NXDOMAIN"
 
 

@@ -9,7 +9,8 @@ import pytest
 from discovery.dns import server as server_module
 from discovery.tasks import get_scheduler
 from tests.dns.catalog import reference_catalog
-from tests.dns.helpers import running_server, wait_until
+from tests.dns.helpers import running_server
+from tests.framework.waiting import wait_until
 
 FLOODER, OTHER = "10.0.1", "10.0.2"
 """Networks of the clients."""
@@ -35,6 +36,8 @@ async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: p
             await send(network, number)
         assert codes == {FLOODER: [dns.rcode.SERVFAIL] * 80, OTHER: []}
         has_turn.set()
-        await wait_until(lambda: len(codes[FLOODER]) == 100 and bool(codes[OTHER]))
+        await wait_until(
+            lambda: len(codes[FLOODER]) == 100 and bool(codes[OTHER]), "the responses to both clients", pause_seconds=0
+        )
         assert codes[FLOODER][80:] + codes[OTHER] == [dns.rcode.NOERROR] * 21
         assert not client.server._waiting

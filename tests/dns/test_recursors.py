@@ -13,8 +13,9 @@ from discovery.dns.options import DnsOptions
 from discovery.dns.recursor import Recursors
 from discovery.telemetry import Counter
 from tests.dns.catalog import reference_catalog
-from tests.dns.helpers import HOST, running_server, wait_until
+from tests.dns.helpers import HOST, running_server
 from tests.dns.recursors import ignore_query, make_response, respond, respond_servfail, running_upstream, server_with_recursors
+from tests.framework.waiting import wait_until
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
@@ -198,7 +199,7 @@ async def test_concurrent_equal_queries_are_forwarded_once() -> None:
     async with running_upstream(respond) as server, server_with_recursors(server) as client:
         server.gate = gate
         pending = [asyncio.create_task(client.query("www.example.org")) for _ in range(5)]
-        await wait_until(lambda: len(client.server._tasks) == 5)
+        await wait_until(lambda: len(client.server._tasks) == 5, "five pending queries", pause_seconds=0)
         gate.set()
         responses = await asyncio.gather(*pending)
         assert [len(response.answer) for response in responses] == [1] * 5
@@ -234,7 +235,7 @@ async def test_concurrent_queries_for_alias_resolve_its_target_once() -> None:
     async with running_upstream(respond) as server, server_with_recursors(server) as client:
         server.gate = asyncio.Event()
         pending = [asyncio.create_task(client.query("ext.service.consul")) for _ in range(5)]
-        await wait_until(lambda: len(client.server._tasks) == 5)
+        await wait_until(lambda: len(client.server._tasks) == 5, "five pending queries", pause_seconds=0)
         server.gate.set()
         assert [len(response.answer) for response in await asyncio.gather(*pending)] == [3] * 5
         assert len(server.queries) == 1
@@ -255,7 +256,7 @@ async def test_client_over_its_limit_does_not_affect_other_clients() -> None:
         options = DnsOptions(recursors=(server.address,), max_recursor_sockets=8)
         recursors = Recursors(options, random.Random(1), exceeded)
         pending = [asyncio.create_task(recursors.forward(encode_query(f"n{n}.org"), "10.0.0.1", tcp=False)) for n in range(5)]
-        await wait_until(lambda: exceeded.count == 3)
+        await wait_until(lambda: exceeded.count == 3, "three queries over the limit", pause_seconds=0)
         pending.append(asyncio.create_task(recursors.forward(encode_query("other.org"), "10.0.0.2", tcp=False)))
         await asyncio.sleep(0)
         server.gate.set()
@@ -273,6 +274,6 @@ async def test_queries_that_share_an_attempt_do_not_block_lookups(name: str, mon
         for number in range(100):
             client.server.handle_query(encode_query(name), f"10.0.0.{number}", responses.append, tcp=False)
             await asyncio.sleep(0)
-        await wait_until(lambda: len(responses) >= 80)
+        await wait_until(lambda: len(responses) >= 80, "80 responses", pause_seconds=0)
         assert (await client.query("web.service.consul")).rcode == "NOERROR"
         assert client.server._metrics.dns_recursor_exceeded.count >= 80

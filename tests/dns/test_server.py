@@ -19,7 +19,8 @@ from discovery.dns.tcp import IDLE_TIMEOUT_SECONDS, MAX_PIPELINED, Connections, 
 from discovery.dns.wire import MAX_MESSAGE_BYTES
 from discovery.model.errors import DiscoveryError, NoLeader, NoPathToDatacenter, NoServers, RemoteError, RequestFailed
 from tests.dns.catalog import FakeCatalog, reference_catalog
-from tests.dns.helpers import HOST, Client, make_server, running_server, wait_until
+from tests.dns.helpers import HOST, Client, make_server, running_server
+from tests.framework.waiting import wait_until
 
 
 def encode_query(name: str = "web.service.consul", record_type: str = "A", *, number: int = 1) -> bytes:
@@ -244,7 +245,7 @@ async def test_pending_queries_of_tcp_connection_are_limited() -> None:
     async with running_server(catalog) as client:
         reader, writer = await connect(client)
         writer.write(b"".join(with_length(encode_query(number=number)) for number in range(2 * MAX_PIPELINED)))
-        await wait_until(lambda: len(catalog.calls) >= MAX_PIPELINED)
+        await wait_until(lambda: len(catalog.calls) >= MAX_PIPELINED, "the pipelined queries", pause_seconds=0)
         for _ in range(100):
             await asyncio.sleep(0)
         assert len(client.server._tasks) == MAX_PIPELINED
@@ -353,7 +354,7 @@ async def test_stop_cancels_pending_queries() -> None:
     server = make_server(catalog, DnsOptions())
     await server.start(bind_all([(HOST, 0)]))
     pending = asyncio.create_task(Client(server).query("web.service.consul", tcp=True))
-    await wait_until(lambda: bool(catalog.calls))
+    await wait_until(lambda: bool(catalog.calls), "the catalog lookup", pause_seconds=0)
     await server.stop()
     with pytest.raises((EOFError, OSError)):
         await pending

@@ -29,15 +29,6 @@ from discovery.telemetry import Metrics
 TIMEOUT_SECONDS = 60.0
 
 
-async def wait_until(condition: Callable[[], bool]) -> None:
-    """Wait until a condition is true. Use this for changes without an event, such as counters or other processes."""
-    async with asyncio.timeout(TIMEOUT_SECONDS):
-        while True:
-            if condition():
-                return
-            await asyncio.sleep(0.05)
-
-
 class RecordingPool:
     """Gossip pool that records its events. `wait_for` returns the first event that matches."""
 

@@ -9,8 +9,9 @@ import pytest
 
 from discovery.membership.allowed_networks import AllowedNetworks
 from discovery.membership.pool import JoinFailed, MemberJoined, MemberStatus
+from tests.framework.waiting import wait_until
 
-from .pools import PoolFactory, wait_until
+from .pools import TIMEOUT_SECONDS, PoolFactory
 
 INSIDE, OUTSIDE = ("127.0.0.0/30",), "127.0.0.9"
 
@@ -22,7 +23,7 @@ async def test_packets_from_other_networks_are_dropped(pools: PoolFactory, caplo
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.bind((OUTSIDE, 0))
         udp.sendto(forged, (me.address, me.port))
-    await wait_until(lambda: "dropped gossip from outside the allowed CIDRs" in caplog.text)
+    await wait_until(lambda: "dropped gossip from outside the allowed CIDRs" in caplog.text, "the log line", TIMEOUT_SECONDS)
     assert caplog.records[-1].__dict__["fields"] == {"address": OUTSIDE}
     assert a.statuses() == {"a": MemberStatus.ALIVE, "b": MemberStatus.ALIVE}
 

@@ -16,6 +16,7 @@ import msgpack
 import pytest
 
 from discovery.membership.pool import LOCAL, JoinFailed, KeyringChanged, MemberFailed, MemberJoined, MemberLeft, UserEvent
+from tests.framework.waiting import wait_until
 from tests.support.ports import free_port
 from tests.transport.peers import find, needs
 
@@ -71,13 +72,17 @@ class ConsulAgent:
             return json.loads(text) if text else None
 
     async def wait_for(self, path: str, accept: Callable[[Any], Any]) -> Any:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            while True:
-                with suppress(aiohttp.ClientError):
-                    response = await self.request(path)
-                    if accept(response):
-                        return response
-                await asyncio.sleep(0.1)
+        response = None
+
+        async def is_accepted() -> bool:
+            nonlocal response
+            with suppress(aiohttp.ClientError):
+                response = await self.request(path)
+                return bool(accept(response))
+            return False
+
+        await wait_until(is_accepted, f"the expected response of {path}", TIMEOUT_SECONDS, pause_seconds=0.1)
+        return response
 
     async def wait_for_member(self, name: str, status: int) -> dict[str, Any]:
         def found(members: list[dict[str, Any]]) -> list[dict[str, Any]]:

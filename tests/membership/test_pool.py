@@ -36,9 +36,10 @@ from discovery.membership.pool import (
     UserEventTooLarge,
 )
 from discovery.telemetry import Metrics
+from tests.framework.waiting import wait_until
 from tests.support.ports import free_port
 
-from .pools import TIMEOUT_SECONDS, PoolFactory, RecordingPool, member_of, wait_until
+from .pools import TIMEOUT_SECONDS, PoolFactory, RecordingPool, member_of
 
 
 async def test_joined_members_see_each_other_with_tags(pools: PoolFactory) -> None:
@@ -189,12 +190,12 @@ async def test_pool_on_wildcard_address_accepts_ipv4_and_ipv6(pools: PoolFactory
     assert await near.gossip.join([everywhere.address]) == 1
     near.gossip.send_user_event("near", b"", False)
     await everywhere.wait_for(lambda event: isinstance(event, UserEvent) and event.name == "near")
-    await wait_until(lambda: everywhere.gossip.coordinate_of("near") is not None)
-    await wait_until(lambda: near.gossip.coordinate_of("everywhere") is not None)
+    await wait_until(lambda: everywhere.gossip.coordinate_of("near") is not None, "a coordinate", TIMEOUT_SECONDS)
+    await wait_until(lambda: near.gossip.coordinate_of("everywhere") is not None, "a coordinate", TIMEOUT_SECONDS)
     with socket.socket(socket.AF_INET6 if ":" in other else socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.bind((other, 0))
         udp.sendto(b"nonsense", (advertised, everywhere.gossip.local_member().port))
-    await wait_until(lambda: set(everywhere.gossip.rejected_peers()) == {other})
+    await wait_until(lambda: set(everywhere.gossip.rejected_peers()) == {other}, "the rejected peer", TIMEOUT_SECONDS)
 
 
 async def test_restarted_member_rejoins_without_old_events(pools: PoolFactory, tmp_path: Path) -> None:
@@ -266,7 +267,7 @@ async def test_random_packets_and_streams_are_counted_and_rarely_logged(
         writer.close()
     b.gossip.send_user_event("still here", b"", False)
     await a.wait_for(lambda event: isinstance(event, UserEvent) and event.name == "still here")
-    await wait_until(lambda: a.gossip.counters()["bad streams"] >= 14)
+    await wait_until(lambda: a.gossip.counters()["bad streams"] >= 14, "the count of bad streams", TIMEOUT_SECONDS)
     assert not [record for record in caplog.records if record.exc_info]
     assert len([record for record in caplog.records if "bad packet" in record.getMessage()]) <= 2
     assert len([record for record in caplog.records if "bad stream" in record.getMessage()]) <= 2
@@ -298,7 +299,7 @@ async def test_stalled_event_loop_causes_no_failures() -> None:
 
 async def test_coordinates_are_learned_from_acks(pools: PoolFactory) -> None:
     a, b = await pools.start_joined("a", "b")
-    await wait_until(lambda: a.gossip.coordinate_of("b") is not None)
+    await wait_until(lambda: a.gossip.coordinate_of("b") is not None, "a coordinate", TIMEOUT_SECONDS)
     assert a.gossip.coordinate().error < 1.5
     assert a.gossip.coordinate_of("unknown") is None
     assert len(a.gossip.coordinate().vec) == 8
@@ -315,8 +316,8 @@ async def test_pool_updates_agent_metrics(pools: PoolFactory) -> None:
     me = a.gossip.local_member()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.sendto(b"nonsense", (me.address, me.port))
-    await wait_until(lambda: metrics.memberlist_msg_bad.count == 1)
-    await wait_until(lambda: metrics.memberlist_probe_node.count > 2)
+    await wait_until(lambda: metrics.memberlist_msg_bad.count == 1, "the count of bad messages", TIMEOUT_SECONDS)
+    await wait_until(lambda: metrics.memberlist_probe_node.count > 2, "three probes", TIMEOUT_SECONDS)
     assert metrics.memberlist_udp_sent.total > metrics.memberlist_udp_sent.count > 0
     assert metrics.memberlist_udp_received.total > 0
     assert metrics.memberlist_tcp_sent.total > 0
@@ -361,7 +362,7 @@ async def test_large_compressed_stream_does_not_delay_packets(pools: PoolFactory
     member = pool.gossip.local_member()
     bomb = encode(Compressed(0, LZW_ZEROS * 25_000))
     first = asyncio.create_task(exchange(pool, bomb))
-    await wait_until(lambda: bool(pool.gossip._stream_worker._hosts))
+    await wait_until(lambda: bool(pool.gossip._stream_worker._hosts), "a pending stream", TIMEOUT_SECONDS)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.setblocking(False)
         udp.connect((member.address, member.port))
@@ -401,7 +402,7 @@ async def test_open_streams_per_address_are_limited(pools: PoolFactory) -> None:
         for _ in range(32):
             _, writer = await asyncio.open_connection(member.address, member.port)
             stack.callback(writer.close)
-        await wait_until(lambda: len(pool.gossip._connections) == 32)
+        await wait_until(lambda: len(pool.gossip._connections) == 32, "32 connections", TIMEOUT_SECONDS)
         assert await exchange(pool, encode(Ping(7, "a"))) == b""
-    await wait_until(lambda: not pool.gossip._connections)
+    await wait_until(lambda: not pool.gossip._connections, "the connections to close", TIMEOUT_SECONDS)
     assert await exchange(pool, encode(Ping(7, "a")))

@@ -31,10 +31,11 @@ from discovery.membership.pool import (
     MemberUpdated,
     UserEvent,
 )
+from tests.framework.waiting import wait_until
 from tests.support.ports import free_port
 from tests.transport.peers import find, needs
 
-from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, RecordingPool, wait_until
+from .pools import TIMEOUT_SECONDS, MemberProcess, PoolFactory, RecordingPool
 
 T = TypeVar("T")
 SERF = find("serf")
@@ -80,14 +81,13 @@ class SerfAgent:
             return {}
 
     async def wait_for(self, accept: Callable[[dict[str, dict[str, object]]], bool]) -> None:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
-            while True:
-                if accept(await self.members()):
-                    return
-                await asyncio.sleep(0.1)
+        async def is_accepted() -> bool:
+            return accept(await self.members())
+
+        await wait_until(is_accepted, "the expected members", TIMEOUT_SECONDS, pause_seconds=0.1)
 
     async def wait_for_log(self, text: str) -> None:
-        await wait_until(lambda: text in self.log())
+        await wait_until(lambda: text in self.log(), f"{text!r} in the log", TIMEOUT_SECONDS)
 
     def log(self) -> str:
         return (self._directory / f"{self.name}.log").read_text(errors="replace")
@@ -392,7 +392,7 @@ async def test_restarted_members_rejoin_from_snapshots(
         ours.gossip.send_user_event("tick", b"", coalesce=False)
         return "alive: ours " in (tmp_path / "theirs.snapshot").read_text()
 
-    await wait_until(is_in_snapshot)
+    await wait_until(is_in_snapshot, "the snapshot", TIMEOUT_SECONDS)
     await theirs.signal(signal.SIGKILL)
     await ours.wait_for_event_about(MemberFailed, "theirs")
     ours.events.clear()

@@ -9,7 +9,7 @@ import gc
 import itertools
 import logging
 import random
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ from discovery.server.server import Gossip, Server, ServerOptions
 from discovery.tasks.response_memory import Share
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls
+from tests.framework.waiting import wait_until
 from tests.support.schema import SCHEMA
 from tests.support.steady_clock import use_steady_clock
 
@@ -327,18 +328,6 @@ async def start_cluster(folder: Path, size: int = 0, **options: Any) -> AsyncIte
     assert not [failure for node in cluster.nodes for failure in node.failures]
 
 
-async def wait_until(condition: Callable[[], Any], description: str, timeout: float = TIMEOUT) -> None:
-    """Wait until `condition` returns a true value. `description` completes the sentence "waited for ..."."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout
-    while not condition():
-        assert loop.time() < deadline, f"waited {timeout:g} s for {description}"
-        await asyncio.sleep(0.005)
-
-
-__all__ = ["ALIVE", "FAILED", "LEFT", "Cluster", "FakeMember", "Node", "client_member", "node_id", "start_cluster", "wait_until"]
-
-
 def reserve_all(client: str) -> ExitStack:
     """Reserve all memory of `client` until the result is closed."""
     stack = ExitStack()
@@ -359,3 +348,6 @@ async def keep_working(cluster: Cluster, seconds: float = SEVERAL_LEASES) -> Nod
         await asyncio.sleep(0.05)
     assert (leader.server.replica.is_leader, leader.server.replica.term) == (True, term)
     return leader
+
+
+__all__ = ["ALIVE", "FAILED", "LEFT", "Cluster", "FakeMember", "Node", "client_member", "node_id", "start_cluster"]

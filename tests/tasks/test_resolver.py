@@ -4,7 +4,7 @@ import asyncio
 import errno
 import socket
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ import uvloop
 from discovery.tasks import resolver
 from discovery.tasks.event_loop import EventLoop
 from discovery.tasks.resolver import resolve_host
+from tests.framework.waiting import wait_until
 
 TIMEOUT_SECONDS = 60
 ADDRESSES = ["127.0.0.1"]
@@ -38,17 +39,11 @@ class FakeResolver:
         self.recovered.clear()
         self.calls.clear()
         self.tasks = [asyncio.create_task(resolve_host(pattern.format(number))) for number in range(500)]
-        await wait_until(lambda: len(self.calls) > 64)
+        await wait_until(lambda: len(self.calls) > 64, "more than 64 lookups", TIMEOUT_SECONDS)
 
     async def recover(self) -> None:
         self.recovered.set()
         await asyncio.gather(*self.tasks, return_exceptions=True)
-
-
-async def wait_until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(TIMEOUT_SECONDS):
-        while not condition():  # noqa: ASYNC110 (threads change the condition)
-            await asyncio.sleep(0.01)
 
 
 @pytest.fixture
@@ -71,7 +66,7 @@ def test_ip_address_never_waits(ip: str) -> None:
 
 async def test_callers_share_a_lookup_even_after_timeouts(system: FakeResolver) -> None:
     first = asyncio.create_task(resolve_host("silent.test"))
-    await wait_until(lambda: bool(system.calls))
+    await wait_until(lambda: bool(system.calls), "the lookup", TIMEOUT_SECONDS)
     first.cancel()
     for _ in range(5):
         with pytest.raises(TimeoutError):
@@ -88,7 +83,7 @@ async def test_abandoned_lookups_never_start(system: FakeResolver) -> None:
     assert failure.value.errno == errno.EAGAIN
     for task in system.tasks:
         task.cancel()
-    await wait_until(lambda: len(asyncio.all_tasks()) <= len(system.calls) + 1)
+    await wait_until(lambda: len(asyncio.all_tasks()) <= len(system.calls) + 1, "the other tasks to finish", TIMEOUT_SECONDS)
     await system.recover()
     await resolve_host("last.test")
     assert len(system.calls) == 66

@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import AsyncIterator, Generator
 from typing import Any
 from unittest import mock
 
@@ -16,6 +16,7 @@ from discovery.features.etcd.api.watching.dispatcher import Dispatcher, Subscrib
 from discovery.features.etcd.api.watching.range_index import RangeIndex
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.store import EtcdStore
+from tests.framework.waiting import wait_until
 
 KEYS = [b"\0", b"a", b"a\0", b"ab", b"b", b"c", b"\xff", b"\xff\xff"]
 
@@ -74,14 +75,6 @@ async def server() -> AsyncIterator[Server]:
     await created.tasks.cancel_all()
 
 
-async def run_until(condition: Callable[[], object]) -> None:
-    for _ in range(500_000):
-        if condition():
-            return
-        await asyncio.sleep(0)
-    pytest.fail("the condition did not become true")
-
-
 def test_the_index_finds_exactly_the_ranges_with_a_key() -> None:
     chance = random.Random(1)
     index: RangeIndex[Any] = RangeIndex()
@@ -119,7 +112,12 @@ async def test_no_event_is_lost_or_repeated(server: Server, seed: int, monkeypat
             await asyncio.sleep(0)
     for recorder in recorders:
         recorder.reads.set()
-    await run_until(lambda: server.dispatcher.revision == server.store.revision and not any(each.lagging for each in recorders))
+    await wait_until(
+        lambda: server.dispatcher.revision == server.store.revision and not any(each.lagging for each in recorders),
+        "all watchers to catch up",
+        120,
+        pause_seconds=0,
+    )
     for watcher, start in starts.items():
         assert isinstance(watcher.subscriber, Recorder)
         seen = watcher.subscriber.seen[watcher]
@@ -132,7 +130,7 @@ async def test_a_compaction_in_the_same_pass_spares_live_watchers(server: Server
     recorder.add(watcher := Watcher(recorder, b"a", b"", 2))
     revisions = [server.write(o.Put(b"a")) for _ in range(3)]
     server.write(o.Compact(revisions[-1]))
-    await run_until(lambda: server.dispatcher.revision == revisions[-1])
+    await wait_until(lambda: server.dispatcher.revision == revisions[-1], "the last revision", 120, pause_seconds=0)
     assert recorder.seen[watcher] == [(revision, b"a") for revision in revisions]
 
 
@@ -146,7 +144,7 @@ async def test_watchers_continue_in_the_history_of_an_installed_snapshot(server:
     await leader.tasks.cancel_all()
     server.store = leader.store
     server.dispatcher.notify()
-    await run_until(lambda: recorder.seen or recorder.compacted)
+    await wait_until(lambda: recorder.seen or recorder.compacted, "an event or a compaction", 120, pause_seconds=0)
     assert recorder.seen[watcher] == ([] if is_compacted else [(revision, b"a") for revision in revisions])
 
 
@@ -163,5 +161,5 @@ async def test_lagging_watcher_waits_without_work_while_a_snapshot_is_loaded(ser
     assert read.call_count == 1
     server.store = leader.store
     server.dispatcher.notify()
-    await run_until(lambda: recorder.seen)
+    await wait_until(lambda: recorder.seen, "an event", 120, pause_seconds=0)
     assert recorder.seen[watcher] == [(revision, b"a")]

@@ -1,7 +1,6 @@
 """Blocking queries on the fast path: many clients wait, and the server reads and encodes each new response only once."""
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,6 +14,7 @@ from discovery.model.delegate import LeaderContact
 from discovery.model.errors import NoLeader
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries
+from tests.framework.waiting import wait_until
 from tests.http.conftest import ApiHarness, Client, Response, encode_request
 from tests.http.fakes import META, FakeWatch
 
@@ -41,18 +41,13 @@ def _index(response: Response) -> int:
     return int(response.headers["X-Consul-Index"])
 
 
-async def _wait_until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
-
-
 async def _start_query(api: ApiHarness, target: str = "/v1/kv/a?index=7", **headers: str) -> Client:
     """Read the current response with a new client, and let it wait for a change."""
     client = await api.connect()
     assert _index(await client.request("GET", target.replace("index=7", ""), **headers)) == INDEX
     previous = api.server.blocking_queries
     client.send(encode_request("GET", target, b"", headers))
-    await _wait_until(lambda: api.server.blocking_queries > previous)
+    await wait_until(lambda: api.server.blocking_queries > previous, "the query to block", 60)
     return client
 
 
@@ -93,7 +88,7 @@ async def test_blocking_queries_share_one_read_per_change(api: ApiHarness) -> No
         assert {_index(response) for response in await _receive_all(clients)} == {index}
         for client in clients:
             client.send(encode_request("GET", f"/v1/kv/a?index={index}"))
-        await _wait_until(lambda: api.server.blocking_queries == CLIENTS)
+        await wait_until(lambda: api.server.blocking_queries == CLIENTS, "all queries to block", 60)
     assert len(api.delegate.calls) == 5
 
 
@@ -199,7 +194,7 @@ async def test_disconnected_clients_are_unsubscribed(api: ApiHarness) -> None:
     assert len(watch.callbacks) == 1
     for client in clients:
         client.writer.close()
-    await _wait_until(lambda: api.server.blocking_queries == 0)
+    await wait_until(lambda: api.server.blocking_queries == 0, "the queries to finish", 60)
     assert watch.callbacks == []
     _change(api, 8)
     assert _index(await (await api.connect()).request("GET", "/v1/kv/a")) == 8

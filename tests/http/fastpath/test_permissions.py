@@ -11,10 +11,10 @@ from discovery.model import methods
 from discovery.model.errors import RemoteError
 from discovery.model.records import DirEntry
 from discovery.model.requests import IndexedDirEntries, IndexedNodes
+from tests.framework.waiting import wait_until
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch
 from tests.http.identities import FakeIdentities
-from tests.server.rig import wait_until
 
 READ = 'key "a" { policy = "read" }'
 
@@ -90,8 +90,7 @@ def change_data(api: ApiHarness) -> None:
 
 async def test_waiting_query_gets_no_shared_response_after_revocation(api: ApiHarness) -> None:
     clients = [await start_query(api, token) for token in ("one", "two", "two")]
-    while api.server.blocking_queries < len(clients):  # noqa: ASYNC110  there is no event to wait for
-        await asyncio.sleep(0)
+    await wait_until(lambda: api.server.blocking_queries >= len(clients), "all queries to block", pause_seconds=0)
     del rules(api)["two"]
     change_data(api)
     await asyncio.gather(*(client.receive() for client in clients))
@@ -117,8 +116,7 @@ async def test_agent_cache_is_shared_by_permissions_and_dropped_after_a_refusal(
     assert [await is_hit(token) for token in ("one", "two", "other")] == [False, True, False]
     assert (await api.get(target, X_Consul_Token="unknown")).status == 403
     refreshed.set()
-    while len(api.server.api.cache._entries):  # noqa: ASYNC110  there is no event to wait for
-        await asyncio.sleep(0)
+    await wait_until(lambda: len(api.server.api.cache._entries) == 0, "an empty cache", pause_seconds=0)
     assert not await is_hit("two")
 
 

@@ -22,6 +22,7 @@ from discovery.local.checks.script import OsServiceProbe, ScriptProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
 from discovery.model.errors import RequestFailed
+from tests.framework.waiting import wait_until
 from tests.local.checks.helpers import TIMEOUT, closed_port, http_check, tcp_server
 from tests.transport.certificates import Authority
 
@@ -313,9 +314,7 @@ def start_timeout_after(file: Path, lines: int, monkeypatch: pytest.MonkeyPatch)
 
     async def start_and_wait(*arguments: Any) -> Any:
         started = await start(*arguments)
-        async with asyncio.timeout(TIMEOUT):
-            while file.read_text().count("\n") < lines:  # noqa: ASYNC110, ASYNC240
-                await asyncio.sleep(0.01)
+        await wait_until(lambda: file.read_text().count("\n") >= lines, f"{lines} lines of output", TIMEOUT)
         return started
 
     monkeypatch.setattr(program, "_start", start_and_wait)
@@ -398,14 +397,14 @@ def _children_with(argument: str) -> list[int]:
 
 async def _wait_until_ended(pid: int) -> None:
     """Wait until the process has ended. A zombie counts as ended, because its new parent may take a moment to reap it."""
-    async with asyncio.timeout(TIMEOUT):
-        while True:
-            try:
-                if _state(pid) in "ZX":
-                    return
-            except (FileNotFoundError, ProcessLookupError):
-                return
-            await asyncio.sleep(0.01)
+
+    def has_ended() -> bool:
+        try:
+            return _state(pid) in "ZX"
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+
+    await wait_until(has_ended, f"process {pid} to exit", TIMEOUT)
 
 
 def _state(pid: int) -> str:

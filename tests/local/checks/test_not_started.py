@@ -22,6 +22,7 @@ from discovery.local.checks.result import NotStarted, Result, passing
 from discovery.local.checks.script import OsServiceProbe, ScriptProbe
 from discovery.model.definitions import CheckSpec
 from discovery.tasks import ThreadPool, processes, resolver
+from tests.framework.waiting import wait_until
 from tests.local.helpers import now, simulate
 
 
@@ -107,9 +108,7 @@ async def test_hung_executable_delays_only_its_own_checks(tmp_path: Path, monkey
         abandoned = set(psutil.Process().children()) - earlier
         assert len(abandoned) <= 4
     assert await ScriptProbe([str(path), "0"], 60, "", 100).run() == ("passing", "")
-    async with asyncio.timeout(60):
-        while any(child.is_running() for child in abandoned):  # noqa: ASYNC110 (other processes)
-            await asyncio.sleep(0.01)
+    await wait_until(lambda: not any(child.is_running() for child in abandoned), "the child processes to exit", 60)
 
 
 async def test_script_without_interpreter_line_runs_in_the_shell(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import go_msgpack, msgpack_rpc
+from tests.framework.waiting import wait_until
 from tests.support.ports import free_port
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
@@ -67,14 +68,14 @@ async def read_output(process: asyncio.subprocess.Process) -> bytes:
 async def wait_until_registered(pool: RpcPool, address: str) -> None:
     """Wait until the server is in its own catalog."""
     query = v.Query(datacenter="dc1")
-    async with asyncio.timeout(30):
-        while True:
-            try:
-                if (await pool.call(address, helpers.CATALOG_LIST_NODES, query, timeout=5)).nodes:
-                    return
-            except (RpcError, NoReply):
-                pass
-            await asyncio.sleep(0.1)
+
+    async def is_registered() -> bool:
+        try:
+            return bool((await pool.call(address, helpers.CATALOG_LIST_NODES, query, timeout=5)).nodes)
+        except (RpcError, NoReply):
+            return False
+
+    await wait_until(is_registered, "the server to register itself", 30, pause_seconds=0.1)
 
 
 async def test_client_works_with_consul_server() -> None:

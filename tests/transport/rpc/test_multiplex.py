@@ -4,6 +4,7 @@ import asyncio
 
 from discovery.transport.rpc.multiplex import MultiplexedConnection
 from discovery.wire import yamux
+from tests.framework.waiting import wait_until
 
 
 class RecordingTransport(asyncio.Transport):
@@ -44,8 +45,7 @@ async def test_tiny_frames_are_processed_in_portions() -> None:
     connection.connection_made(transport)
     connection.data_received(data)
     assert transport.paused
-    while transport.paused:  # noqa: ASYNC110  the loop must run, there is no event to wait for
-        await asyncio.sleep(0)
+    await wait_until(lambda: not transport.paused, "reading to resume", pause_seconds=0)
     await asyncio.sleep(0)
     assert transport.written_bytes == len(data)
     connection.connection_lost(None)
