@@ -20,7 +20,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.cluster.agents import HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, running
+from tests.framework.waiting import until
 
 from .measuring import parse_report, read_cpu_seconds
 

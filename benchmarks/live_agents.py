@@ -13,8 +13,9 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from tests.cluster.agents import Agent, fresh_address, until
+from tests.cluster.agents import Agent, fresh_address
 from tests.framework.consul import statuses
+from tests.framework.waiting import until
 
 ALIVE, FAILED = 1, 4
 KILLED = 5

@@ -29,8 +29,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster
 from tests.cluster.bulk_writes import connect, write_many
+from tests.framework.waiting import until
 
 REGISTRATIONS: Final = 1000
 """Registrations in one bulk request."""

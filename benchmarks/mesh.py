@@ -19,8 +19,9 @@ from pathlib import Path
 from typing import cast
 
 import uvloop
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
 from tests.features.mesh.proxy.builtin import DISCOVERY, Host, Proxy, fresh_port
+from tests.framework.waiting import until
 from tests.transport.peers import find
 
 from benchmarks.measuring import read_cpu_seconds

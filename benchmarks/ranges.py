@@ -20,8 +20,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
 from tests.features.ranges.cluster import ZONES, RangeCluster, list_range_processes, run_ranges
+from tests.framework.waiting import until
 
 from .forwarded_writes import FLAGS, read_processor_seconds
 from .measuring import Load, parse_report, read_cpu_seconds, read_proc_figure

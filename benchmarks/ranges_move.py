@@ -19,9 +19,10 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent
 from tests.cluster.bulk_writes import connect
 from tests.features.ranges.cluster import RangeCluster, run_ranges
+from tests.framework.waiting import until
 from tests.support.archives import pack
 from tests.support.schema import SCHEMA
 

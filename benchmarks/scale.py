@@ -14,8 +14,9 @@ import time
 from collections.abc import Coroutine
 from pathlib import Path
 
-from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, running
 from tests.cluster.bulk_writes import register_many, write_many
+from tests.framework.waiting import until
 
 PUT = """
 local n = 0

@@ -18,9 +18,10 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
 from tests.features.sql.agents import SqlAgent, run_secure_agent, run_sql_agent
 from tests.features.sql.tables import comparison
+from tests.framework.waiting import until
 
 from discovery.features.history import records, tables
 from discovery.features.history.store import FILE_NAME, HistoryStore

@@ -15,8 +15,9 @@ from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running
 from tests.cluster.bulk_writes import connect, write_many
+from tests.framework.waiting import until
 
 LARGE_KEYS, LARGE_VALUE = 40, 512 * 1024
 """Keys that make up a response of 20 MB (more in base64), and the bytes of each value."""

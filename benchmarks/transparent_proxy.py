@@ -11,8 +11,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
 from tests.features.mesh.xds.proxies import ACL, Mesh
+from tests.framework.waiting import until
 from tests.transport.peers import find
 
 from benchmarks.measuring import read_cpu_seconds, read_proc_figure

@@ -22,8 +22,9 @@ from typing import Any, Final, NamedTuple
 
 import aiohttp
 from playwright.async_api import Browser, Page, async_playwright
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
 from tests.features.ui.past import HISTORY, register_wide_service, write_many_rows
+from tests.framework.waiting import until
 from tests.transport.peers import find
 
 from .compare.comparison import print_release

@@ -35,7 +35,8 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
-from tests.cluster.agents import HTTP_PORT, Agent, fresh_address, until
+from tests.cluster.agents import HTTP_PORT, Agent, fresh_address
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from benchmarks.measuring import read_cpu_seconds, read_proc_figure

@@ -12,7 +12,8 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Self
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 from benchmarks.measuring import read_cpu_seconds, read_proc_figure
 

@@ -17,7 +17,8 @@ from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from benchmarks.measuring import Load

@@ -30,7 +30,8 @@ from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
-from tests.cluster.agents import HTTP_PORT, Agent, fresh_address, until
+from tests.cluster.agents import HTTP_PORT, Agent, fresh_address
+from tests.framework.waiting import until
 
 from benchmarks.measuring import read_cpu_seconds
 

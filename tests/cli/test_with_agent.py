@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from discovery import __version__
-from tests.cluster.agents import HTTP_PORT, Agent, time_of_day, until
+from tests.cluster.agents import HTTP_PORT, Agent, time_of_day
+from tests.framework.waiting import until
 
 from .programs import Result, run
 

@@ -22,9 +22,10 @@ import grpc
 import msgspec
 
 from tests.features.etcd.helpers import Client
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.certificates import Authority
 
-from .agents import DNS_PORT, HTTP_PORT, SERVER_PORT, TIMEOUT_SECONDS, Agent, Cluster, until
+from .agents import DNS_PORT, HTTP_PORT, SERVER_PORT, Agent, Cluster
 from .garbage_agent import HeapReport
 
 HTTPS_PORT: Final = 8501

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.features.ranges.cluster import RangeCluster, list_range_processes, run_ranges
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
-from .agents import Agent, BackEnd, time_of_day, until
+from .agents import Agent, BackEnd, time_of_day
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 

@@ -12,8 +12,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Generic, Self, TypeVar
 
+from tests.framework.waiting import TIMEOUT_SECONDS
+
 from ..simulation.linearizability import Operation, is_linearizable, stale_read
-from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, background, current_back_end
+from .agents import HTTP_PORT, Agent, background, current_back_end
 
 KEYS = tuple(f"load/{number}" for number in range(8))
 TIMEOUT = 3.0

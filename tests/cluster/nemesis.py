@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import SHORT_TIMEOUTS, Agent, Cluster, current_back_end, running, until
+from tests.framework.waiting import until
+
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, current_back_end, running
 from .load import Load
 from .network import Network, can_create_namespaces, network
 from .virtual_agents import current_links

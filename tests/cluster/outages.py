@@ -9,7 +9,9 @@ from typing import Final
 
 from dnslib import RCODE
 
-from .agents import Agent, current_back_end, until
+from tests.framework.waiting import until
+
+from .agents import Agent, current_back_end
 
 _LOCK: Final = "/v1/kv/locks/db"
 

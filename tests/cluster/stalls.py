@@ -21,7 +21,8 @@ import psutil
 import pytest
 from dnslib import RCODE
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 DURATIONS: Final = [pytest.param(0, id="brief"), pytest.param(60, id="minute", marks=pytest.mark.long)]
 """Values for `verify_stall`. A minute is longer than failure detection and than the TTLs of the session and the check."""

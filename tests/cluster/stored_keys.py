@@ -2,7 +2,8 @@
 
 import signal
 
-from tests.cluster.agents import Agent, Cluster, until
+from tests.cluster.agents import Agent, Cluster
+from tests.framework.waiting import until
 
 
 def value_of(number: int) -> bytes:

@@ -5,7 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import SHORT_TIMEOUTS, Agent, Cluster, current_back_end, running, until
+from tests.framework.waiting import until
+
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, current_back_end, running
 
 _NEW_ID = "11111111-1111-4111-8111-111111111111"
 

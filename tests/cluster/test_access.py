@@ -10,8 +10,9 @@ import pytest
 from dnslib import RCODE
 
 from tests.framework.acls import ACL, MANAGEMENT, RECOVERY, SERVER_ACL, create_token, manage
+from tests.framework.waiting import until
 
-from .agents import Agent, BackEnd, Cluster, background, running, until
+from .agents import Agent, BackEnd, Cluster, background, running
 
 
 @contextlib.contextmanager

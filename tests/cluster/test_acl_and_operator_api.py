@@ -8,8 +8,9 @@ import pytest
 from tests.cli.programs import run_in_process
 from tests.framework.acl_api import BEARER, JWT, UNKNOWN, call
 from tests.framework.acls import MANAGEMENT
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, Agent, until
+from .agents import HTTP_PORT, Agent
 
 SETTINGS = 'acl { enabled = true default_policy = "deny" }'
 

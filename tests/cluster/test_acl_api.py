@@ -12,8 +12,9 @@ import pytest
 from discovery.storage.files import LOG_FILE
 from tests.framework.acl_api import BEARER, JWT, SETTINGS, UNKNOWN, call
 from tests.framework.acls import MANAGEMENT
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, Agent, until
+from .agents import HTTP_PORT, Agent
 
 BUILTIN = "00000000-0000-0000-0000-000000000001"
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"

@@ -11,8 +11,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from tests.framework.acls import MANAGEMENT, call, succeeds
+from tests.framework.waiting import until
 
-from .agents import SHORT_TIMEOUTS, Agent, fresh_address, until
+from .agents import SHORT_TIMEOUTS, Agent, fresh_address
 
 
 @pytest.fixture(scope="module")

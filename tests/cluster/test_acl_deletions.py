@@ -9,8 +9,9 @@ import pytest
 
 from tests.features.login.providers import Signer
 from tests.framework.acls import MANAGEMENT, call
+from tests.framework.waiting import until
 
-from .agents import SHORT_TIMEOUTS, Agent, background, current_back_end, run_agent, until
+from .agents import SHORT_TIMEOUTS, Agent, background, current_back_end, run_agent
 from .virtual_agents import disk_of, run_virtual_agents
 
 ACL = f'-hcl=acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}'

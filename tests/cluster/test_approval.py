@@ -18,9 +18,10 @@ from discovery.model.duration import Duration
 from discovery.telemetry import LogOptions, Logs
 from tests.cli.programs import Result, run_in_process
 from tests.framework.invalid_definitions import INVALID_CHECKS, INVALID_SERVICES
+from tests.framework.waiting import until
 from tests.support.schema import SCHEMA
 
-from .agents import HTTP_PORT, Agent, fresh_address, until
+from .agents import HTTP_PORT, Agent, fresh_address
 
 VALID = 'service { name = "kept" }\n'
 ADDED = 'service { name = "added" }\nwatches = [{ type = "nodes" args = ["true"] }]\n'

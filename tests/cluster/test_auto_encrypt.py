@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.framework.tls import HTTPS_PORT, certificate_of, create_auto_encrypt_agents, is_refusal_logged
-
-from .agents import until
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
-from .agents import Agent, until
+from .agents import Agent
 
 
 @pytest.fixture(scope="module")

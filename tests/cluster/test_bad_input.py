@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 from msgpack import packb
 
-from .agents import DNS_PORT, HTTP_PORT, SERF_PORT, SERVER_PORT, Agent, background, until
+from tests.framework.waiting import until
+
+from .agents import DNS_PORT, HTTP_PORT, SERF_PORT, SERVER_PORT, Agent, background
 
 DEEPLY_NESTED_ENTRY = b'{"Kind":"proxy-defaults","Name":"global","Config":' + b'{"a":' * 500 + b"1" + b"}" * 502
 RAFT = "-hcl=performance { raft_multiplier = 1 }"

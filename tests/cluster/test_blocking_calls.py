@@ -18,10 +18,11 @@ import pytest
 import discovery
 from discovery.local.persist import file_name
 from tests.features.ranges.cluster import RangeCluster, list_range_processes
+from tests.framework.waiting import until
 from tests.storage.rig import needs_strace
 from tests.transport.certificates import Authority
 
-from .agents import Agent, Cluster, running, until
+from .agents import Agent, Cluster, running
 from .stalls import create_gossip_key, run_applications
 
 pytestmark = pytest.mark.processes("disks")

@@ -9,7 +9,9 @@ from http.client import HTTPResponse
 from itertools import count
 from pathlib import Path
 
-from .agents import HTTP_PORT, SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, Cluster, running, until
+from tests.framework.waiting import TIMEOUT_SECONDS, until
+
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, running
 
 CONNECTIONS = 64
 METRICS = '-hcl=telemetry { prometheus_retention_time = "1m" }'

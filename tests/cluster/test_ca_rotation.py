@@ -8,9 +8,10 @@ from pathlib import Path
 
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS
 from tests.framework.tls import SERVER_NAME, VERIFY
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.certificates import Authority
 
-from .agents import TIMEOUT_SECONDS, Agent, Cluster, background, current_back_end, running, until
+from .agents import Agent, Cluster, background, current_back_end, running
 
 
 def send_requests(agent: Agent, value: bytes) -> None:

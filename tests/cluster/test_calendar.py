@@ -13,8 +13,9 @@ import pytest
 from discovery.features.mesh.ca.certificates import create_key
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS
 from tests.framework.tls import create_auto_encrypt_agents, is_refusal_logged, trusting_anybody
+from tests.framework.waiting import until
 
-from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running, until
+from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running
 from .virtual_agents import run_virtual_agents
 from .virtual_time import VirtualClock
 

@@ -3,7 +3,9 @@
 from functools import partial
 from pathlib import Path
 
-from .agents import Agent, Cluster, running, until
+from tests.framework.waiting import until
+
+from .agents import Agent, Cluster, running
 
 
 def has_failed(observer: Agent, agent: Agent) -> bool:

@@ -3,8 +3,9 @@
 from pathlib import Path
 
 from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
+from tests.framework.waiting import until
 
-from .agents import SEEDS, SHORT_TIMEOUTS, Cluster, running, until
+from .agents import SEEDS, SHORT_TIMEOUTS, Cluster, running
 from .virtual_agents import current_links, run_virtual_agents
 
 

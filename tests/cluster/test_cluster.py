@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, background, running, until
+from tests.framework.waiting import until
+
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, background, running
 
 
 @pytest.fixture

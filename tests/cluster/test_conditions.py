@@ -23,8 +23,9 @@ from discovery.features.diagnostics.doctor.findings import Level
 from discovery.server.replication.condition import Condition
 from discovery.server.replication.replica import Replica
 from tests.cli.programs import run_in_process
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, SEEDS, Agent, BackEnd, Cluster, background, current_back_end, running, until
+from .agents import HTTP_PORT, SEEDS, Agent, BackEnd, Cluster, background, current_back_end, running
 from .unapplied_entries import failing_to_apply
 from .virtual_agents import current_links, disk_of, run_virtual_agents
 

@@ -8,8 +8,9 @@ import pytest
 from tests.cli import programs
 from tests.framework.acl_api import SETTINGS, call
 from tests.framework.acls import MANAGEMENT
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, Agent, until
+from .agents import HTTP_PORT, Agent
 
 BOOTSTRAP = """
 connect { enabled = true }

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.cli.programs import run
+from tests.framework.waiting import until
 from tests.storage.rig import damage_file, flip_in, list_raft_files
 
-from .agents import SHORT_TIMEOUTS, Cluster, running, until
+from .agents import SHORT_TIMEOUTS, Cluster, running
 from .stored_keys import read_all, stop, value_of, wait_until_healthy, write
 
 SNAPSHOTS = '-hcl=raft_snapshot_threshold = 8 raft_snapshot_interval = "1s"'

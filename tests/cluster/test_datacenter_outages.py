@@ -12,8 +12,9 @@ import pytest
 from tests.framework.acls import MANAGEMENT, call, succeeds
 from tests.framework.datacenters import FIRST_KEY, SECOND_KEY, SLOW_WAN
 from tests.framework.instruments import measure
+from tests.framework.waiting import until
 
-from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, until
+from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end
 from .virtual_agents import current_links, run_virtual_agents
 
 Start = Callable[..., list[Agent]]

@@ -10,8 +10,9 @@ import pytest
 
 from discovery.model.server_members import LEFT
 from tests.framework.datacenters import FIRST_KEY, SECOND_KEY
+from tests.framework.waiting import until
 
-from .agents import SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running
 
 RAFT = "-hcl=performance { raft_multiplier = 1 }"
 

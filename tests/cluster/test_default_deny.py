@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.waiting import until
 from tests.http.conftest import ROUTES
 
-from .agents import Agent, background, until
+from .agents import Agent, background
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 SETTINGS = f"""

@@ -5,7 +5,8 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
+from tests.framework.waiting import until
 
 REMOTE: Final = {"MeshGateway": {"Mode": "remote"}}
 WILDCARD: Final = {

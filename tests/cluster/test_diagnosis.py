@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests.framework.doctor import doctor
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, Agent, Cluster, running, until
+from .agents import HTTP_PORT, Agent, Cluster, running
 
 FAULT_SECONDS = 1.5
 SETTINGS = """

@@ -9,9 +9,10 @@ import pytest
 
 from tests.features.ranges.cluster import RangeCluster, elect, gather_leaders, run_ranges
 from tests.features.ranges.secure_cluster import SecureCluster
+from tests.framework.waiting import until
 from tests.support.tiers import split_cases
 
-from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running, until
+from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running
 from .virtual_agents import current_links, disk_of, run_virtual_agents
 from .virtual_disks import VirtualDisk
 

@@ -15,9 +15,10 @@ import pytest
 
 from tests.features.etcd.helpers import etcd_flag
 from tests.framework.tls import SERVER_NAME, files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
-from .agents import SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, running, until
+from .agents import SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, running
 from .distance import DelayingProxy
 from .virtual_agents import current_links
 

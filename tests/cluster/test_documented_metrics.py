@@ -9,8 +9,9 @@ from tests.framework.init_command import Start, init
 from tests.framework.init_command import start as start
 from tests.framework.metrics import scrape
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 
-from .agents import fresh_address, until
+from .agents import fresh_address
 
 DOCS = ROOT / "docs"
 CONDITIONAL = {

@@ -8,9 +8,10 @@ from urllib.parse import quote
 
 import pytest
 
+from tests.framework.waiting import until
 from tests.model.error_samples import ERROR_TEXTS
 
-from .agents import Agent, Cluster, run_agent, running, until
+from .agents import Agent, Cluster, run_agent, running
 
 ACL: Final = '-hcl=acl { enabled = true default_policy = "allow" tokens { master = "root" } }'
 FLAGS: Final = (ACL, '-hcl=disable_coordinates = true primary_datacenter = "dc1"', "-log-level=info")

@@ -11,7 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, fresh_address, run_agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, fresh_address, run_agent
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.certificates import Authority
 
 pytestmark = pytest.mark.processes("memory")

@@ -7,7 +7,9 @@ from collections.abc import Iterator
 import msgpack
 import pytest
 
-from .agents import SERF_PORT, Agent, Cluster, running, time_of_day, until
+from tests.framework.waiting import until
+
+from .agents import SERF_PORT, Agent, Cluster, running, time_of_day
 
 EVIL_ADDRESS = bytes((127, 0, 99, 99))
 HIGHEST_INCARNATION = 2**32 - 1

@@ -21,8 +21,9 @@ from tests.framework.datacenters import (
     wait_for_access,
     wait_for_errors,
 )
+from tests.framework.waiting import until
 
-from .agents import Agent, until
+from .agents import Agent
 
 ALL = [{"Name": "global-management"}]
 OWN = "these exist only in this datacenter"

@@ -14,8 +14,9 @@ from discovery.features.diagnostics.doctor.findings import Finding, Level
 from discovery.features.diagnostics.doctor.target import Target
 from tests.cli.programs import run_in_process
 from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster, run_ranges
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, SEEDS, Agent, BackEnd, Cluster, current_back_end, running, until
+from .agents import HTTP_PORT, SEEDS, Agent, BackEnd, Cluster, current_back_end, running
 from .nemesis import KEEP_FAILED_SERVERS
 from .unapplied_entries import failing_to_apply
 from .virtual_agents import current_links, run_virtual_agents

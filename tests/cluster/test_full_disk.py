@@ -4,9 +4,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.waiting import until
 from tests.storage.rig import fill_file_system, small_disk
 
-from .agents import Agent, until
+from .agents import Agent
 
 pytestmark = pytest.mark.processes("disks")
 

@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 
-from .agents import Agent, until
+from .agents import Agent
 
 pytestmark = pytest.mark.processes("other programs")
 

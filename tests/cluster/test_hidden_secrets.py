@@ -15,9 +15,10 @@ from discovery.config.cloud_join import JOIN_KEYS
 from discovery.config.definitions import SHAPES
 from discovery.config.schema import Effect
 from discovery.model.value_types import ValueType
+from tests.framework.waiting import until
 from tests.http.conftest import ROUTES
 
-from .agents import HTTP_PORT, Agent, until
+from .agents import HTTP_PORT, Agent
 
 MARK = "mArKer"
 GOSSIP_KEY = base64.b64encode(f"{MARK}-of-32-bytes".ljust(32, "-").encode()).decode()

@@ -12,8 +12,9 @@ import pytest
 
 from tests.cli.programs import Result, run_in_process
 from tests.features.ranges.cluster import RangeCluster, run_ranges
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, SEEDS, Agent, BackEnd, Cluster, run_agent, running, until
+from .agents import HTTP_PORT, SEEDS, Agent, BackEnd, Cluster, run_agent, running
 from .virtual_agents import current_links, run_virtual_agents
 
 HISTORY: Final = '-hcl=history { retention = "1d" kv_prefixes = ["config/", "secret/"] }'

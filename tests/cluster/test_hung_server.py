@@ -7,7 +7,9 @@ from typing import Final
 
 import pytest
 
-from .agents import SEEDS, BackEnd, Cluster, background, current_back_end, running, until
+from tests.framework.waiting import until
+
+from .agents import SEEDS, BackEnd, Cluster, background, current_back_end, running
 from .virtual_agents import current_links, disk_of, run_virtual_agents
 
 ROOT: Final = "00000000-0000-4000-8000-000000000001"

@@ -13,8 +13,9 @@ from tests.cli.programs import run
 from tests.framework.acls import call, succeeds
 from tests.framework.init_command import Start, init
 from tests.framework.init_command import start as start
+from tests.framework.waiting import until
 
-from .agents import fresh_address, until
+from .agents import fresh_address
 
 pytestmark = pytest.mark.usefixtures("both_back_ends")
 

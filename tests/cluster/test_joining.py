@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import SERVER_PORT, Agent, fresh_address, until
+from tests.framework.waiting import until
+
+from .agents import SERVER_PORT, Agent, fresh_address
 
 FAST = (
     "-retry-interval=1s",

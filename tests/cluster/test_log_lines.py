@@ -5,7 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import Agent, until
+from tests.framework.waiting import until
+
+from .agents import Agent
 
 AWAITED_LINES = {
     "==> Consul agent running!": 1,  # our own tests, and programs that were written for old releases of Consul

@@ -26,11 +26,12 @@ from discovery.raft.messages import Configuration, Entry, EntryKind, HardState, 
 from discovery.server.replication.raft_node import open_storage
 from discovery.storage.force_configuration import last_entry
 from discovery.storage.recovery import RecoveredState
+from tests.framework.waiting import until
 from tests.storage.lost_files import ENDS, Change, Loss, apply_loss, draw_loss, list_files, list_losses, takes_part_in_elections
 from tests.storage.rig import crash_image, flip_bit, flip_in
 from tests.support.schema import SCHEMA
 
-from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, run_agent, running, until
+from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, current_back_end, run_agent, running
 from .stored_keys import read_all, stop, value_of, wait_until_healthy, write
 from .virtual_agents import disk_of, run_virtual_agents
 

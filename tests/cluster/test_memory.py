@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from discovery.http.request.read_cache import MAX_ENTRIES
+from tests.framework.waiting import until
 
 from .activity import Activity, ProtectedCluster
-from .agents import DNS_PORT, HTTP_PORT, Agent, running, until
+from .agents import DNS_PORT, HTTP_PORT, Agent, running
 
 pytestmark = pytest.mark.processes("memory")
 

@@ -10,8 +10,9 @@ import pytest
 from discovery.features.mesh.ca.certificates import create_key, create_root
 from tests.framework.acls import MANAGEMENT, call, send
 from tests.framework.datacenters import Service, connect_all, create_servers, is_allowed, read_roots, wait_for_same_root
+from tests.framework.waiting import until
 
-from .agents import Agent, time_of_day, until
+from .agents import Agent, time_of_day
 
 CONFIGURATION = "connect/ca/configuration"
 

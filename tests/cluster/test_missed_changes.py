@@ -11,7 +11,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from .agents import SEEDS, Agent, BackEnd, Cluster, background, current_back_end, running, until
+from tests.framework.waiting import until
+
+from .agents import SEEDS, Agent, BackEnd, Cluster, background, current_back_end, running
 from .virtual_agents import current_links, run_virtual_agents
 
 MODES = ("", "&stale", "&cached")

@@ -14,10 +14,11 @@ import yaml
 from tests.framework.metrics import query
 from tests.framework.paths import ROOT
 from tests.framework.tls import SERVER_NAME, files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
 
-from .agents import HTTP_PORT, Cluster, fresh_address, running, until
+from .agents import HTTP_PORT, Cluster, fresh_address, running
 
 pytestmark = pytest.mark.processes("other programs")
 

@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
-from .agents import Agent, current_back_end, run_agent, until
+from tests.framework.waiting import until
+
+from .agents import Agent, current_back_end, run_agent
 
 MANAGEMENT = "00000000-0000-4000-8000-00000000aaaa"
 OLD_ID, NEW_ID = "11111111-1111-4111-8111-111111111111", "22222222-2222-4222-8222-222222222222"

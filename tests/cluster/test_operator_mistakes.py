@@ -9,9 +9,10 @@ import pytest
 from discovery.__main__ import main
 from tests.cli import programs
 from tests.framework.tls import HTTPS_PORT, SERVER_NAME, files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
-from .agents import Agent, until
+from .agents import Agent
 
 
 def run(*arguments: str) -> str:

@@ -13,21 +13,10 @@ from discovery.gossip.codec import encode
 from discovery.gossip.messages import Dead
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcPool
+from tests.framework.waiting import until
 from tests.support.tiers import split_cases
 
-from .agents import (
-    SEEDS,
-    SERF_PORT,
-    SERVER_PORT,
-    Agent,
-    BackEnd,
-    Cluster,
-    background,
-    current_back_end,
-    running,
-    time_of_day,
-    until,
-)
+from .agents import SEEDS, SERF_PORT, SERVER_PORT, Agent, BackEnd, Cluster, background, current_back_end, running, time_of_day
 from .outages import Applications
 from .virtual_agents import current_links, disk_of, run_virtual_agents
 

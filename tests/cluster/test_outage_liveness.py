@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.waiting import until
 from tests.support.tiers import split_cases
 
-from .agents import SEEDS, SERF_PORT, SERVER_PORT, Agent, BackEnd, Cluster, current_back_end, run_agent, running, until
+from .agents import SEEDS, SERF_PORT, SERVER_PORT, Agent, BackEnd, Cluster, current_back_end, run_agent, running
 from .outages import Applications
 from .virtual_agents import current_links, run_virtual_agents
 

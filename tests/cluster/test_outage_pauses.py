@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.waiting import until
 from tests.support.tiers import split_cases
 
-from .agents import SEEDS, Agent, BackEnd, Cluster, running, until
+from .agents import SEEDS, Agent, BackEnd, Cluster, running
 from .outages import Applications
 from .virtual_agents import run_virtual_agents
 

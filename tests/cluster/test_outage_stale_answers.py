@@ -13,8 +13,9 @@ from dnslib import RCODE
 from discovery.acl.identity import PermissionDenied
 from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.server.endpoints import status
+from tests.framework.waiting import until
 
-from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running, until
+from .agents import SEEDS, Agent, BackEnd, Cluster, current_back_end, running
 from .virtual_agents import run_virtual_agents
 
 MANAGEMENT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"

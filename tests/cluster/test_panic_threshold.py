@@ -6,7 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from .agents import Agent, until
+from tests.framework.waiting import until
+
+from .agents import Agent
 
 CONFIG = """
 telemetry { prometheus_retention_time = "1m" }

@@ -7,8 +7,9 @@ import pytest
 
 from discovery.model.identifiers import ServerId
 from discovery.raft.messages import InstallSnapshot
+from tests.framework.waiting import until
 
-from .agents import Agent, Cluster, running, until
+from .agents import Agent, Cluster, running
 from .raft_attacks import (
     encode_frame,
     encode_hello,

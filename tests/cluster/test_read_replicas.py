@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 from dnslib import DNSRecord
 
-from .agents import TIMEOUT_SECONDS, Agent, Cluster, current_back_end, fresh_address, running, until
+from tests.framework.waiting import TIMEOUT_SECONDS, until
+
+from .agents import Agent, Cluster, current_back_end, fresh_address, running
 
 SOURCE_PORTS = 256
 """With so many, the chance that a replica gets less than a quarter of them is below 1e-12."""

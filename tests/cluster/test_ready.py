@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import Cluster, run_agent, running, until
+from tests.framework.waiting import until
+
+from .agents import Cluster, run_agent, running
 from .virtual_agents import run_virtual_agents
 
 TOKEN = "7c0a3b52-1d4e-4f6a-9b8c-2e5d7f1a0c34"

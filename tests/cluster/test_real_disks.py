@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from tests.features.ranges.cluster import RangeCluster, gather_leaders, list_range_processes, run_ranges
+from tests.framework.waiting import until
 from tests.storage.rig import needs_strace, small_disk
 
-from .agents import Agent, until
+from .agents import Agent
 
 pytestmark = [pytest.mark.long, pytest.mark.processes("disks")]
 

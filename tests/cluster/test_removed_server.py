@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import Agent, Cluster, running, until
+from tests.framework.waiting import until
+
+from .agents import Agent, Cluster, running
 
 SECONDS = 120
 FAILED = 4

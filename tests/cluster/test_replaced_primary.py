@@ -32,8 +32,9 @@ from tests.framework.datacenters import (
     wait_for_same_root,
     write_denial,
 )
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, until
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent
 
 PROMETHEUS = '-hcl=telemetry { prometheus_retention_time = "1m" }'
 

@@ -18,8 +18,9 @@ from tests.framework.datacenters import (
     run_datacenters,
     wait_for_access,
 )
+from tests.framework.waiting import until
 
-from .agents import Agent, until
+from .agents import Agent
 
 
 @pytest.fixture

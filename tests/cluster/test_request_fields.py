@@ -6,7 +6,8 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 CONFIG = """
 locality { region = "eu" zone = "eu-1" }

@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import HTTP_PORT, Agent, Cluster, fresh_address, running, until
+from tests.framework.waiting import until
+
+from .agents import HTTP_PORT, Agent, Cluster, fresh_address, running
 
 CLIENT_RATE = 100
 FLOOD = """

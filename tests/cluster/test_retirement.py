@@ -12,8 +12,9 @@ from discovery.cli.cluster_files import read_setting
 from discovery.cli.retirement import Retirement
 from tests.cli.programs import Result, run_in_process
 from tests.framework.acls import call, succeeds
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, Agent, fresh_address, until
+from .agents import HTTP_PORT, Agent, fresh_address
 
 pytestmark = pytest.mark.processes("real clock")
 

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.waiting import until
 from tests.support.tiers import split_cases
 
-from .agents import SEEDS, Agent, BackEnd, Cluster, running, until
+from .agents import SEEDS, Agent, BackEnd, Cluster, running
 from .virtual_agents import current_links, run_virtual_agents
 
 ALIVE = 1

@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.features.ranges.cluster import RangeCluster, run_ranges
+from tests.framework.waiting import until
 from tests.release import PREVIOUS_COMMIT
 from tests.storage.rig import small_disk
 from tests.upgrade.releases import CURRENT, build_release
 
-from .agents import Agent, until
+from .agents import Agent
 
 pytestmark = [pytest.mark.long, pytest.mark.processes("disks")]
 

@@ -3,9 +3,10 @@
 from pathlib import Path
 from typing import Final
 
+from tests.framework.waiting import until
 from tests.http.conftest import ROUTES
 
-from .agents import Agent, run_agent, until
+from .agents import Agent, run_agent
 
 ACL: Final = '-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } } disable_coordinates = true'
 UNKNOWN_ID: Final = "aaaaaaaa-2222-3333-4444-555555555555"

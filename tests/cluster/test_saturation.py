@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.waiting import until
 
 pytestmark = [pytest.mark.processes("real clock"), pytest.mark.long]
 

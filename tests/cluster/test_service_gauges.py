@@ -8,8 +8,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.framework.acls import MANAGEMENT, call
 from tests.framework.metrics import scrape
+from tests.framework.waiting import until
 
-from .agents import Agent, Cluster, run_agent, running, until
+from .agents import Agent, Cluster, run_agent, running
 
 PROMETHEUS = '-hcl=telemetry { prometheus_retention_time = "1m" }'
 ACL = f"""-hcl=primary_datacenter = "dc1" acl {{

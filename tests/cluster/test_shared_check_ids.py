@@ -4,7 +4,9 @@ import json
 from contextlib import ExitStack
 from pathlib import Path
 
-from .agents import Agent, Cluster, current_back_end, running, until
+from tests.framework.waiting import until
+
+from .agents import Agent, Cluster, current_back_end, running
 
 
 def register(agent: Agent, name: str, service_id: str, query: str = "") -> None:

@@ -13,8 +13,9 @@ from tests.features.etcd.clients.servers import Server
 from tests.features.etcd.helpers import etcd_flag
 from tests.features.ranges.cluster import RangeCluster, run_ranges
 from tests.framework.datacenters import SLOW_WAN
+from tests.framework.waiting import until
 
-from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, background, current_back_end, running, until
+from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, background, current_back_end, running
 from .virtual_agents import current_links, list_children, run_virtual_agents
 
 SLOW_LAN = '-hcl=gossip_lan { probe_interval = "10m" }'

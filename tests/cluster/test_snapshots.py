@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.framework.waiting import until
 from tests.support.archives import make_archive, member
 from tests.support.tiers import split_cases
 from tests.transport.certificates import Authority
 
-from .agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from .agents import SHORT_TIMEOUTS, Agent, Cluster, running
 
 MAX_GROWTH_BYTES = 64 << 20
 

@@ -9,7 +9,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from .agents import Agent, Cluster, background, running, until
+from tests.framework.waiting import until
+
+from .agents import Agent, Cluster, background, running
 from .stalls import DURATIONS, create_gossip_key, run_applications
 
 pytestmark = pytest.mark.processes("disks")

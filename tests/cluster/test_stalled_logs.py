@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
 from tests.cluster.stalls import DURATIONS, run_applications
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("disks", "signals")
 

@@ -17,8 +17,9 @@ import psutil
 import pytest
 from dnslib import QTYPE, RR, A, DNSRecord
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, fresh_address, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, fresh_address, running
 from tests.cluster.stalls import DURATIONS, run_applications
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("real clock")
 LOOKUP_TIMEOUT = "the system resolver did not respond in time"

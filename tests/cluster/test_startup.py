@@ -13,8 +13,9 @@ import pytest
 
 from discovery.features.mesh.xds.messages import LISTENERS
 from tests.features.mesh.xds.proxies import subscribe
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 
-from .agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
+from .agents import HTTP_PORT, Agent
 
 pytestmark = pytest.mark.processes("memory")
 

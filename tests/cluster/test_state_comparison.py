@@ -18,10 +18,11 @@ from tests.features.ranges.secure_cluster import SecureCluster
 from tests.framework.doctor import doctor
 from tests.framework.leadership import make_leader
 from tests.framework.state_comparison import PATH, call, change_log, compare, read_gauge, wait_for_difference, write_key
+from tests.framework.waiting import until
 from tests.upgrade import sample_data
 from tests.upgrade.releases import FREQUENT_SNAPSHOTS
 
-from .agents import HTTP_PORT, BackEnd, Cluster, running, until
+from .agents import HTTP_PORT, BackEnd, Cluster, running
 from .nemesis import KEEP_FAILED_SERVERS
 
 ROOT = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from tests.cli import programs
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
+from .agents import HTTP_PORT, Agent, Cluster, run_agent, running
 
 _ROOT = "root-secret"
 _KEEP_SERVERS = "-hcl=autopilot { cleanup_dead_servers = false }"

@@ -10,8 +10,9 @@ import pytest
 from dnslib import QTYPE, RCODE
 
 from tests.cli import programs
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, Agent, current_back_end, run_agent, until
+from .agents import HTTP_PORT, Agent, current_back_end, run_agent
 
 _ROOT = "root-secret"
 _READ_SERVICES, _READ_NODES = 'service_prefix "" { policy = "read" }', 'node_prefix "" { policy = "read" }'

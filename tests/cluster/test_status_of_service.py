@@ -9,8 +9,9 @@ import pytest
 from dnslib import QTYPE
 
 from tests.cli import programs
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, Agent, run_agent, until
+from .agents import HTTP_PORT, Agent, run_agent
 
 _ROOT = "root-secret"
 _ALL_SERVICES, _ALL_NODES = 'service_prefix "" { policy = "read" }', 'node_prefix "" { policy = "read" }'

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from .agents import HTTP_PORT, SHORT_TIMEOUTS, TIMEOUT_SECONDS, Agent, Cluster, current_back_end, running
+from tests.framework.waiting import TIMEOUT_SECONDS
+
+from .agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, current_back_end, running
 
 
 def send(stack: ExitStack, agent: Agent, request: str) -> socket.socket:

@@ -6,8 +6,9 @@ from pathlib import Path
 import pytest
 
 from discovery.local.sync import Syncer
+from tests.framework.waiting import until
 
-from .agents import SEEDS, BackEnd, Cluster, running, until
+from .agents import SEEDS, BackEnd, Cluster, running
 from .virtual_agents import run_virtual_agents
 
 

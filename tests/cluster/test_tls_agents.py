@@ -13,9 +13,10 @@ import pytest
 from discovery.cli.commands.init import INIT
 from discovery.cli.commands.tls import TLS
 from tests.framework.tls import HTTPS_PORT, SERVER_NAME, certificate_of, files, trusting_anybody
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
-from .agents import HTTP_PORT, SERVER_PORT, Agent, fresh_address, until
+from .agents import HTTP_PORT, SERVER_PORT, Agent, fresh_address
 
 
 def test_https_without_certificate_fails_every_request(tmp_path: Path) -> None:

@@ -7,9 +7,10 @@ import pytest
 
 from discovery.transport.connection_types import RAFT
 from tests.framework.tls import GRPC_TLS_PORT, HTTPS_PORT, REQUESTS, connect
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
-from .agents import SERVER_PORT, Agent, until
+from .agents import SERVER_PORT, Agent
 from .raft_attacks import encode_frame
 
 SERVER_NAME, CLIENT_NAME = "server.dc1.consul", "client.dc1.consul"

@@ -8,8 +8,9 @@ import pytest
 
 from tests.cli import programs
 from tests.framework.acls import MANAGEMENT, call
+from tests.framework.waiting import until
 
-from .agents import SHORT_TIMEOUTS, Agent, BackEnd, background, until
+from .agents import SHORT_TIMEOUTS, Agent, BackEnd, background
 
 
 class Agents(NamedTuple):

@@ -11,8 +11,9 @@ from discovery.features.diagnostics.doctor.findings import Finding, Level
 from discovery.features.diagnostics.doctor.node import check_node
 from discovery.features.diagnostics.doctor.target import Target
 from tests.cli.programs import run_in_process
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, SEEDS, Agent, BackEnd, Cluster, running, until
+from .agents import HTTP_PORT, SEEDS, Agent, BackEnd, Cluster, running
 from .virtual_agents import current_links, run_virtual_agents
 
 

@@ -11,8 +11,9 @@ import pytest
 from discovery.model.requests import KeyRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
+from tests.framework.waiting import until
 
-from .agents import SERVER_PORT, Agent, Cluster, running, until
+from .agents import SERVER_PORT, Agent, Cluster, running
 from .bulk_writes import write_many
 
 pytestmark = pytest.mark.processes("memory")

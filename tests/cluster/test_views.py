@@ -9,9 +9,10 @@ from dnslib import RCODE
 
 from tests.framework.acls import ACL, MANAGEMENT, SERVER_ACL, create_token, manage
 from tests.framework.tls import SERVER_NAME, files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
-from .agents import Cluster, background, running, until
+from .agents import Cluster, background, running
 from .watching import read, register, watch_one_change
 
 VERIFY = "verify_incoming = true verify_outgoing = true verify_server_hostname = true"

@@ -19,9 +19,10 @@ import pytest
 from discovery.tasks import runtime
 from tests.cli.programs import run
 from tests.framework.instruments import count_descriptors
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
-from .agents import Agent, Cluster, background, run_agent, running, time_of_day, until
+from .agents import Agent, Cluster, background, run_agent, running, time_of_day
 from .virtual_agents import run_virtual_agents
 from .virtual_time import START_SECONDS, START_TIME, in_virtual_time
 

@@ -14,8 +14,9 @@ from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
 from tests.framework.instruments import measure
+from tests.framework.waiting import until
 
-from .agents import SEEDS, Agent, BackEnd, background, run_agent, until
+from .agents import SEEDS, Agent, BackEnd, background, run_agent
 from .virtual_agents import disk_of, run_virtual_agents
 from .virtual_disks import flip_log_bit, flip_snapshot_bit, tear_tail
 

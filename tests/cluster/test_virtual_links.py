@@ -11,9 +11,10 @@ import pytest
 
 from tests.framework.instruments import measure
 from tests.framework.tls import files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
-from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, background, current_back_end, running, until
+from .agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, background, current_back_end, running
 from .nemesis import KEEP_FAILED_SERVERS
 from .virtual_agents import current_links, run_virtual_agents
 

@@ -10,7 +10,8 @@ import dns.query
 import pytest
 
 from discovery.model.identifiers import expand_wildcard
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 from tests.support.ports import free_port
 
 

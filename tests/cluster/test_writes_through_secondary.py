@@ -17,8 +17,9 @@ from tests.framework.datacenters import (
     wait_for_access,
     wait_for_errors,
 )
+from tests.framework.waiting import until
 
-from .agents import Agent, background, current_back_end, until
+from .agents import Agent, background, current_back_end
 from .virtual_agents import current_links
 
 

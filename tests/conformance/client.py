@@ -17,7 +17,8 @@ import dns.rdatatype
 import dns.rrset
 from dnslib import DNSRecord
 
-from tests.cluster.agents import HTTP_PORT, current_back_end, until
+from tests.cluster.agents import HTTP_PORT, current_back_end
+from tests.framework.waiting import until
 
 from .scenario_files import Json
 

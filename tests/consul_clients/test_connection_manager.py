@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
 from tests.features.dataplane.client import add_auth_method
 from tests.features.login.sso import ACL
 from tests.framework.tls import files
+from tests.framework.waiting import until
 from tests.support.namespaces import package_registries
 from tests.transport.certificates import Authority
 

@@ -7,10 +7,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, run_agent, until
+from tests.cluster.agents import HTTP_PORT, run_agent
 from tests.features.etcd.clients.programs import run_in_background
 from tests.features.kubernetes_sync.api_server import run_api_server
 from tests.features.kubernetes_sync.manifests import endpoint, endpoints, service
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
 

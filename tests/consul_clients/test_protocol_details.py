@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from discovery.testing import Agent, ApiError, run_agent
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 
 UNKNOWN_ID = "00000000-1111-2222-3333-444444444444"
 

@@ -5,8 +5,9 @@ import subprocess
 import consul
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 from tests.support.namespaces import package_registries
 
 SUITE = ROOT / "scripts/suites/py-consul-suite"

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, fresh_address, running, until
+from tests.cluster.agents import Agent, Cluster, fresh_address, running
+from tests.framework.waiting import until
 from tests.support.namespaces import package_registries
 
 SOURCE: Final = Path(__file__).parent / "spring"

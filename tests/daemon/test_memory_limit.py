@@ -11,7 +11,8 @@ import pytest
 from discovery.daemon import memory_limit
 from discovery.daemon.memory_limit import RESERVE_BYTES, MemoryLimitMonitor
 from discovery.telemetry.process_memory import read_memory_limit
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("memory")
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from discovery.storage.files import LOG_FILE, SNAPSHOTS
-from tests.cluster.agents import START_SECONDS, Agent, until
+from tests.cluster.agents import START_SECONDS, Agent
+from tests.framework.waiting import until
 
 
 @pytest.mark.long

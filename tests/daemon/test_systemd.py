@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from discovery.daemon.agent import SystemdNotifier
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent
+from tests.cluster.agents import Agent
+from tests.framework.waiting import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.processes("other programs")
 

@@ -15,7 +15,8 @@ from dnslib import QTYPE, RCODE, RR
 from msgspec.structs import replace
 
 from discovery.features.mesh.entries.kinds import KINDS
-from tests.cluster.agents import HTTP_PORT, START_SECONDS, Agent, until
+from tests.cluster.agents import HTTP_PORT, START_SECONDS, Agent
+from tests.framework.waiting import until
 from tests.transport.peers import read_consul_release
 
 from .comparison import NO_RESPONSE, Result, normalize

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 from urllib.request import Request, urlopen
 
-from tests.cluster.agents import until
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 from tests.support.ports import free_port
 
 WAIT_SECONDS = 120

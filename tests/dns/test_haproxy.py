@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import DNS_PORT, Agent, Cluster, running, until
+from tests.cluster.agents import DNS_PORT, Agent, Cluster, running
 from tests.dns.resolvers import HOST
+from tests.framework.waiting import until
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.processes("other programs")

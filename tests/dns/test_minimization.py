@@ -6,8 +6,9 @@ import dns.rcode
 import dns.reversename
 import pytest
 
-from tests.cluster.agents import DNS_PORT, Agent, until
+from tests.cluster.agents import DNS_PORT, Agent
 from tests.dns.resolvers import Resolver, StrictUnbound, record_texts, resolve
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("other programs")
 

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
-from tests.cluster.agents import DNS_PORT, Agent, until
+from tests.cluster.agents import DNS_PORT, Agent
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("real clock")
 

@@ -11,8 +11,9 @@ import dns.rcode
 import dns.reversename
 import pytest
 
-from tests.cluster.agents import DNS_PORT, Agent, until
+from tests.cluster.agents import DNS_PORT, Agent
 from tests.dns.resolvers import ISOLATED, RESOLVERS, Resolver, SystemdResolved, isolated_test_command, record_texts, resolve
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("other programs")
 

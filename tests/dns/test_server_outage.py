@@ -8,7 +8,8 @@ from pathlib import Path
 
 from dnslib import RCODE
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.waiting import until
 
 
 def response_code(agent: Agent, name: str) -> str:

@@ -16,7 +16,8 @@ from discovery.model.identifiers import Address, join_child_address
 from discovery.model.server_members import CAPABILITIES_TAG, ENTRY_INTENTIONS_TAG, find_servers
 from discovery.server.execution.datacenters import Datacenters, WanPool
 from discovery.tasks import cancel_task
-from tests.server.rig import FakeMember, node_id, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import FakeMember, node_id
 from tests.support.schema import SCHEMA
 
 TAGS = {"role": "consul", "dc": "dc1", "id": node_id(1), "port": "8300", "vsn": "2"}

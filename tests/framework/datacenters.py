@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from tests.cli.programs import Result, run
-from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, until
+from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent
 from tests.framework.acls import MANAGEMENT, call, send, succeeds
+from tests.framework.waiting import until
 
 SLOW_WAN = '-hcl=gossip_wan { probe_interval = "10m" }'
 """Gossip does not notice the outage, as if only the server port were blocked."""

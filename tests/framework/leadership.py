@@ -2,7 +2,8 @@
 
 from functools import partial
 
-from tests.cluster.agents import Agent, Cluster, until
+from tests.cluster.agents import Agent, Cluster
+from tests.framework.waiting import until
 
 
 def make_leader(cluster: Cluster, server: Agent) -> None:

@@ -2,7 +2,8 @@
 
 from functools import partial
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.waiting import until
 
 
 def finds_ports(agent: Agent, expected: set[int]) -> bool:

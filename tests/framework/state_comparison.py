@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import LogStore
 from tests.cli.programs import Result, run
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster
+from tests.framework.waiting import until
 
 PATH = "/v1/operator/state/comparison"
 

@@ -15,9 +15,10 @@ from discovery.model.requests import IndexedDirEntries
 from discovery.server.execution.shared_results import SharedResults, _SharedResult
 from discovery.tasks import response_memory
 from discovery.tasks.response_memory import MAX_BYTES, get_response_memory
+from tests.framework.waiting import wait_until
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch
-from tests.server.rig import reserve_all, wait_until
+from tests.server.rig import reserve_all
 
 LIST = "/v1/kv/?recurse"
 

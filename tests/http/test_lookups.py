@@ -19,10 +19,10 @@ from discovery.model.agent import AgentService
 from discovery.model.errors import NoLeader
 from discovery.model.lookups import Use
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, ServiceNode
+from tests.framework.waiting import wait_until
 from tests.http.conftest import ROUTES, ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch
 from tests.http.identities import FakeIdentities
-from tests.server.rig import wait_until
 from tests.support.lookups import Counted, RecordingCounter
 
 READ = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
+from tests.framework.waiting import until
 
 WEB: dict[str, Any] = {"Name": "web", "Port": 1}
 HTTP: dict[str, Any] = {"Name": "up", "ServiceID": "web", "HTTP": "http://127.0.0.1:1/up?full", "Interval": "1h"}

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, running
+from tests.framework.waiting import until
 
 
 @pytest.fixture

@@ -10,7 +10,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from ..cluster.agents import Agent, until
+from tests.framework.waiting import until
+
+from ..cluster.agents import Agent
 
 TOKEN = "00000000-0000-4000-8000-0000000000aa"
 ENCRYPT = "-encrypt=pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="

@@ -12,7 +12,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 ROOT: Final = "5f1c0000-0000-4000-8000-000000000001"
 SETTINGS: Final = f"""-hcl=primary_datacenter = "dc1" enable_central_service_config = true connect {{ enabled = true }}

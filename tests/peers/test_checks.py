@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.framework.consul import ConsulAgent, run_agent
+from tests.framework.waiting import until
 
-from ..cluster.agents import Agent, until
+from ..cluster.agents import Agent
 from ..local.checks import odd_cases as odd
 from ..local.checks.odd_cases import BODY, ORIGIN, Case, Reply, Target, run_target
 from ..transport.certificates import Authority

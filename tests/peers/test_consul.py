@@ -9,8 +9,9 @@ import pytest
 
 from tests.cluster.protections import storing_protections
 from tests.framework.consul import IS_OLD, ConsulAgent, run_agent, statuses
+from tests.framework.waiting import until
 
-from ..cluster.agents import Agent, Cluster, fresh_address, running, until
+from ..cluster.agents import Agent, Cluster, fresh_address, running
 from ..cluster.watching import watch_one_change
 from ..transport.peers import needs
 

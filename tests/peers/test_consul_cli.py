@@ -11,8 +11,9 @@ from typing import IO
 import pytest
 
 from tests.framework.consul import CONSUL, IS_OLD
+from tests.framework.waiting import until
 
-from ..cluster.agents import HTTP_PORT, Agent, until
+from ..cluster.agents import HTTP_PORT, Agent
 from ..transport.peers import needs
 
 TIMEOUT_SECONDS = 30.0

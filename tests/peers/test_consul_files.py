@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.framework.consul import CONSUL, IS_OLD
+from tests.framework.waiting import until
 
-from ..cluster.agents import fresh_address, until
+from ..cluster.agents import fresh_address
 from ..transport.peers import needs
 
 pytestmark = needs("consul")

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.framework.consul import ConsulAgent, run_agent, statuses
+from tests.framework.waiting import until
 
-from ..cluster.agents import Agent, until
+from ..cluster.agents import Agent
 from ..transport.peers import needs
 
 pytestmark = needs("consul")

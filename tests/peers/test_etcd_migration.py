@@ -18,8 +18,9 @@ import yaml
 
 from discovery.features.etcd.agent import INCOMPLETE_MARKER
 from discovery.features.migration.takeover.polling import is_closed
+from tests.framework.waiting import until
 
-from ..cluster.agents import Agent, fresh_address, until
+from ..cluster.agents import Agent, fresh_address
 from ..features.etcd.helpers import Client, etcd_flag, require
 from ..transport.certificates import Authority
 from ..transport.peers import needs

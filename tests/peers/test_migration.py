@@ -11,8 +11,9 @@ import pytest
 
 from tests.cluster.agents import SHORT_TIMEOUTS
 from tests.framework.consul import IS_OLD, ConsulAgent
+from tests.framework.waiting import until
 
-from ..cluster.agents import Agent, fresh_address, until
+from ..cluster.agents import Agent, fresh_address
 from ..transport.peers import needs
 from .migration import ACL, ENCRYPT, TOKEN, Job, MigrationRun, running_jobs, start_runs, wait_for_output
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 import pytest
 
 from tests.cli.programs import run
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.cluster.protections import storing_protections
 from tests.framework.acls import MANAGEMENT, call, send
 from tests.framework.consul import IS_OLD, ConsulAgent
@@ -25,6 +25,7 @@ from tests.framework.datacenters import (
     wait_for_access,
     wait_for_same_root,
 )
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 from .migration import MigrationRun, start_runs

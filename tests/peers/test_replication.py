@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-from tests.cluster.agents import until
 from tests.framework.consul import ConsulAgent
 from tests.framework.datacenters import (
     ACL,
@@ -18,6 +17,7 @@ from tests.framework.datacenters import (
     started,
     wait_for_same_root,
 )
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 

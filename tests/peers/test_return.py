@@ -24,9 +24,10 @@ from tests.docs.pages import DOCS
 from tests.features.migration.snapshot.archives import PROTECTED
 from tests.features.migration.snapshot.states import Generator, build_own_archive, encode_state
 from tests.framework.consul import CONSUL, RELEASE, ConsulAgent, run_agent, statuses
+from tests.framework.waiting import until
 from tests.support.schema import SCHEMA
 
-from ..cluster.agents import HTTP_PORT, Agent, until
+from ..cluster.agents import HTTP_PORT, Agent
 from ..transport.peers import needs
 from .migration import ACL, ENCRYPT, TOKEN, MigrationRun, start_runs
 

@@ -14,8 +14,9 @@ import uvloop
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.snapshots import save_snapshot
 from discovery.transport.tls import Tls, TlsOptions
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
 from tests.framework.consul import CONSUL, ConsulAgent, run_agent
+from tests.framework.waiting import until
 from tests.support.archives import MemorySink
 from tests.transport.peers import needs
 

@@ -13,12 +13,13 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
 from tests.cluster.network import can_create_namespaces, network
 from tests.features.etcd.clients.programs import run, run_in_background
 from tests.features.mesh.xds.hosts import Server, allow, create_root_settings, grant, repeating
 from tests.framework.acl_api import SETTINGS
 from tests.framework.acls import MANAGEMENT
+from tests.framework.waiting import until
 from tests.transport.peers import find, needs
 
 pytestmark = [needs("nomad"), needs("envoy"), needs("iptables"), needs("curl"), pytest.mark.timeout(900)]

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running
 from tests.framework.acl_api import JWT, SETTINGS, call
 from tests.framework.acls import MANAGEMENT
+from tests.framework.waiting import until
 from tests.transport.peers import find, needs
 
 pytestmark = [needs("tofu"), pytest.mark.timeout(900)]

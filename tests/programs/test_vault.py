@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
 from tests.features.ranges.cluster import RangeCluster, run_ranges
 from tests.framework.acls import MANAGEMENT, call, succeeds
+from tests.framework.waiting import until
 
 from .vault import Vault, needs_vault
 

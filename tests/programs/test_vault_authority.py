@@ -24,14 +24,15 @@ from discovery.features.mesh.schema import (
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.migration.takeover.polling import is_closed
 from discovery.model.errors import DiscoveryError
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent
 from tests.features.mesh.ca.openssl import verify
 from tests.framework.consul import ConsulAgent
 from tests.framework.datacenters import create_servers, read_roots, wait_for_same_root
 from tests.framework.tls import SERVER_NAME, files
+from tests.framework.waiting import until, wait_until
 from tests.peers.migration import MigrationRun, start_runs
 from tests.server.leader import ca_calls as ca
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
 

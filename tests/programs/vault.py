@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import fresh_address, until
+from tests.cluster.agents import fresh_address
+from tests.framework.waiting import until
 
 needs_vault = pytest.mark.skipif(shutil.which("vault") is None, reason="vault is not in PATH")
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 
 from .builds import PACKAGING
 from .enclosure import SCRIPTS, Enclosure, run_enclosure

@@ -10,12 +10,13 @@ from typing import Final
 import pytest
 
 from discovery.model import extras
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster
 from tests.framework.leadership import make_leader
 from tests.framework.state_comparison import PATH as COMPARISON
 from tests.framework.tls import SERVER_NAME, files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 from tests.upgrade import complete_data, sample_data
 from tests.upgrade.releases import FREQUENT_SNAPSHOTS, stop, wait_for_snapshot

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from dnslib import DNSRecord
 
-from tests.cluster.agents import until
 from tests.docs.pages import DOCS
 from tests.features.kubernetes_sync.api_server import RULES
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 from .charts import MACHINES, render

@@ -5,8 +5,9 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, run_agent
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 pytestmark = [needs("curl"), needs("jq")]

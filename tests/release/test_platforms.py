@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.cluster.network import can_create_namespaces
+from tests.framework.waiting import until
 
 RUN_PROGRAM = "import runpy; runpy.run_module('discovery', run_name='__main__')"
 AS_MACOS = """

@@ -23,7 +23,7 @@ from aiohttp import test_utils, web
 
 from discovery import __version__
 from discovery.features.mesh.xds.messages import LISTENERS
-from tests.cluster.agents import Agent, Cluster, until
+from tests.cluster.agents import Agent, Cluster
 from tests.features.cloud_join.fake_aws import REGION, SECRET, FakeAws, Instance
 from tests.features.mesh.xds.proxies import subscribe
 from tests.features.ranges.cluster import RangeCluster, run_ranges
@@ -32,6 +32,7 @@ from tests.framework.kubeconfig import write_kubeconfig
 from tests.framework.paths import ROOT
 from tests.framework.repository import normalize, read_lock
 from tests.framework.smoke import run_main_job
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from .builds import IMAGE_REPOSITORY, PACKAGING, RELEASE_PYTHON, require

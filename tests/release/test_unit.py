@@ -10,10 +10,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cluster.agents import until
 from tests.features.ranges.cluster import RangeCluster
 from tests.features.sql.agents import SQL_PORT, SqlAgent
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
 

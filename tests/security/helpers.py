@@ -1,6 +1,7 @@
 """Tokens, requests and audit logs for the security tests."""
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 ROOT = "7c0e5b1a-3d42-4f6b-8a19-52e6d7c4b930"
 ACL = f'acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{ROOT}" agent = "{ROOT}" }} }}'

@@ -7,7 +7,8 @@ import pytest
 
 from discovery.http.endpoints.access import server_decides
 from discovery.http.routes import Route
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
+from tests.framework.waiting import until
 from tests.http.conftest import ROUTES
 
 CONSUL_PATHS = {

@@ -7,10 +7,11 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
 from tests.cluster.protections import storing_protections
 from tests.features.mesh.proxy.builtin import Host, Proxy, create_context, echoes, fresh_port
 from tests.features.mesh.xds.proxies import ACL, MANAGEMENT_TOKEN, Mesh
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("child processes")
 

@@ -13,8 +13,9 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running, until
+from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running
 from tests.cluster.virtual_agents import current_links, disk_of, run_virtual_agents
+from tests.framework.waiting import until
 
 from .cost.counting import count_work
 from .entries import (

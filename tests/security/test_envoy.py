@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from discovery.features.mesh.proxy_values import _VARIABLES
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.features.mesh.xds.proxies import ACL, REFUSED, Mesh, new_port, request
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 pytestmark = [pytest.mark.processes("other programs"), needs("envoy")]

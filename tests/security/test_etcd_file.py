@@ -17,9 +17,10 @@ from discovery.model.methods import KVS_GET
 from discovery.model.requests import KeyRequest
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
-from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running, until
+from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running
 from tests.features.etcd.helpers import etcdctl
 from tests.features.etcd.members import Member, run_members
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("other programs")
 

@@ -14,9 +14,10 @@ import pytest
 from discovery.config.load import Sources, load
 from discovery.features import FEATURES
 from discovery.features.external_checks.agent import LocalAddresses
-from tests.cluster.agents import Agent, fresh_address, until
+from tests.cluster.agents import Agent, fresh_address
 from tests.cluster.network import can_create_namespaces, network
 from tests.features.external_checks.helpers import read_checks, register
+from tests.framework.waiting import until
 
 REFUSAL = "is not in its external_checks_allow_local"
 ENABLED = "-hcl=enable_external_checks = true"

@@ -29,11 +29,12 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.listeners.options import Listener
 from tests.cluster.agents import HTTP_PORT, run_agent
 from tests.cluster.virtual_time import ManualClock, in_virtual_time
+from tests.framework.waiting import wait_until
 from tests.http.conftest import Client, Response, encode_request
 from tests.http.fakes import FakeAgent, FakeMetrics, FakeServices
 from tests.http.identities import FakeIdentities
 from tests.security.helpers import read_audit
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 
 WRITE = 'key_prefix "" { policy = "write" }'
 KEYS = (

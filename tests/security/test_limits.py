@@ -20,18 +20,8 @@ from discovery.transport.grpc.options import GrpcOptions
 from discovery.transport.listeners.options import Listener
 from discovery.wire.grpc import MESSAGE_PREFIX
 from tests.cluster.activity import HTTPS_PORT
-from tests.cluster.agents import (
-    DNS_PORT,
-    HTTP_PORT,
-    SERVER_PORT,
-    TIMEOUT_SECONDS,
-    Agent,
-    BackEnd,
-    Cluster,
-    fresh_address,
-    running,
-    until,
-)
+from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, Agent, BackEnd, Cluster, fresh_address, running
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.certificates import Authority
 
 MANAGEMENT, READER, WRITER = (str(uuid.uuid4()) for _ in range(3))

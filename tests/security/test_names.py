@@ -9,7 +9,8 @@ from uuid import uuid4
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, run_agent, running, time_of_day, until
+from tests.cluster.agents import Agent, Cluster, run_agent, running, time_of_day
+from tests.framework.waiting import until
 
 MANAGEMENT: Final = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"
 ACL: Final = f"""

@@ -11,8 +11,9 @@ import pytest
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
 from discovery.features.mesh.envoy import api_gateway, routes
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
-from tests.cluster.agents import Agent, BackEnd, current_back_end, run_agent, until
+from tests.cluster.agents import Agent, BackEnd, current_back_end, run_agent
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 from tests.security.cost.streams import delta, full
 
 from .cost.counting import count_work

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
+from tests.framework.waiting import until
 from tests.security.helpers import ACL, ROOT, create_token, send
 
 HOST = {"Node": "host", "Address": "10.0.0.1"}

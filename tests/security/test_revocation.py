@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running
 from tests.framework.acls import MANAGEMENT, call, succeeds
+from tests.framework.waiting import until
 
 RECOVERY = "0d6e3a52-91c4-4f0b-8a77-5b2e9c1d4f38"
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"

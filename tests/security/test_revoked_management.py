@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.cli.programs import Result, run_in_process
-from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, running
 from tests.framework.acls import MANAGEMENT, call, succeeds
+from tests.framework.waiting import until
 
 LEAKED = "7c1e9b40-52d6-4a83-b0f7-3e8a6d2c9f15"
 OTHER = "e4b7a2c9-0d15-4f68-9a3e-6c5d8b1f7a20"

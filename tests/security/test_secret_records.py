@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent
 from tests.framework.acls import MANAGEMENT, Operator, call, succeeds
+from tests.framework.waiting import until
 from tests.security.helpers import read_audit
 
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"

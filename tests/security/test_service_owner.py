@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.features.mesh.xds.proxies import ACL, REFUSED, Mesh, add_external, new_port
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
 

@@ -8,7 +8,8 @@ import pytest
 from discovery.model.identifiers import Address
 from discovery.model.server_members import ALIVE
 from tests.cluster.virtual_time import in_virtual_time
-from tests.server.rig import start_cluster, unused_host, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import start_cluster, unused_host
 
 
 async def test_single_server_keeps_data_over_restart(tmp_path: Path) -> None:

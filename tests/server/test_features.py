@@ -9,7 +9,8 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.login.schema import ACL_LOGOUT, LogoutRequest
 from discovery.server.endpoints.acl_base import AclDisabled
 from tests.features.etcd.helpers import write
-from tests.server.rig import start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import start_cluster
 
 
 async def test_first_call_installs_the_feature_of_its_method(tmp_path: Path) -> None:

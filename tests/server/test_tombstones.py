@@ -10,8 +10,9 @@ from discovery.model.records import DirEntry
 from discovery.model.requests import KVSRequest
 from discovery.server.leader import duties
 from tests.cluster.virtual_time import in_virtual_time
+from tests.framework.waiting import wait_until
 
-from .rig import Node, start_cluster, wait_until
+from .rig import Node, start_cluster
 
 
 @pytest.fixture(autouse=True)

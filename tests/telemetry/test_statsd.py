@@ -11,7 +11,8 @@ from discovery.config.load import Sources, load
 from discovery.features import FEATURES
 from discovery.telemetry import Metrics
 from discovery.telemetry.statsd import LineEncoder, join_lines
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 
 def select(encoder: LineEncoder, word: str) -> list[str]:

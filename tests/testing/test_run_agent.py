@@ -14,8 +14,8 @@ import pytest
 from dnslib import DNSRecord
 
 from discovery.testing import ApiError, StartFailed, run_agent
-from tests.cluster.agents import until
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 
 
 @pytest.fixture(autouse=True)

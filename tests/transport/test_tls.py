@@ -28,7 +28,7 @@ from discovery.transport.rpc.client import NoReply
 from discovery.transport.rpc.snapshots import SnapshotServer, restore_snapshot, save_snapshot
 from discovery.transport.tls import InvalidTls, Tls, TlsOptions, read_contexts
 from discovery.wire import msgpack_rpc
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 from tests.support.archives import MemorySink, iterate
 from tests.transport.certificates import Authority
 from tests.transport.rpc import helpers

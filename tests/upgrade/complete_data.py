@@ -13,11 +13,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import Agent
 from tests.features.etcd.helpers import ETCD_PORT, etcd_flag
 from tests.features.login.sso import build_method
 from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster
 from tests.framework.acl_api import JWT
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.certificates import Authority
 
 from . import sample_data

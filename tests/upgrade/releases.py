@@ -15,8 +15,9 @@ from typing import NamedTuple
 import pytest
 
 import discovery
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 
 _BUILDS = ROOT / "build/releases"
 

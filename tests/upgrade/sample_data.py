@@ -3,7 +3,8 @@
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 TOKEN = "6f1c2a54-0b7e-4d39-8a15-3c9e7d2b4f60"
 FLAGS = (

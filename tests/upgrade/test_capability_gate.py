@@ -8,9 +8,10 @@ import pytest
 
 from discovery.state.store import StateStore
 from discovery.wire import archive
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running
 from tests.framework.leadership import elect
 from tests.framework.state_comparison import compare_states
+from tests.framework.waiting import until
 from tests.support.archives import pack
 from tests.support.schema import SCHEMA
 

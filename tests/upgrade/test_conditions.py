@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.cli.programs import run_in_process
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running
 from tests.framework.leadership import elect
+from tests.framework.waiting import until
 
 from .releases import Release
 

@@ -9,8 +9,9 @@ import pytest
 from dnslib import RCODE
 
 from discovery.features.peering.token import Token, encode_token
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
 from tests.cluster.watching import watch_one_change
+from tests.framework.waiting import until
 
 from .releases import CURRENT, Release
 

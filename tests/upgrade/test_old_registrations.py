@@ -19,7 +19,8 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.service_rules import GATEWAYS
 from discovery.state.old_rules.registrations import FOR_TRANSACTIONS
 from discovery.state.store import StateStore
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
+from tests.framework.waiting import until
 from tests.server.rig import start_cluster
 from tests.state.store_helpers import kv_op, uuid
 from tests.support.schema import SCHEMA

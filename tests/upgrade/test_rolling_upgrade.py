@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
 from tests.framework.state_comparison import compare_states
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from . import judged_writes, sample_data

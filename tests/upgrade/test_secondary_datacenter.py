@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.framework.acls import call, send
 from tests.framework.datacenters import (
     ACL,
@@ -22,6 +22,7 @@ from tests.framework.datacenters import (
     wait_for_same_root,
     write_denial,
 )
+from tests.framework.waiting import until
 
 from . import judged_writes
 from .releases import CURRENT, FREQUENT_SNAPSHOTS, Release, stop, wait_for_snapshot

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.waiting import until
 
 from . import sample_data
 from .releases import BACKUP, CURRENT, DATA_DIR, RESPONSES, VERSION, Release, unpack_data_dirs

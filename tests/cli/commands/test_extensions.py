@@ -9,7 +9,8 @@ import pytest
 
 from discovery.cli.commands.services_zombies import CriticalCheck, find_critical_checks, find_zombies, update_first_seen
 from tests.cli.programs import FakeAgent, run
-from tests.cluster.agents import Agent, background, until
+from tests.cluster.agents import Agent, background
+from tests.framework.waiting import until
 
 
 def entry(service: str, service_id: str, node: str, address: str, port: int, *checks: tuple[str, str]) -> dict[str, Any]:

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli.programs import FakeAgent, run_in_process
-from tests.cluster.agents import HTTP_PORT, Cluster, running, until
+from tests.cluster.agents import HTTP_PORT, Cluster, running
+from tests.framework.waiting import until
 
 OLD_KEY = base64.b64encode(bytes(range(32))).decode()
 PATH = "/v1/operator/keyring"

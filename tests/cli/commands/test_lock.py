@@ -16,7 +16,8 @@ import pytest
 from discovery.cli.lock_guard import LOCK_DELAY_SECONDS
 from discovery.cli.locking import LOCK_FLAGS, SEMAPHORE_FLAGS
 from tests.cli.programs import PROGRAM, TIMEOUT_SECONDS, FakeAgent, environment, run, start
-from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, run_agent
+from tests.framework.waiting import until
 from tests.transport.peers import find, needs
 
 pytestmark = pytest.mark.processes("child processes")

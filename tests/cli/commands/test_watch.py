@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from tests.cli.programs import TIMEOUT_SECONDS, FakeAgent, run, start
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("child processes")
 

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, current_back_end, run_agent, until
+from tests.cluster.agents import Agent, current_back_end, run_agent
 from tests.framework.acls import MANAGEMENT, call, succeeds
+from tests.framework.waiting import until
 
 AGENT, DNS, METRICS, LATER = (f"{digit * 8}-7b3c-4d58-9e21-0c4b8f7a6d13" for digit in "1234")
 effect_of = pytest.mark.effect_of

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, current_back_end, run_agent, until
+from tests.cluster.agents import Agent, current_back_end, run_agent
+from tests.framework.waiting import until
 
 TTL_CHECK = '-hcl=checks { name = "disk" ttl = "1h" }'
 effect_of = pytest.mark.effect_of

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from dnslib import QTYPE, RCODE, DNSRecord
 
-from tests.cluster.agents import DNS_PORT, Agent, Cluster, current_back_end, fresh_address, run_agent, running, until
+from tests.cluster.agents import DNS_PORT, Agent, Cluster, current_back_end, fresh_address, run_agent, running
 from tests.cluster.settings.queries import INSTANCES, ask_with_edns, register_web
+from tests.framework.waiting import until
 
 SETTINGS = """
 domain = "first.test"

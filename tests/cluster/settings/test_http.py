@@ -6,9 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running
 from tests.cluster.settings.queries import measure_wait
 from tests.cluster.watching import watch_one_change
+from tests.framework.waiting import until
 
 SETTINGS = """
 http_config {

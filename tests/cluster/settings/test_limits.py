@@ -8,17 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import (
-    HTTP_PORT,
-    SERVER_PORT,
-    Agent,
-    Cluster,
-    current_back_end,
-    fresh_address,
-    run_agent,
-    running,
-    until,
-)
+from tests.cluster.agents import HTTP_PORT, SERVER_PORT, Agent, Cluster, current_back_end, fresh_address, run_agent, running
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 HTTPS_PORT, GRPC_PORT = 8501, 8502

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, current_back_end, run_agent, until
+from tests.cluster.agents import Agent, current_back_end, run_agent
+from tests.framework.waiting import until
 
 
 def read_messages(agent: Agent) -> str:

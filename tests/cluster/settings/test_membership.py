@@ -17,8 +17,9 @@ from discovery.gossip.messages import Kind
 from discovery.gossip.packets import PacketCodec
 from discovery.gossip.security import Protection
 from discovery.gossip.serf_messages import SerfKind
-from tests.cluster.agents import SEEDS, Agent, BackEnd, until
+from tests.cluster.agents import SEEDS, Agent, BackEnd
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 
 effect_of = pytest.mark.effect_of
 Start = Callable[..., Agent]

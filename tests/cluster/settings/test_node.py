@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
-from tests.cluster.agents import Agent, fresh_address, run_agent, until
+from tests.cluster.agents import Agent, fresh_address, run_agent
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 effect_of = pytest.mark.effect_of

@@ -10,8 +10,9 @@ from urllib.error import HTTPError
 import pytest
 from dnslib import RCODE
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, current_back_end, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, current_back_end, run_agent, running
 from tests.framework.acls import ACL, MANAGEMENT, SERVER_ACL, create_token, manage
+from tests.framework.waiting import until
 
 SERVICE, NODE, QUERY = NAMES = ("web.service.consul", "n.node.consul", "web.query.consul")
 RULES = 'service "web" { policy = "read" } node "n" { policy = "read" }'

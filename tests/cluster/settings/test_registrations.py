@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, SEEDS, Agent, BackEnd, run_agent, until
+from tests.cluster.agents import HTTP_PORT, SEEDS, Agent, BackEnd, run_agent
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.framework.tls import files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 Json = dict[str, Any]

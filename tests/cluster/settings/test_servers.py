@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, run_agent, running, until
+from tests.cluster.agents import SEEDS, SHORT_TIMEOUTS, Agent, BackEnd, Cluster, run_agent, running
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 
 SINGLE = ("-server", "-bootstrap")
 

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli import programs
-from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running, until
+from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running
+from tests.framework.waiting import until
 
 KEY, OTHER_KEY = "a2tra2tra2tra2tra2traw==", "bW1tbW1tbW1tbW1tbW1tbQ=="
 WARNING = "X-Discovery-Warning"

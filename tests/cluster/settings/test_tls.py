@@ -12,8 +12,9 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from tests.cluster.agents import Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import Agent, Cluster, run_agent, running
 from tests.framework.tls import GRPC_TLS_PORT, HTTPS_PORT, REQUESTS, SERVER_NAME, connect, files, trusting_anybody
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from .tls_table import Case, Table, list_cases

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running
 from tests.cluster.protections import storing_protections
+from tests.framework.waiting import until
 
 WARNING = "X-Discovery-Warning"
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, run_agent
+from tests.framework.waiting import until
 
 SERVICE, CHECK, CATALOG = "/v1/agent/service/register", "/v1/agent/check/register", "/v1/catalog/register"
 NODE = {"Node": "ext", "Address": "10.0.0.1", "NodeMeta": {"external-node": "true"}}

@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.cluster.agents import Agent, background, until
+from tests.cluster.agents import Agent, background
+from tests.framework.waiting import until
 
 LAN = ("10.0.0.1", "10.0.0.2", 80)
 WAN = ("198.51.100.1", "198.51.100.2", 8080)

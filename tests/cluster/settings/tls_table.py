@@ -9,7 +9,8 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 Probe = Callable[[ssl.SSLContext], bytes]

@@ -25,10 +25,11 @@ from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node
 from discovery.model.records import Node as CatalogNode
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls, TlsOptions
+from tests.framework.waiting import wait_until
 from tests.http.identities import FakeIdentities
 from tests.local.helpers import run_ready_tasks
 from tests.server.access.tokens import ROOT, Tokens, start_protected_cluster
-from tests.server.rig import TIMEOUT, Cluster, Node, start_cluster, wait_until
+from tests.server.rig import TIMEOUT, Cluster, Node, start_cluster
 from tests.support.archives import MemorySink, iterate
 from tests.support.tiers import split_cases
 

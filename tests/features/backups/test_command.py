@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import run_agent, until
+from tests.cluster.agents import run_agent
+from tests.framework.waiting import until
 
 
 @pytest.mark.processes("child processes")

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running
 from tests.config.helpers import BASE, load_fragments, read_error
+from tests.framework.waiting import until
 
 
 def configure(directory: Path, settings: str) -> str:

@@ -11,8 +11,9 @@ from discovery.features.callers import answer, store
 from discovery.features.callers import record as r
 from discovery.features.callers.schema import ReportReply
 from discovery.model.errors import RequestFailed
-from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, running, until
+from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, running
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 
 from .helpers import ENABLED, ask, list_lacking, list_uses, register, run_cluster, wait_for_reports
 

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, run_agent
+from tests.framework.waiting import until
 
 ROOT = "root-secret"
 ACL = f"""-hcl=acl {{

@@ -8,7 +8,8 @@ import pytest
 
 from discovery_client import Client
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.waiting import until
 
 from .helpers import run_cluster
 

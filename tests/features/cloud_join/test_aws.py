@@ -9,7 +9,8 @@ import pytest
 from aiohttp import test_utils
 
 from discovery.model.errors import RequestFailed
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 from .fake_aws import REGION, ROLE, SECRET, SESSION_TOKEN, FakeAws, Instance
 from .lookups import find_addresses

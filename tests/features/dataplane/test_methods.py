@@ -16,10 +16,11 @@ from discovery.features.dataplane.servers import TOKEN_CHECK_SECONDS
 from discovery.model.server_members import ALIVE
 from discovery.wire.grpc import Status
 from discovery.wire.protobuf import Field, Message, encode_map, encode_struct
-from tests.cluster.agents import Agent, BackEnd, Cluster, current_back_end, run_agent, running, until
+from tests.cluster.agents import Agent, BackEnd, Cluster, current_back_end, run_agent, running
 from tests.cluster.virtual_agents import VirtualBackEnd, run_virtual_agents
 from tests.features.login.providers import Signer
 from tests.features.login.sso import ACL, ROOT
+from tests.framework.waiting import until
 
 from .client import (
     BOOTSTRAP,

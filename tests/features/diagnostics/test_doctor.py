@@ -19,10 +19,11 @@ from discovery.gossip.keys import INSTALL, REMOVE, USE
 from discovery.gossip.serf_messages import UserEventMessage
 from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
 from tests.cli.programs import FakeAgent, run_in_process
-from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running, until
+from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running
 from tests.cluster.forged_packets import create_key_queries, send_packet
 from tests.cluster.pods import build_pod
 from tests.framework.doctor import KEY, OTHER_KEY, doctor, examine, list_errors
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 pytestmark = pytest.mark.processes("real clock", "signals")  # `doctor` runs its checks in threads.

@@ -15,7 +15,8 @@ import pytest
 from discovery.features.etcd.api.methods import METHODS, Method
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Backend
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, fresh_address, run_agent, until
+from tests.cluster.agents import Agent, fresh_address, run_agent
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.peers import find
 
 ETCD_PORT = 2379

@@ -12,7 +12,8 @@ from discovery.config.load import LoadedConfig, load
 from discovery.features import FEATURES
 from discovery.features.etcd.commands import create_sources
 from discovery.features.etcd.rpc.backend import ServerBackend
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.server.rig import Node
 
 

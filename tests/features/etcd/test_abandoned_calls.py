@@ -18,7 +18,8 @@ from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state import operations as o
 from discovery.model.errors import OutcomeUnknown
 from discovery.telemetry import Metrics
-from tests.server.rig import TIMEOUT, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import TIMEOUT, start_cluster
 
 from .helpers import write
 

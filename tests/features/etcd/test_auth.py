@@ -14,8 +14,9 @@ import pytest
 
 from discovery.features.etcd.api.access.guard import RULES
 from discovery.features.etcd.api.methods import METHODS
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
 from tests.cluster.network import can_create_namespaces, network
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.certificates import Authority
 
 from .helpers import ETCD_PORT, Client, etcd_flag, etcdctl, etcdctl_command, require, run_real_etcd

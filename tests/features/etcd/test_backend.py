@@ -5,7 +5,8 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.waiting import until
 
 from .helpers import Client, etcd_flag, etcdctl
 

@@ -20,7 +20,8 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.snapshots import save_snapshot
 from discovery.transport.tls import Tls, TlsOptions
-from tests.cluster.agents import Agent, fresh_address, until
+from tests.cluster.agents import Agent, fresh_address
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from .helpers import etcdctl

@@ -13,7 +13,8 @@ from discovery.config.tree import ConfigError
 from discovery.features.etcd.commands import FLAGS
 from discovery.features.etcd.settings.peers import find_gossip_port, find_peer_port
 from discovery.features.etcd.settings.table import SETTINGS, Kind
-from tests.cluster.agents import TIMEOUT_SECONDS, fresh_address, until
+from tests.cluster.agents import fresh_address
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 from .helpers import etcdctl, require
 from .members import Link, load_command

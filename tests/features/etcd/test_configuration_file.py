@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import fresh_address, until
+from tests.cluster.agents import fresh_address
 from tests.cluster.network import can_create_namespaces, network
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from .helpers import etcdctl, run_real_etcd

@@ -2,7 +2,8 @@
 
 from pathlib import Path
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
+from tests.framework.waiting import until
 from tests.storage.rig import flip_in
 
 from .helpers import Client, etcd_flag

@@ -16,7 +16,7 @@ from discovery.features.etcd.api.options import EtcdOptions
 from discovery.http.connection import base
 from discovery.model.limits import MemoryBudget
 from discovery.transport.grpc.calls import Router
-from tests.cluster.agents import TIMEOUT_SECONDS
+from tests.framework.waiting import TIMEOUT_SECONDS
 
 from .helpers import ETCD_PORT, run_etcd_agent
 

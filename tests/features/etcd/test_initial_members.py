@@ -13,8 +13,9 @@ import pytest
 
 from discovery.model.requests import BootstrapReply, BootstrapRequest
 from discovery.server.replication.bootstrap import Bootstrap
-from tests.cluster.agents import SEEDS, BackEnd, until
+from tests.cluster.agents import SEEDS, BackEnd
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
+from tests.framework.waiting import until
 from tests.support.ports import free_port
 
 from .virtual_members import Member, create_members, encode

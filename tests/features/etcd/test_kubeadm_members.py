@@ -13,7 +13,8 @@ from typing import Any
 
 import grpc
 
-from tests.cluster.agents import TIMEOUT_SECONDS, fresh_address, until
+from tests.cluster.agents import fresh_address
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 from .helpers import Client, require
 from .members import Member

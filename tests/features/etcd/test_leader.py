@@ -8,7 +8,8 @@ from discovery.features.etcd.rpc.compaction import Compactor
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.server.replication.disk_space import SpaceReserve
-from tests.server.rig import start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import start_cluster
 
 from .helpers import write
 

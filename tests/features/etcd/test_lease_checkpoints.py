@@ -16,7 +16,8 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
 from discovery.tasks import running_time
 from tests.cluster.virtual_time import ManualClock, in_virtual_time
-from tests.server.rig import Cluster, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Cluster, start_cluster
 
 from .helpers import write
 

@@ -9,8 +9,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
 from tests.cluster.network import can_create_namespaces, network
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.certificates import Authority
 
 from .helpers import ETCD_PORT, Client, etcd_flag, etcdctl, etcdctl_command

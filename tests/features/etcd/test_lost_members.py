@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from discovery.features.etcd.rpc.membership import Membership
-from tests.cluster.agents import SEEDS, BackEnd, until
+from tests.cluster.agents import SEEDS, BackEnd
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
+from tests.framework.waiting import until
 
 from .virtual_members import Member, create_members, encode
 

@@ -7,7 +7,8 @@ import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from discovery.model.urls import parse_url
-from tests.cluster.agents import fresh_address, until
+from tests.cluster.agents import fresh_address
+from tests.framework.waiting import until
 from tests.support.ports import free_port
 from tests.transport.certificates import Authority
 

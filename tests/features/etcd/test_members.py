@@ -11,7 +11,8 @@ import pytest
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
 from discovery.raft.messages import AppendEntries
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running
+from tests.framework.waiting import until
 from tests.server.rig import start_cluster
 
 from .helpers import Client, etcd_flag, etcdctl, run_etcd_agent

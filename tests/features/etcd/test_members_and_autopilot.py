@@ -18,7 +18,8 @@ from discovery.features.etcd.state.store import EtcdStore
 from discovery.model.duration import Duration
 from discovery.server.leader import autopilot, promotion
 from discovery.server.replication.snapshots import SnapshotPolicy
-from tests.server.rig import Cluster, Node, start_cluster, unused_host, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Cluster, Node, start_cluster, unused_host
 
 from .helpers import write
 from .members import backend_of

@@ -29,7 +29,8 @@ from discovery.transport.rpc.batches import BATCH
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.subscriptions import HEARTBEAT, SUBSCRIBE
 from discovery.wire import msgpack_rpc
-from tests.server.rig import LEFT, PORT, TIMEOUT, Cluster, Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import LEFT, PORT, TIMEOUT, Cluster, Node, start_cluster
 from tests.support.schema import METHODS
 
 from .helpers import write

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from discovery.wire.http2 import frames
-from tests.cluster.agents import SEEDS, BackEnd, Cluster, running, until
+from tests.cluster.agents import SEEDS, BackEnd, Cluster, running
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from .helpers import ETCD_PORT, etcd_flag, run_etcd_agent

@@ -10,7 +10,8 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, until
+from tests.cluster.agents import Agent, Cluster
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 from .helpers import ETCD_PORT, Client, Stream, etcdctl_command, run_etcd_agent
 

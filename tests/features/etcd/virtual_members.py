@@ -9,7 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.agents import Agent, fresh_address, until
+from tests.cluster.agents import Agent, fresh_address
+from tests.framework.waiting import until
 
 
 class Member(Agent):

@@ -12,11 +12,12 @@ import pytest
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from tests.cli.programs import Result, run_in_process
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, run_agent, running
 from tests.features.ranges.cluster import RangeCluster, run_ranges
 from tests.framework.acls import MANAGEMENT
 from tests.framework.datacenters import ACL as REPLICATED_ACL
 from tests.framework.datacenters import create_servers, run_datacenters
+from tests.framework.waiting import until
 
 HISTORY: Final = '-hcl=history { retention = "1d" kv_prefixes = ["k/"] }'
 NO_ACL_READ: Final = "0b1c2d3e-7b3c-4d58-9e21-0c4b8f7a6d13"

@@ -13,8 +13,9 @@ import pytest
 from discovery.features.history.records import SECOND
 from discovery.features.history.tables import FOREVER
 from tests.cli.programs import Result, run_in_process
-from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running
 from tests.features.history.helpers import HISTORY, select, wait_for
+from tests.framework.waiting import until
 from tests.storage.rig import small_disk
 
 SERVER = ("-server", "-bootstrap", "-hcl=telemetry { disable_hostname = true }")

@@ -11,7 +11,8 @@ from discovery.features.kubernetes_sync.mirror import WATCH_SECONDS, Expired, On
 from discovery.features.kubernetes_sync.objects import EndpointSlice, Node, Object, Service
 from discovery.model.errors import RequestFailed
 from discovery.tasks import runtime
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 Manifest = dict[str, Any]
 KINDS: dict[str, type[Object]] = {"Service": Service, "EndpointSlice": EndpointSlice, "Node": Node}

@@ -10,8 +10,9 @@ import pytest
 from discovery.features.kubernetes_sync.api import connect
 from discovery.features.kubernetes_sync.mirror import Expired
 from discovery.features.kubernetes_sync.objects import Object, Service
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.framework.metrics import METRICS, read_sync_metric
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 from .api_server import run_api_server

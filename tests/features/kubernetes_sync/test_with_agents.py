@@ -6,11 +6,12 @@ from pathlib import Path
 import pytest
 
 from discovery.features.kubernetes_sync import agent as feature
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.docs.pages import DOCS
 from tests.features.pods.stateful_set import PROBE_PORT, passes_probe
 from tests.framework.metrics import METRICS, read_sync_metric
+from tests.framework.waiting import until
 
 from .manifests import FakeApi, Kubernetes, endpoints, service, wait_for_addresses
 

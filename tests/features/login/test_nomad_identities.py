@@ -9,7 +9,8 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.waiting import until
 
 from .providers import Signer
 from .sso import ACL, ROOT, call

@@ -18,7 +18,8 @@ from discovery.model.acl import AuthMethod
 from discovery.model.duration import Duration
 from discovery.model.errors import InvalidRequest
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, running
+from tests.framework.waiting import until
 
 from .providers import Signer
 from .sso import (

@@ -9,8 +9,9 @@ import httpx
 import pytest
 
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running
 from tests.consul_clients.go_suite import MODULE, has_suitable_go
+from tests.framework.waiting import until
 from tests.support.namespaces import package_registries
 
 from .sso import ACL, REDIRECT, ROOT, SECRET_PART, RealProvider, build_method, call, create_method, read_query, run_real_provider

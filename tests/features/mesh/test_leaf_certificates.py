@@ -23,7 +23,8 @@ from discovery.features.mesh.schema import (
 from discovery.http.request.read_cache import ReadCache
 from discovery.model.errors import CertificateRateExceeded, RequestFailed
 from discovery.model.requests import DCSpecificRequest
-from tests.server.rig import start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import start_cluster
 
 TIMEOUT = 20.0
 

@@ -13,8 +13,9 @@ import pytest
 
 from discovery.features.mesh.commands.connect_redirect import REDIRECT_TRAFFIC
 from discovery.features.mesh.commands.redirect_rules import Redirection, build_script
-from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, run_agent, until
+from tests.cluster.agents import HTTP_PORT, run_agent
 from tests.cluster.network import Network, can_create_namespaces, network
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.support.namespaces import as_user, moved_into
 from tests.transport.peers import needs
 

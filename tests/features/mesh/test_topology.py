@@ -6,7 +6,8 @@ from uuid import uuid4
 
 import pytest
 
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
+from tests.framework.waiting import until
 
 _ROOT = "root-secret"
 _ACL = f'-hcl=acl {{ enabled = true  default_policy = "deny"  tokens {{ initial_management = "{_ROOT}"  agent = "{_ROOT}" }} }}'

@@ -3,7 +3,8 @@
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.agents import Agent, Cluster, background, current_back_end, run_agent, running, until
+from tests.cluster.agents import Agent, Cluster, background, current_back_end, run_agent, running
+from tests.framework.waiting import until
 
 _MANUAL = "/v1/internal/service-virtual-ip"
 

@@ -9,8 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
 from tests.framework.tls import files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 GRPC_TLS_PORT: Final = 8503

@@ -7,8 +7,9 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.agents import BackEnd, until
+from tests.cluster.agents import BackEnd
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 from tests.support.tiers import split_cases
 
 from .clusters import Side, run_peered

@@ -10,8 +10,9 @@ from dnslib import RCODE
 
 from discovery.features.peering.leader import REFRESH_SECONDS
 from discovery.model.timestamp import Timestamp
-from tests.cluster.agents import SEEDS, BackEnd, time_of_day, until
+from tests.cluster.agents import SEEDS, BackEnd, time_of_day
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from .clusters import Side, create_token, establish, run_peered, run_sides

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from discovery.server.replication.replica import Replica
-from tests.cluster.agents import Agent, current_back_end, until
+from tests.cluster.agents import Agent, current_back_end
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
+from tests.framework.waiting import until
 
 from .stateful_set import StatefulSet, passes_probe
 

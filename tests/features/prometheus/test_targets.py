@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import Agent, Cluster, run_agent, running
 from tests.framework.acls import MANAGEMENT, call
+from tests.framework.waiting import until
 
 PATH = "discovery/prometheus"
 ACL = f"""-hcl=primary_datacenter = "dc1" acl {{

@@ -10,8 +10,9 @@ from typing import Any, cast
 import psutil
 
 from tests.cli.programs import run
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, current_back_end, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, current_back_end
 from tests.cluster.virtual_agents import list_children
+from tests.framework.waiting import until
 
 ZONES = "abc"
 SETTLE_SECONDS = 90.0

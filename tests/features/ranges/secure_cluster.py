@@ -14,9 +14,10 @@ from discovery.model.methods import Method
 from discovery.transport.connection_types import CHILD_PROCESS, TLS
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls import Tls, TlsOptions
-from tests.cluster.agents import SERVER_PORT, TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import SERVER_PORT, Agent
 from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster
 from tests.framework.tls import SERVER_NAME, files
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.certificates import Authority
 
 PREFIX = "vault/"

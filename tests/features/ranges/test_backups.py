@@ -17,7 +17,8 @@ from discovery.features.migration.from_consul.takeover import refuse_ranges
 from discovery.model.snapshot_rows import ScopeRow
 from discovery.state.snapshot import Snapshot, read_rows, split_snapshots
 from discovery.wire.archive import VERSION, ArchiveMeta, read_state
-from tests.cluster.agents import HTTP_PORT, Agent, background, until
+from tests.cluster.agents import HTTP_PORT, Agent, background
+from tests.framework.waiting import until
 from tests.support.archives import pack
 from tests.support.schema import SCHEMA
 

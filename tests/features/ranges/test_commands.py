@@ -10,8 +10,9 @@ import psycopg
 import pytest
 
 from tests.cli.programs import FakeAgent
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
 from tests.features.sql.agents import SQL_PORT
+from tests.framework.waiting import until
 
 from .cluster import RangeCluster, run_command, run_ranges
 

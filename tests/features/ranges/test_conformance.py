@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import until
 from tests.conformance.client import Http, Server
 from tests.conformance.scenario_files import Scenario, load_scenarios
 from tests.conformance.suite import check, judge
+from tests.framework.waiting import until
 
 from .cluster import RangeCluster, run_ranges
 

@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 from .cluster import (
     SETTLE_SECONDS,

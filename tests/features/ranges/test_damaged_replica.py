@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 from tests.storage.rig import flip_in
 
 from .cluster import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, list_replica_directories, run_ranges

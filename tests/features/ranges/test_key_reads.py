@@ -14,9 +14,10 @@ import psycopg
 import pytest
 
 from tests.cli.programs import run_in_process
-from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
 from tests.features.history.helpers import select, wait_for
 from tests.features.sql.agents import MANAGEMENT_TOKEN, SQL_PORT
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 from .cluster import SETTLE_SECONDS, RangeCluster, list_range_processes, run_command, run_ranges
 

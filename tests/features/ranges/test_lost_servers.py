@@ -9,7 +9,8 @@ import pytest
 
 from discovery.model.server_members import FAILED
 from tests.cli.programs import Result, run
-from tests.cluster.agents import HTTP_PORT, Agent, fresh_address, until
+from tests.cluster.agents import HTTP_PORT, Agent, fresh_address
+from tests.framework.waiting import until
 from tests.support.tiers import split_cases
 
 from .cluster import (

@@ -32,9 +32,10 @@ from discovery.transport.connection_types import RAFT
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
-from tests.cluster.agents import SERVER_PORT, TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import SERVER_PORT, Agent
 from tests.cluster.raft_attacks import encode_hello
 from tests.framework.tls import SERVER_NAME
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.certificates import Authority
 
 from .cluster import (

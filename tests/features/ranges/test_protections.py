@@ -14,10 +14,11 @@ from discovery.server.endpoints.comparison import FIRST_SECONDS
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import CHECKSUM_SUFFIX, OWNER, LogStore
 from tests.cli.programs import run
-from tests.cluster.agents import SEEDS, Agent, BackEnd, current_back_end, until
+from tests.cluster.agents import SEEDS, Agent, BackEnd, current_back_end
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.framework.state_comparison import PATH, call, change_log, compare, read_gauge, wait_for_difference, write_key
+from tests.framework.waiting import until
 from tests.storage.rig import flip_in
 
 from .cluster import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, list_range_processes, run_ranges

@@ -13,7 +13,8 @@ from urllib.error import HTTPError
 import psutil
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 from .cluster import RangeCluster, list_range_processes, run_ranges
 

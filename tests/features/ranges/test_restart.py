@@ -14,7 +14,8 @@ from discovery.http.response.errors import error_reply
 from discovery.model.errors import Moved, RemoteError
 from discovery.server import features
 from discovery.tasks import load_module
-from tests.cluster.agents import Agent, background, until
+from tests.cluster.agents import Agent, background
+from tests.framework.waiting import until
 
 from .cluster import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, run_ranges
 

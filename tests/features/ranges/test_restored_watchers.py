@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 
 from .cluster import SETTLE_SECONDS, RangeCluster, run_ranges
 

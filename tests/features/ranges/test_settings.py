@@ -7,8 +7,9 @@ from unittest import mock
 
 import pytest
 
-from tests.cluster.agents import SEEDS, BackEnd, until
+from tests.cluster.agents import SEEDS, BackEnd
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 
 from .cluster import RangeCluster, list_range_processes, run_ranges
 

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import SEEDS, Agent, BackEnd, until
+from tests.cluster.agents import SEEDS, Agent, BackEnd
 from tests.cluster.virtual_agents import current_links, list_children, run_virtual_agents
 from tests.framework.instruments import count_descriptors
+from tests.framework.waiting import until
 
 from .cluster import RangeCluster, run_ranges
 from .secure_cluster import PREFIX, SecureCluster

@@ -6,8 +6,8 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from tests.cluster.agents import until
 from tests.features.sql.protocol.wire import FIVE, WRONG, converse
+from tests.framework.waiting import until
 
 from .agents import SQL_PORT, SqlAgent
 from .protocol.wire import SYNC, bind, describe, execute, parse, query, run

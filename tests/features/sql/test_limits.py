@@ -15,7 +15,7 @@ import psycopg
 import pytest
 
 from discovery.features.sql.process.server import LOGIN_SECONDS, MAX_LOGINS, MAX_RUNNING_STATEMENTS
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 from tests.support.ports import free_port
 from tests.transport.certificates import Authority
 

@@ -9,8 +9,9 @@ import psycopg
 import pytest
 
 from discovery.daemon.children.child import NICENESS, OOM_SCORE_ADJUSTMENT
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
 from tests.framework.tls import SERVER_NAME, files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from .agents import ACLS, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent

@@ -13,7 +13,7 @@ import sqlalchemy
 from psycopg.types import TypeInfo
 
 from discovery.features.sql.tables import TABLES
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 
 from .agents import SQL_PORT, SqlAgent
 from .postgres import build_psql_command, run_psql

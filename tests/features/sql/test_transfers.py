@@ -8,7 +8,8 @@ from pathlib import Path
 
 import psycopg
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Cluster, running, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Cluster, running
+from tests.framework.waiting import until
 
 from .agents import SqlAgent, run_sql_agent
 

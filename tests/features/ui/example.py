@@ -3,7 +3,8 @@
 import json
 from typing import Any
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 TIMEOUT_OUTPUT = 'Get "http://127.0.0.1:8080/health": context deadline exceeded (Client.Timeout exceeded while awaiting headers)'
 _REFUSAL_OUTPUT = "HTTP GET http://127.0.0.1:8080/health: 503 Service Unavailable Output: no connection to ledger-db"

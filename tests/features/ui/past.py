@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from discovery.features.history import tables
 from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABLES, CatalogRow, CheckRow, KeyRow, ObjectRow, Row
 from discovery.features.history.store import FILE_NAME
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
+from tests.framework.waiting import until
 
 from .example import TIMEOUT_OUTPUT, fill_shop, instance, register
 

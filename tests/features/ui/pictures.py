@@ -10,8 +10,9 @@ from tempfile import TemporaryDirectory
 
 from playwright.sync_api import sync_playwright
 
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 
 from .browser import Tab
 from .example import fail_database, fill_shop

@@ -8,7 +8,8 @@ import pytest
 from playwright.sync_api import Locator, expect
 
 from discovery import __version__
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from .browser import Tab

@@ -6,7 +6,8 @@ from contextlib import closing
 
 from playwright.sync_api import expect
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 
 from .browser import Tab
 from .example import instance, register

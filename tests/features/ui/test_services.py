@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Route, expect
 
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
 from tests.cluster.pods import VIRTUAL_NODE, build_pod
+from tests.framework.waiting import until
 
 from .browser import Tab
 from .example import instance, register

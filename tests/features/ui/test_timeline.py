@@ -8,7 +8,8 @@ from urllib.parse import quote
 from playwright.sync_api import Route, expect
 
 from discovery.features.history.records import SECOND
-from tests.cluster.agents import Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
+from tests.framework.waiting import until
 
 from .browser import Tab
 from .example import TIMEOUT_OUTPUT, instance, register

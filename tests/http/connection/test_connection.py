@@ -20,8 +20,8 @@ from discovery.http.response.reply import Reply
 from discovery.model import methods
 from discovery.model.requests import ChangesReply
 from discovery.transport.listeners.options import Listener
+from tests.framework.waiting import wait_until
 from tests.http.conftest import GET, LEADER, ApiHarness, Client, encode_request
-from tests.server.rig import wait_until
 from tests.transport.certificates import Authority
 
 SECRET = "marker-7f3a"

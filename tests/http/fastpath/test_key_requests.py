@@ -15,9 +15,10 @@ from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
 from discovery.model.sections import Limits
 from discovery.transport.listeners.options import Listener
+from tests.framework.waiting import wait_until
 from tests.http.conftest import Client, Response, encode_request
 from tests.http.fakes import FakeAgent, FakeMetrics, FakeServices
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 
 KEYS = ("a", "b/c.d", "b/", "missing", "empty", "long", "b%2Fc.d", "b//c.d", "b/../a", "a#b", "")
 QUERIES = (

@@ -17,11 +17,11 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import NoLeader
 from discovery.model.records import CheckServiceNode, Node, NodeService
+from tests.framework.waiting import wait_until
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META, FakeDelegate
 from tests.http.identities import FakeIdentities
 from tests.local.helpers import run_ready_tasks, simulate
-from tests.server.rig import wait_until
 
 TOKENS = ("", "a", "b", "c")
 RULES = ("", 'service_prefix "" { policy = "read" }')

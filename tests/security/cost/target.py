@@ -18,7 +18,8 @@ import msgspec
 from discovery.model import commands
 from discovery.transport import connection_types
 from discovery.wire import msgpack_rpc
-from tests.cluster.agents import HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Cluster, current_back_end, until
+from tests.cluster.agents import HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Cluster, current_back_end
+from tests.framework.waiting import until
 
 from .counting import Work, count_work
 from .growth import encode_json

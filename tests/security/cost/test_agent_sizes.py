@@ -7,8 +7,9 @@ from unittest import mock
 
 import pytest
 
-from tests.cluster.agents import SEEDS, BackEnd, Cluster, running, until
+from tests.cluster.agents import SEEDS, BackEnd, Cluster, running
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 
 SERVICE: Final = {"Name": "web", "Tags": [str(number) for number in range(5000)], "Check": {"CheckID": "c", "TTL": "1h"}}
 

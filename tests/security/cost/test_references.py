@@ -17,8 +17,9 @@ import pytest
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, SEEDS, Agent, BackEnd, current_back_end, until
+from tests.cluster.agents import HTTP_PORT, SEEDS, Agent, BackEnd, current_back_end
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 
 from .counting import LoopStopped, count_work
 from .grpc_client import Connection, pack

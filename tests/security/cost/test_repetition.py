@@ -18,8 +18,9 @@ from discovery.model import sizes
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
 from discovery.server.execution import sizes as request_sizes
 from discovery.state import catalog_reads
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 
 from .counting import count_work
 from .growth import encode_json

@@ -16,8 +16,9 @@ from discovery.model.acl import PolicyBatchRequest
 from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, Proxy, QueryService, Session
 from discovery.model.sizes import find_excess
+from tests.framework.waiting import wait_until
 from tests.server.access.tokens import start_protected_cluster
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 
 from .counting import count_work
 

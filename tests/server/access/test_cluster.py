@@ -21,7 +21,8 @@ from discovery.model.records import DirEntry
 from discovery.server.replication.replica import Replica
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
-from tests.server.rig import TIMEOUT, start_cluster, unused_host, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import TIMEOUT, start_cluster, unused_host
 from tests.support.archives import MemorySink
 
 from .tokens import ROOT, start_protected_cluster

@@ -24,7 +24,8 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, PreparedQuery, QueryService
 from discovery.server.context import ServerContext
-from tests.server.rig import client_member, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import client_member
 from tests.support.schema import METHODS
 
 from .cases import CASES, Server, load_rules

@@ -16,7 +16,8 @@ from discovery.model.deregister_everywhere import build_marker, build_marker_pre
 from discovery.model.errors import InvalidRequest
 from discovery.model.methods import Method
 from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, Proxy, QueryService, Session
-from tests.server.rig import Cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Cluster
 
 from .tokens import ROOT, Tokens, start_protected_cluster
 

@@ -11,7 +11,8 @@ from discovery.model import requests as r
 from discovery.model.records import Node as CatalogNode
 from discovery.model.records import NodeService
 from discovery.model.requests import TxnNodeOp, TxnOp
-from tests.server.rig import FAILED, Node, client_member, node_id, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import FAILED, Node, client_member, node_id
 
 from .tokens import ROOT, start_protected_cluster
 

@@ -19,8 +19,9 @@ from discovery.model import methods
 from discovery.model.errors import NoLeader, RequestFailed
 from discovery.model.hcl import Table
 from discovery.server.leader import access
+from tests.framework.waiting import wait_until
 from tests.server.calls import ENABLED, MANAGED, SECRET, bootstrap, create_token
-from tests.server.rig import TIMEOUT, Node, start_cluster, wait_until
+from tests.server.rig import TIMEOUT, Node, start_cluster
 
 
 async def create_policy(node: Node, rules: str, policy_id: str = "") -> a.AclPolicy:

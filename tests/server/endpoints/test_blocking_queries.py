@@ -17,7 +17,8 @@ from discovery.model.query import QueryResult
 from discovery.model.records import DirEntry
 from discovery.server.execution.blocking_queries import BlockingQueries
 from discovery.state.store import StateStore
-from tests.server.rig import Cluster, Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Cluster, Node, start_cluster
 from tests.support.schema import SCHEMA
 
 

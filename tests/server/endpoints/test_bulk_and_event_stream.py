@@ -8,7 +8,8 @@ import msgspec
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.records import HealthCheck, NodeService
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Node, start_cluster
 
 
 def registration(number: int, port: int = 80) -> r.RegisterRequest:

@@ -16,7 +16,8 @@ from discovery.model.capabilities import CapabilityUnavailable
 from discovery.model.comparison import DigestRequest, StateComparison
 from discovery.model.errors import RequestFailed
 from discovery.model.server_members import CAPABILITIES_TAG
-from tests.server.rig import Cluster, Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Cluster, Node, start_cluster
 
 
 async def compare(node: Node) -> StateComparison:

@@ -12,7 +12,8 @@ from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError, NoLeader, NotFound, OutcomeUnknown
 from discovery.model.methods import Method
 from discovery.model.records import DirEntry
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Node, start_cluster
 
 
 async def read(node: Node, **options: Any) -> r.IndexedDirEntries:

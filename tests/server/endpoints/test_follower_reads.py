@@ -9,7 +9,8 @@ import pytest
 from discovery.model.errors import NoLeader
 from discovery.server.execution import follower_reads
 from discovery.tasks import BackgroundTasks
-from tests.server.rig import start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import start_cluster
 
 
 async def test_follower_asks_once_and_reads_its_own_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,8 +13,9 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES
 from discovery.model.records import HealthCheck, NodeService, Proxy, Upstream
+from tests.framework.waiting import wait_until
 from tests.server.access.tokens import ROOT, Tokens, start_protected_cluster
-from tests.server.rig import Node, wait_until
+from tests.server.rig import Node
 
 DESTINATION = {"Addresses": ["bank.example"], "Port": 443}
 

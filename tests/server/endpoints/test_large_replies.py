@@ -24,8 +24,9 @@ from discovery.transport.rpc.backlog import Backlog
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.server import RpcServer
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
+from tests.framework.waiting import wait_until
 from tests.local.helpers import now, simulate
-from tests.server.rig import reserve_all, start_cluster, wait_until
+from tests.server.rig import reserve_all, start_cluster
 from tests.transport.rpc.helpers import RawConnection, open_pool, start_listener
 
 T = TypeVar("T")

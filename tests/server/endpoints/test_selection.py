@@ -19,8 +19,9 @@ from discovery.model.errors import InvalidRequest
 from discovery.model.records import Coordinate, HealthCheck, NodeService
 from discovery.transport.connection_types import RPC
 from discovery.wire import consul_forms, msgpack_rpc
+from tests.framework.waiting import wait_until
 from tests.server.access.tokens import ROOT, Tokens, start_protected_cluster
-from tests.server.rig import Cluster, Node, wait_until
+from tests.server.rig import Cluster, Node
 from tests.transport.rpc.helpers import RawConnection
 
 ROWS: Final = 18

@@ -16,7 +16,8 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.problems import Problem
 from discovery.model.support import find_service_gaps
 from discovery.server.leader import admission
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Node, start_cluster
 from tests.state.store_helpers import kv_op
 
 PATHS = [m.ExposePath(path="/h", listener_port=port) for port in (21500, 21501)]

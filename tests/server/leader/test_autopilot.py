@@ -20,7 +20,8 @@ from discovery.raft.messages import Heartbeat, Message
 from discovery.server.leader import autopilot
 from discovery.server.leader.autopilot import DEFAULTS
 from discovery.telemetry.statsd import LineEncoder
-from tests.server.rig import ALIVE, FAILED, Cluster, Node, node_id, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import ALIVE, FAILED, Cluster, Node, node_id, start_cluster
 
 SHORT_INTERVALS: dict[str, Any] = {"autopilot_interval": 0.2, "server_health_interval": 0.1}
 LEADER_GAUGES = {

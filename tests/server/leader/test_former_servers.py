@@ -8,7 +8,8 @@ import pytest
 from discovery.model import methods
 from discovery.model import requests as r
 from discovery.server.leader.autopilot import DEFAULTS
-from tests.server.rig import ALIVE, FAILED, Node, client_member, keep_working, node_id, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import ALIVE, FAILED, Node, client_member, keep_working, node_id, start_cluster
 
 KEEPS_THREE = msgspec.structs.replace(DEFAULTS, min_quorum=3)
 

@@ -17,9 +17,10 @@ from discovery.model.acl import AuthMethod, TokenRow
 from discovery.model.errors import RequestFailed
 from discovery.model.records import PreparedQuery, QueryDNS, QueryService, QueryTemplate, Session
 from tests.features.cases import CLUSTER_ID
+from tests.framework.waiting import wait_until
 from tests.security.cost.counting import count_work
 from tests.server.calls import destroy_session, exists, renew
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 from tests.state.store_helpers import uuid
 
 ZEROS: Final = "0s" * 50_000

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from discovery.model.errors import InvalidRequest
 from discovery.server.leader import reconcile
-from tests.server.rig import ALIVE, FAILED, LEFT, FakeMember, Node, client_member, node_id, start_cluster, unused_host, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import ALIVE, FAILED, LEFT, FakeMember, Node, client_member, node_id, start_cluster, unused_host
 
 VICTIM = client_member("victim", node_id=node_id(50), address="10.0.0.1")
 OTHER_ADDRESS = "127.0.22.251"

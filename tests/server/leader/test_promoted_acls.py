@@ -16,8 +16,9 @@ from discovery.model import methods
 from discovery.model.errors import RequestFailed
 from discovery.server.execution.datacenters import Datacenters
 from discovery.state.store import StateStore
+from tests.framework.waiting import wait_until
 from tests.server.calls import ENABLED, MANAGED, SECRET, bootstrap
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 from tests.state.store_helpers import apply
 from tests.support.schema import SCHEMA
 

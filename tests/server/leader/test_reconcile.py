@@ -12,7 +12,8 @@ from discovery.model.identifiers import ServerId
 from discovery.model.records import HealthCheck
 from discovery.server.leader import reconcile
 from discovery.state.chunks import join_result
-from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, Node, client_member, node_id, start_cluster, unused_host, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, Node, client_member, node_id, start_cluster, unused_host
 
 
 def node_names(node: Node) -> set[str]:

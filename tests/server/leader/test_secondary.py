@@ -16,7 +16,8 @@ from discovery.model.requests import ConfigEntryRequest
 from discovery.server.execution.datacenters import Datacenters
 from discovery.tasks.runtime import Runtime, use_runtime
 from tests.features.mesh.ca.openssl import verify
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Node, start_cluster
 from tests.support.archives import MemorySink
 
 from .ca_calls import active, configure, read_roots, sign

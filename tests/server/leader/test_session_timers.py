@@ -12,8 +12,9 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry, Session
+from tests.framework.waiting import wait_until
 from tests.server.calls import count_timers, create_session, destroy_session, exists, renew
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 
 SHORT = "300ms"
 OPTIONS: dict[str, Any] = {"session_ttl_min": 0.1}

@@ -6,7 +6,8 @@ from pathlib import Path
 import msgspec
 
 from discovery.model.server_members import CONFIRMATION_TIME
-from tests.server.rig import ALIVE, FAILED, LEFT, client_member, keep_working, node_id, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import ALIVE, FAILED, LEFT, client_member, keep_working, node_id, start_cluster
 
 
 async def test_running_voters_remain_whatever_gossip_reports(tmp_path: Path) -> None:

@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from discovery.server.replication.snapshots import SnapshotPolicy
-from tests.server.rig import Cluster, Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Cluster, Node, start_cluster
 from tests.storage.rig import small_disk
 from tests.support.archives import MemorySink
 

@@ -9,7 +9,8 @@ from discovery.model import methods
 from discovery.model import requests as r
 from discovery.model.errors import NoLeader
 from discovery.model.identifiers import ServerId
-from tests.server.rig import FAILED, LEFT, Cluster, Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import FAILED, LEFT, Cluster, Node, start_cluster
 
 
 def waiting_for(node: Node) -> str:

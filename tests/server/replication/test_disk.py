@@ -16,8 +16,9 @@ from discovery.model.records import DirEntry, HealthCheck, Session
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.storage.errors import DataDirectoryLocked, DataDirectoryOwnerMismatch, StorageFailed
 from discovery.storage.log import LogStore
+from tests.framework.waiting import wait_until
 from tests.server.replication.disks import fill_disk, start_on_small_disks
-from tests.server.rig import FAILED, Cluster, Node, start_cluster, wait_until
+from tests.server.rig import FAILED, Cluster, Node, start_cluster
 from tests.storage.rig import flip_bit
 
 

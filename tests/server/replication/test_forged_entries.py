@@ -22,8 +22,9 @@ from discovery.storage.snapshots import SnapshotStore
 from discovery.transport.connection_types import RAFT
 from discovery.transport.raft.frames import FrameConnection
 from tests.cluster.raft_attacks import encode_frame, encode_hello, forge_messages
+from tests.framework.waiting import wait_until
 from tests.server.replication.disks import OFTEN, fill, restore, save
-from tests.server.rig import PORT, Cluster, Node, start_cluster, wait_until
+from tests.server.rig import PORT, Cluster, Node, start_cluster
 
 
 def store_poison(node: Node) -> int:

@@ -15,7 +15,8 @@ from discovery.model.server_members import CAPABILITIES_TAG
 from discovery.server.leader import autopilot, promotion
 from discovery.server.replication import known_servers
 from discovery.server.server import Server
-from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, FakeMember, Node, node_id, start_cluster, unused_host, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, FakeMember, Node, node_id, start_cluster, unused_host
 from tests.support.schema import SCHEMA
 
 LASTING: Final = next(each for each in SCHEMA.capabilities.values() if not each.disposable)

@@ -17,8 +17,9 @@ from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.state.store import StateStore
 from discovery.storage.errors import CorruptLog
 from discovery.storage.log import LogStore
+from tests.framework.waiting import wait_until
 from tests.server.replication.disks import snapshot_files
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 from tests.storage.rig import small_disk
 from tests.support.schema import SCHEMA
 

@@ -24,7 +24,8 @@ from discovery.state.store import StateStore, pass_verified, verify_backup, veri
 from discovery.transport.raft.frames import MAX_FRAME_BYTES
 from tests.features.etcd.state.helpers import command
 from tests.framework.snapshots import restore_commands, restore_store
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Node, start_cluster
 from tests.state.fixed_log import FEATURE_LOGS, take_last_snapshot, take_snapshots
 from tests.state.store_helpers import check, deregistration, encode_snapshot, registration, service
 from tests.support.archives import META, MemorySink, iterate, pack

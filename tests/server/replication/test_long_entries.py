@@ -12,7 +12,8 @@ from discovery.model.errors import NoLeader
 from discovery.model.records import HealthCheck, NodeService
 from discovery.server.replication import replica
 from discovery.server.replication.condition import Condition
-from tests.server.rig import Cluster, Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Cluster, Node, start_cluster
 
 INSTANCES = 200
 

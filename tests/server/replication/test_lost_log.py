@@ -13,7 +13,8 @@ from discovery.server.replication.bootstrap import Bootstrap
 from discovery.server.replication.condition import Condition
 from discovery.server.replication.recovery import apply_plan, plan_recovery, read_survivor
 from discovery.server.replication.snapshots import SnapshotPolicy
-from tests.server.rig import ALIVE, Cluster, Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import ALIVE, Cluster, Node, start_cluster
 
 FREQUENT_SNAPSHOTS = SnapshotPolicy(threshold=5, interval=0.05)
 

@@ -24,7 +24,8 @@ from discovery.server.replication.recovery import (
 )
 from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.storage.files import INFO_FILE
-from tests.server.rig import Cluster, Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Cluster, Node, start_cluster
 
 OFTEN = SnapshotPolicy(threshold=20, interval=0.05, trailing=5)
 

@@ -15,8 +15,9 @@ from discovery.model.errors import RequestFailed
 from discovery.model.records import PreparedQuery, QueryService
 from discovery.server.replication.disk_space import SpaceReserve
 from discovery.server.replication.snapshots import SnapshotPolicy
+from tests.framework.waiting import wait_until
 from tests.server.replication.disks import MIB, VALUE, fill_disk, measure, start_on_small_disks, wait_for_space
-from tests.server.rig import Cluster, Node, start_cluster, wait_until
+from tests.server.rig import Cluster, Node, start_cluster
 from tests.storage.rig import cut
 
 

@@ -27,9 +27,10 @@ from discovery.storage.log import LogStore
 from discovery.storage.snapshots import SnapshotStore
 from discovery.tasks import MinimumRate
 from discovery.transport.raft.snapshots import SnapshotRefused
+from tests.framework.waiting import wait_until
 from tests.server.calls import count_timers, create_session
 from tests.server.replication.disks import OFTEN, fill, restore, save, snapshot_files
-from tests.server.rig import Cluster, Node, start_cluster, wait_until
+from tests.server.rig import Cluster, Node, start_cluster
 from tests.storage.rig import small_disk
 from tests.support.archives import MemorySink
 

@@ -25,8 +25,9 @@ from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import health_events
 from discovery.wire.protobuf import encode_duration, encode_message, encode_struct
+from tests.framework.waiting import wait_until
 from tests.server.access.tokens import ROOT, start_protected_cluster
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.server.rig import Node, start_cluster
 from tests.server.subscriptions.helpers import connect
 from tests.support.archives import MemorySink, iterate
 from tests.transport.certificates import Authority

@@ -21,8 +21,9 @@ from discovery.transport.rpc import forwarder, subscriptions
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.forwarder import Forwarder, ServerList
 from discovery.wire import yamux
+from tests.framework.waiting import wait_until
 from tests.server.access.tokens import ROOT, start_protected_cluster
-from tests.server.rig import TIMEOUT, Node, start_cluster, wait_until
+from tests.server.rig import TIMEOUT, Node, start_cluster
 from tests.server.subscriptions.helpers import write_randomly
 from tests.support.archives import MemorySink, iterate
 from tests.support.tiers import split_cases

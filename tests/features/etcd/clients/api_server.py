@@ -12,7 +12,8 @@ from typing import Any
 
 import httpx
 
-from tests.cluster.agents import fresh_address, until
+from tests.cluster.agents import fresh_address
+from tests.framework.waiting import until
 from tests.transport.peers import find
 
 from .programs import run, run_in_background

@@ -9,8 +9,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.cluster.agents import Cluster, fresh_address, running, until
+from tests.cluster.agents import Cluster, fresh_address, running
 from tests.features.etcd.helpers import ETCD_PORT, etcd_flag
+from tests.framework.waiting import until
 
 from .programs import run_in_background
 

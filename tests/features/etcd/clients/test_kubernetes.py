@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 from .api_server import ApiServer

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import fresh_address, until
+from tests.cluster.agents import fresh_address
 from tests.features.etcd.helpers import Client
 from tests.features.etcd.users import PASSWORD, add_user, enable_authentication
+from tests.framework.waiting import until
 from tests.transport.peers import find
 
 from .programs import install_python_client, run, run_in_background

@@ -4,7 +4,8 @@ import contextlib
 import http.client
 from pathlib import Path
 
-from tests.cluster.agents import fresh_address, until
+from tests.cluster.agents import fresh_address
+from tests.framework.waiting import until
 from tests.transport.peers import find, needs
 
 from .programs import run_in_background

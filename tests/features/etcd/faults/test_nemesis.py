@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import nemesis
-from tests.cluster.agents import until
 from tests.features.etcd.helpers import etcd_flag
+from tests.framework.waiting import until
 
 from .load import EtcdLoad
 

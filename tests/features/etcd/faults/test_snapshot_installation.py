@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 from tests.features.etcd.helpers import Client, Stream, etcd_flag
+from tests.framework.waiting import until
 
 from .load import select_prefix
 

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import yaml
 
-from tests.cluster.agents import until
 from tests.cluster.network import Network, network
 from tests.features.etcd.clients.programs import run
 from tests.features.etcd.helpers import require
+from tests.framework.waiting import until
 from tests.support.namespaces import moved_into
 
 SIZE = 3

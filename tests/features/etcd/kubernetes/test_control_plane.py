@@ -16,9 +16,9 @@ from typing import NamedTuple
 import httpx
 import pytest
 
-from tests.cluster.agents import until
 from tests.docs.pages import DOCS, needs_namespaces
 from tests.features.etcd.clients.api_server import ApiServer
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 from .controllers import PROGRAMS, Controllers

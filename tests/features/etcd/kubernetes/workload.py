@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import httpx
 
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 
 from .hosts import TIMEOUT_SECONDS
 

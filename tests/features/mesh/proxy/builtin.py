@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from discovery.transport.tls_handshake import load_issued_certificate
-from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 DISCOVERY = (sys.executable, "-m", "discovery")
 ECHO_PORT = 8080

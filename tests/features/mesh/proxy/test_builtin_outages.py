@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
+from tests.framework.waiting import until
 
 from .builtin import Host, always, fresh_port
 

@@ -17,7 +17,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from discovery.__main__ import main
-from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.peers import find, needs
 
 from .builtin import ECHO_PORT, Host, Proxy, always, create_context, echoes, fresh_port

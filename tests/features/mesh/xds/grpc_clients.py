@@ -14,8 +14,8 @@ from typing import Final
 import grpc
 from google.protobuf.wrappers_pb2 import StringValue
 
-from tests.cluster.agents import until
 from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 
 from .proxies import Mesh
 

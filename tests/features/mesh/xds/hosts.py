@@ -15,8 +15,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from discovery.features.mesh.ca.certificates import create_signing_request
 from discovery.features.mesh.ca.identity import service_uri
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import Agent
 from tests.cluster.network import Network
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.support.namespaces import as_user, moved_into
 from tests.transport.peers import find
 

@@ -17,7 +17,8 @@ import grpc
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 
 from discovery.features.mesh.agent import XDS_PATH
-from tests.cluster.agents import HTTP_PORT, TIMEOUT_SECONDS, Agent, until
+from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.peers import find
 
 MANAGEMENT_TOKEN = "5c1b7d0e-4a5f-4f0e-9d57-1c3a8b6e2f90"

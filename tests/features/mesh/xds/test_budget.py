@@ -14,7 +14,8 @@ from discovery.features.mesh.entries.replies import convert_chain
 from discovery.features.mesh.xds import budget, reads
 from discovery.features.mesh.xds.messages import CLUSTERS
 from discovery.features.mesh.xds.queries import QuerySet
-from tests.cluster.agents import run_agent, until
+from tests.cluster.agents import run_agent
+from tests.framework.waiting import until
 from tests.local.helpers import simulate
 
 from .proxies import Mesh, subscribe

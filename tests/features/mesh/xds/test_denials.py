@@ -16,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from discovery.features.mesh.ca.identity import service_host, service_uri
-from tests.cluster.agents import TIMEOUT_SECONDS, run_agent, until
+from tests.cluster.agents import run_agent
 from tests.cluster.protections import storing_protections
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.transport.peers import needs
 
 from .proxies import REFUSED, Mesh, new_port

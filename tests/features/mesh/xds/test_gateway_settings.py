@@ -8,7 +8,8 @@ import pytest
 from google.protobuf.json_format import MessageToJson
 
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 from .proxies import Mesh, add_external, new_port, subscribe

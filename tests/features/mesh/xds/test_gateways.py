@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from discovery.features.mesh.ca.identity import service_host
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
 from tests.cluster.protections import storing_protections
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
 

@@ -12,8 +12,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
 from tests.cluster.network import Network, can_create_namespaces, network
+from tests.framework.waiting import until
 from tests.transport.peers import needs
 
 from .hosts import (

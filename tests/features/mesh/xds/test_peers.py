@@ -16,10 +16,11 @@ from discovery.model.capabilities import CapabilityUnavailable
 from discovery.model.records import CheckServiceNode, Connect, Node, NodeService, PeerMeta
 from discovery.model.requests import IndexedCheckServiceNodes
 from tests.cli.programs import run
-from tests.cluster.agents import HTTP_PORT, BackEnd, until
+from tests.cluster.agents import HTTP_PORT, BackEnd
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.features.mesh.fields.paths import list_marks
 from tests.features.peering.clusters import Side, establish, run_sides
+from tests.framework.waiting import until
 
 from .dataplanes import Dataplane, register, register_sidecar
 from .hosts import FLAGS, INTENTIONS, READ_NODES, READ_SERVICES, create_root_settings, grant

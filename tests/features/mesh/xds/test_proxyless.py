@@ -29,10 +29,11 @@ from discovery.features.mesh.xds.reads import DnsRules
 from discovery.model.errors import InvalidRequest
 from discovery.transport.grpc.calls import Metadata
 from discovery.wire.grpc import GrpcError
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, Cluster, running, until
+from tests.cluster.agents import Agent, Cluster, running
 from tests.consul_clients.go_suite import has_suitable_go
 from tests.framework.grpc_calls import NO_PROXY
 from tests.framework.tls import files
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.support.namespaces import package_registries
 from tests.transport.certificates import Authority
 

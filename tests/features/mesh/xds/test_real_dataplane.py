@@ -16,10 +16,11 @@ from pathlib import Path
 import pytest
 from dnslib import RCODE, DNSRecord
 
-from tests.cluster.agents import START_SECONDS, Agent, Cluster, running, until
+from tests.cluster.agents import START_SECONDS, Agent, Cluster, running
 from tests.cluster.network import Network, network
 from tests.cluster.pods import VIRTUAL_NODE, build_pod
 from tests.features.login.providers import Signer
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
 

@@ -8,7 +8,8 @@ import pytest
 from google.protobuf.json_format import MessageToJson
 
 from discovery.features.mesh.xds.messages import ENDPOINTS
-from tests.cluster.agents import run_agent, until
+from tests.cluster.agents import run_agent
+from tests.framework.waiting import until
 
 from .proxies import Mesh, subscribe
 

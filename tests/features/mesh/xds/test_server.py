@@ -12,8 +12,9 @@ from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
 
 from discovery.features.mesh.commands.connect_envoy import ENVOY
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, SECRETS
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.cluster.protections import storing_protections
+from tests.framework.waiting import until
 from tests.transport.peers import find, needs
 
 from .proxies import ACL, MANAGEMENT_TOKEN, Mesh, subscribe

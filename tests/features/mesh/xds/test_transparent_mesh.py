@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
 from tests.cluster.network import can_create_namespaces, network
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 from tests.transport.peers import needs
 

@@ -12,9 +12,9 @@ import time
 import traceback
 from pathlib import Path
 
-from tests.cluster.agents import until
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 from tests.features.ranges.cluster import SETTLE_SECONDS
+from tests.framework.waiting import until
 
 from .cluster import KEY_GROUPS, PREFIX, ZonedCluster, run_zones
 from .load import RangeLoad, send

@@ -7,9 +7,10 @@ from typing import Any
 
 import psutil
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent
 from tests.cluster.network import Network, network
 from tests.features.ranges.cluster import SETTLE_SECONDS, ZONES, RangeCluster, list_range_processes
+from tests.framework.waiting import until
 
 SERVERS = 5
 PREFIX = "t/"

@@ -13,10 +13,11 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.cluster.load import TIMEOUT, Load
 from tests.features.ranges.cluster import SETTLE_SECONDS
 from tests.features.ranges.simulation.history import Operation, Values
+from tests.framework.waiting import until
 from tests.simulation.linearizability import is_linearizable
 
 from .cluster import KEY_GROUPS, PREFIX

@@ -9,8 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.features.ranges.cluster import SETTLE_SECONDS, list_range_processes
+from tests.framework.waiting import until
 
 from .cluster import KEY_GROUPS, ZonedCluster, crash, run_zones
 from .load import send

@@ -7,9 +7,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from tests.cluster.agents import until
 from tests.features.etcd.clients.programs import install_python_client, run, run_in_background
 from tests.features.sql.postgres import reference, run_psql
+from tests.framework.waiting import until
 from tests.support.ports import free_port
 from tests.transport.peers import find, needs
 

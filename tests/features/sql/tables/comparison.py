@@ -11,7 +11,7 @@ from typing import Any
 import psycopg
 
 from discovery.model.identifiers import fold
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 
 from ..agents import SqlAgent
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from discovery.features.sql.tables import TABLES
-from tests.cluster.agents import until
+from tests.framework.waiting import until
 
 from ..agents import SqlAgent, run_sql_agent
 from .comparison import CALLERS, HISTORY

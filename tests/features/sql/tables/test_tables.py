@@ -15,8 +15,9 @@ from discovery.cli.client import Client
 from discovery.cli.endpoint import Endpoint
 from discovery.features.sql.tables import TABLES
 from tests.cli.programs import FakeAgent
-from tests.cluster.agents import TIMEOUT_SECONDS, Agent, run_agent, until
+from tests.cluster.agents import Agent, run_agent
 from tests.framework.paths import ROOT
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 from ..agents import MANAGEMENT_TOKEN, SqlAgent, run_secure_agent, run_sql_agent
 from ..sessions import find_state, open_session
