@@ -22,7 +22,7 @@ async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: p
     scheduler, has_turn = get_scheduler(), asyncio.Event()
     # The real scheduler would resume the flood while the test looks at it.
     monkeypatch.setattr(scheduler, "has_time", lambda: False)
-    monkeypatch.setattr(scheduler, "wait", has_turn.wait)
+    monkeypatch.setattr(scheduler, "wait", lambda is_long=False: has_turn.wait())
     codes: dict[str, list[int]] = {FLOODER: [], OTHER: []}
     query = dns.message.make_query("web.service.consul", "A").to_wire()
     async with running_server(reference_catalog()) as client:
