@@ -6,9 +6,11 @@ from pathlib import Path
 import pytest
 
 from tests.cli import programs
+from tests.framework.acl_api import SETTINGS, call
+from tests.framework.acls import MANAGEMENT
+from tests.framework.waiting import until
 
-from .agents import HTTP_PORT, Agent, until
-from .test_acl_api import MANAGEMENT, SETTINGS, call
+from .agents import HTTP_PORT, Agent
 
 BOOTSTRAP = """
 connect { enabled = true }

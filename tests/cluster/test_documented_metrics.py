@@ -5,12 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from .agents import fresh_address, until
-from .test_init_datacenters import Start, init
-from .test_init_datacenters import start as start
-from .test_service_gauges import scrape
+from tests.framework.init_command import Start, init
+from tests.framework.init_command import start as start
+from tests.framework.metrics import scrape
+from tests.framework.paths import ROOT
+from tests.framework.waiting import until
 
-DOCS = Path(__file__).parents[2] / "docs"
+from .agents import fresh_address
+
+DOCS = ROOT / "docs"
 CONDITIONAL = {
     "consul_replication_errors",
     "consul_replication_lag_seconds",

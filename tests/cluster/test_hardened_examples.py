@@ -13,11 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from .agents import Agent, until
+from tests.framework.paths import ROOT
+from tests.framework.waiting import until
+
+from .agents import Agent
 
 pytestmark = pytest.mark.processes("other programs")
 
-EXAMPLES = Path(__file__).parents[2] / "config"
+EXAMPLES = ROOT / "config"
 EXAMPLE_SERVERS = '["10.0.0.11", "10.0.0.12", "10.0.0.13"]'
 
 

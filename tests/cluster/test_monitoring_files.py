@@ -3,25 +3,26 @@
 import json
 import re
 import subprocess
-import urllib.request
 from collections.abc import Iterator
 from functools import partial
 from itertools import filterfalse
 from pathlib import Path
-from urllib.parse import urlencode
 
 import pytest
 import yaml
 
+from tests.framework.metrics import query
+from tests.framework.paths import ROOT
+from tests.framework.tls import SERVER_NAME, files
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 from tests.transport.peers import find, needs
 
-from .agents import HTTP_PORT, Cluster, fresh_address, running, until
-from .test_tls_agents import SERVER_NAME, files
+from .agents import HTTP_PORT, Cluster, fresh_address, running
 
 pytestmark = pytest.mark.processes("other programs")
 
-FOLDER = Path(__file__).parents[2] / "monitoring"
+FOLDER = ROOT / "monitoring"
 RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
 OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers|health_service")
@@ -79,13 +80,6 @@ def prometheus(tmp_path: Path) -> Iterator[str]:
                 yield address
         finally:
             process.kill()
-
-
-def query(address: str, expression: str) -> object:
-    for variable, value in {"$job": "discovery", "$instance": ".*", "$__rate_interval": "1m"}.items():
-        expression = expression.replace(variable, value)
-    with urllib.request.urlopen(f"http://{address}/api/v1/query?{urlencode({'query': expression})}", timeout=15) as response:
-        return json.load(response)["data"]["result"]
 
 
 @needs("prometheus")

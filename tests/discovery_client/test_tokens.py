@@ -1,7 +1,6 @@
 """Replacement of the token while the library waits."""
 
 import asyncio
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from queue import SimpleQueue
@@ -10,8 +9,10 @@ from typing import Any
 import pytest
 
 from discovery_client import AgentError, AsyncClient, Client, HeldLock, PermissionDenied, Service, connection, registration
+from tests.framework.waiting import wait_until
 
-from .servers import Server, until, with_long_consul
+from .helpers import before_blocking_query
+from .servers import Server, with_long_consul
 from .web_servers import WAIT_SECONDS, wait_for
 
 pytestmark = with_long_consul
@@ -36,21 +37,6 @@ class TokenFile:
 @pytest.fixture
 def token(server: Server, name: str, tmp_path: Path) -> TokenFile:
     return TokenFile(server, name, tmp_path)
-
-
-def before_blocking_query(client: Client | AsyncClient, action: Callable[[], object], mark: bytes = b"index=") -> list[bool]:
-    """Run `action` when the first blocking query has got its token. Return a list that then gets an item."""
-    runtime, calls = client._connection.runtime, list[bool]()
-    send, pending = runtime.send, [action]
-
-    async def send_late(request: dict[str, Any], timeout: float | None) -> Any:
-        if mark in request["url"].target and pending:
-            pending.pop()()
-            calls.append(True)
-        return await send(request, timeout)
-
-    vars(runtime)["send"] = send_late
-    return calls
 
 
 def rotate(server: Server, token: TokenFile, method: str = "DELETE") -> None:
@@ -101,7 +87,7 @@ async def test_watch_waits_for_a_file_that_follows_late(
         server.http("DELETE", token.url)
         server.http("PUT", f"/v1/kv/{name}", b"new")
         following = asyncio.ensure_future(anext(entries))
-        await until(lambda: errors or following.done(), "the refusal")
+        await wait_until(lambda: errors or following.done(), "the refusal", 90)
         token.replace()
         assert await following
         monkeypatch.setattr(connection, "_REPLACEMENT_SECONDS", 0)

@@ -9,7 +9,8 @@ import pytest
 from discovery.dns import server as server_module
 from discovery.tasks import get_scheduler
 from tests.dns.catalog import reference_catalog
-from tests.dns.helpers import running_server, wait_until
+from tests.dns.helpers import running_server
+from tests.framework.waiting import wait_until
 
 FLOODER, OTHER = "10.0.1", "10.0.2"
 """Networks of the clients."""
@@ -21,7 +22,7 @@ async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: p
     scheduler, has_turn = get_scheduler(), asyncio.Event()
     # The real scheduler would resume the flood while the test looks at it.
     monkeypatch.setattr(scheduler, "has_time", lambda: False)
-    monkeypatch.setattr(scheduler, "wait", has_turn.wait)
+    monkeypatch.setattr(scheduler, "wait", lambda is_long=False: has_turn.wait())
     codes: dict[str, list[int]] = {FLOODER: [], OTHER: []}
     query = dns.message.make_query("web.service.consul", "A").to_wire()
     async with running_server(reference_catalog()) as client:
@@ -35,6 +36,8 @@ async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: p
             await send(network, number)
         assert codes == {FLOODER: [dns.rcode.SERVFAIL] * 80, OTHER: []}
         has_turn.set()
-        await wait_until(lambda: len(codes[FLOODER]) == 100 and bool(codes[OTHER]))
+        await wait_until(
+            lambda: len(codes[FLOODER]) == 100 and bool(codes[OTHER]), "the responses to both clients", pause_seconds=0
+        )
         assert codes[FLOODER][80:] + codes[OTHER] == [dns.rcode.NOERROR] * 21
         assert not client.server._waiting

@@ -10,9 +10,11 @@ from typing import IO
 
 import pytest
 
-from ..cluster.agents import HTTP_PORT, Agent, until
+from tests.framework.consul import CONSUL, IS_OLD
+from tests.framework.waiting import until
+
+from ..cluster.agents import HTTP_PORT, Agent
 from ..transport.peers import needs
-from .test_consul import CONSUL, IS_OLD
 
 TIMEOUT_SECONDS = 30.0
 WAIT_SCRIPT = "echo held; while [ ! -e end ]; do sleep 0.05; done"

@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from ..cluster.agents import fresh_address, until
+from tests.framework.consul import CONSUL, IS_OLD
+from tests.framework.waiting import until
+
+from ..cluster.agents import fresh_address
 from ..transport.peers import needs
-from .test_consul import CONSUL, IS_OLD
 
 pytestmark = needs("consul")
 

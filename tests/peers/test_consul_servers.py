@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from ..cluster.agents import Agent, until
+from tests.framework.consul import ConsulAgent, run_agent, statuses
+from tests.framework.waiting import until
+
+from ..cluster.agents import Agent
 from ..transport.peers import needs
-from .test_consul import ConsulAgent, run_agent, statuses
 
 pytestmark = needs("consul")
 

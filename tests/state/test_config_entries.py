@@ -3,10 +3,10 @@
 from typing import Any
 
 import pytest
-from discovery.features.mesh.state.chain_check import ChainChecker
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.features.mesh.chains.checker import ChainChecker
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from discovery.state.store import StateStore
 from discovery.wire import archive
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, until
+from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster
+from tests.framework.waiting import until
 from tests.support.archives import pack
 from tests.support.schema import SCHEMA
 

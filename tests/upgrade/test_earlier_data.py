@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, until
+from tests.cluster.agents import Agent
 from tests.features.ranges.cluster import SETTLE_SECONDS
+from tests.framework.waiting import until
 from tests.support.tiers import split_cases
 
 from . import complete_data, sample_data

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from dnslib import RCODE
 
-from tests.cluster.agents import Cluster, running, until
+from tests.cluster.agents import Cluster, running
 from tests.cluster.watching import watch_one_change
+from tests.framework.waiting import until
 
 from .releases import Release
 

@@ -13,10 +13,11 @@ from typing import Any
 
 import grpc
 
-from tests.cluster.agents import TIMEOUT_SECONDS, fresh_address, until
+from tests.cluster.agents import fresh_address
+from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 from .helpers import Client, require
-from .test_configuration_file import Member
+from .members import Member
 
 
 class RealMember(Member):

@@ -29,11 +29,12 @@ from discovery.transport.rpc.batches import BATCH
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.subscriptions import HEARTBEAT, SUBSCRIBE
 from discovery.wire import msgpack_rpc
-from tests.server.rig import LEFT, PORT, TIMEOUT, Cluster, Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import LEFT, PORT, TIMEOUT, Cluster, Node, start_cluster
 from tests.support.schema import METHODS
 
 from .helpers import write
-from .test_members_and_autopilot import backend_of
+from .members import backend_of
 
 OPEN = {"Status.Ping", "Status.Leader", "Status.Peers", "Status.Bootstrap", "Etcd.GossipKey"}
 REFUSAL = "only servers that know the cluster id"

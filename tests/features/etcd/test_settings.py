@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 
 from discovery.wire.http2 import frames
-from tests.cluster.agents import SEEDS, BackEnd, Cluster, running, until
+from tests.cluster.agents import SEEDS, BackEnd, Cluster, running
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 from tests.transport.certificates import Authority
 
 from .helpers import ETCD_PORT, etcd_flag, run_etcd_agent
-from .test_grpc_transport import HANDSHAKE
+from .samples import HANDSHAKE
 from .virtual_members import Member, create_members, encode
 
 KEY = encode("key")

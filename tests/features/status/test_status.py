@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running, until
+from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running
+from tests.framework.waiting import until
 
 _ROOT = "root-secret"
 _KEEP_SERVERS = "-hcl=autopilot { cleanup_dead_servers = false }"

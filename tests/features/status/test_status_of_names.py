@@ -10,7 +10,8 @@ import pytest
 from dnslib import QTYPE, RCODE
 
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, current_back_end, run_agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, current_back_end, run_agent
+from tests.framework.waiting import until
 
 _ROOT = "root-secret"
 _READ_SERVICES, _READ_NODES = 'service_prefix "" { policy = "read" }', 'node_prefix "" { policy = "read" }'

@@ -9,7 +9,8 @@ import pytest
 from dnslib import QTYPE
 
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, run_agent, until
+from tests.cluster.agents import HTTP_PORT, Agent, run_agent
+from tests.framework.waiting import until
 
 _ROOT = "root-secret"
 _ALL_SERVICES, _ALL_NODES = 'service_prefix "" { policy = "read" }', 'node_prefix "" { policy = "read" }'

@@ -18,22 +18,15 @@ from discovery.local.checks import program
 from discovery.local.checks.docker import DockerProbe
 from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.ports import TcpProbe, UdpProbe
-from discovery.local.checks.result import Result
 from discovery.local.checks.script import OsServiceProbe, ScriptProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
 from discovery.model.errors import RequestFailed
+from tests.framework.waiting import wait_until
+from tests.local.checks.helpers import TIMEOUT, closed_port, http_check, tcp_server
 from tests.transport.certificates import Authority
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-TIMEOUT = 30.0
-
-
-def closed_port(kind: socket.SocketKind = socket.SOCK_STREAM) -> int:
-    with socket.socket(socket.AF_INET, kind) as sock:
-        sock.bind(("127.0.0.1", 0))
-        port: int = sock.getsockname()[1]
-        return port
 
 
 @asynccontextmanager
@@ -52,10 +45,6 @@ def _app(handler: Handler) -> web.Application:
     app = web.Application()
     app.router.add_route("*", "/{tail:.*}", handler)
     return app
-
-
-async def http_check(spec: CheckSpec, *, timeout: float = TIMEOUT, limit: int = 4096) -> Result:
-    return await HttpProbe(spec, timeout, limit).run()
 
 
 # --- HTTP ------------------------------------------------------------------------------------------------------------
@@ -201,18 +190,6 @@ async def test_http_check_is_critical_after_invalid_response() -> None:
 # --- TCP and UDP --------------------------------------------------------------------------------------------------------
 
 
-@asynccontextmanager
-async def tcp_server(
-    handle: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
-) -> AsyncIterator[str]:
-    server = await asyncio.start_server(handle, "127.0.0.1", 0)
-    host, port = server.sockets[0].getsockname()
-    try:
-        yield f"{host}:{port}"
-    finally:
-        server.close()
-
-
 async def test_tcp_check_passes_if_port_is_open() -> None:
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.close()
@@ -337,9 +314,7 @@ def start_timeout_after(file: Path, lines: int, monkeypatch: pytest.MonkeyPatch)
 
     async def start_and_wait(*arguments: Any) -> Any:
         started = await start(*arguments)
-        async with asyncio.timeout(TIMEOUT):
-            while file.read_text().count("\n") < lines:  # noqa: ASYNC110, ASYNC240
-                await asyncio.sleep(0.01)
+        await wait_until(lambda: file.read_text().count("\n") >= lines, f"{lines} lines of output", TIMEOUT)
         return started
 
     monkeypatch.setattr(program, "_start", start_and_wait)
@@ -422,14 +397,14 @@ def _children_with(argument: str) -> list[int]:
 
 async def _wait_until_ended(pid: int) -> None:
     """Wait until the process has ended. A zombie counts as ended, because its new parent may take a moment to reap it."""
-    async with asyncio.timeout(TIMEOUT):
-        while True:
-            try:
-                if _state(pid) in "ZX":
-                    return
-            except (FileNotFoundError, ProcessLookupError):
-                return
-            await asyncio.sleep(0.01)
+
+    def has_ended() -> bool:
+        try:
+            return _state(pid) in "ZX"
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+
+    await wait_until(has_ended, f"process {pid} to exit", TIMEOUT)
 
 
 def _state(pid: int) -> str:

@@ -17,12 +17,13 @@ import pytest
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
 from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, SEEDS, Agent, BackEnd, current_back_end, until
+from tests.cluster.agents import HTTP_PORT, SEEDS, Agent, BackEnd, current_back_end
 from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.waiting import until
 
 from .counting import LoopStopped, count_work
 from .grpc_client import Connection, pack
-from .test_streams import delta, full
+from .streams import delta, full
 
 MAX_CALLS: Final = 400_000
 """Budget of one step. Most need less than 50,000 calls."""

@@ -1,7 +1,7 @@
 """Calls that must add no entry to the log: reads, and all calls with a token that may not write.
 
 Each entry costs every server a write to disk, and stays until the next snapshot. The requests are those of the table in
-`test_methods.py`, one request of each method with all fields set, and their variants.
+`cases.py`, one request of each method with all fields set, and their variants.
 """
 
 import contextlib
@@ -24,11 +24,12 @@ from discovery.model.errors import DiscoveryError
 from discovery.model.methods import Method
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, PreparedQuery, QueryService
 from discovery.server.context import ServerContext
-from tests.server.rig import client_member, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import client_member
 from tests.support.schema import METHODS
 
-from .test_methods import CASES, Server, load_rules
-from .test_methods import server as server
+from .cases import CASES, Server, load_rules
+from .cases import server as server
 from .tokens import ROOT
 
 UNKNOWN_ID: Final = "aaaaaaaa-2222-3333-4444-555555555555"

@@ -15,7 +15,8 @@ from discovery.model import requests as r
 from discovery.model.errors import DiscoveryError
 from discovery.model.support import find_service_gaps
 from discovery.server.leader import admission
-from tests.server.rig import Node, start_cluster, wait_until
+from tests.framework.waiting import wait_until
+from tests.server.rig import Node, start_cluster
 from tests.state.store_helpers import check, node_op, registration, serf, session, uuid
 
 PATHS = [m.ExposePath(path="/h", listener_port=port) for port in (21500, 21501)]
