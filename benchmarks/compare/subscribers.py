@@ -24,7 +24,8 @@ from discovery.tasks import Pacing, follow
 from discovery.transport.dialer import ConnectionT, Dialer
 from discovery.transport.rpc import forwarder as forwarding
 from discovery.transport.rpc.client import RpcPool
-from discovery.transport.rpc.forwarder import Forwarder, ServerList
+from discovery.transport.rpc.forwarder import Forwarder
+from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls, TlsOptions
 
 from .simulated_gossip import NAME_PREFIX, get_address

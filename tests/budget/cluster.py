@@ -15,7 +15,7 @@ from typing import Any, Final
 from unittest import mock
 
 from discovery.daemon import settings
-from discovery.transport.rpc.forwarder import ServerList
+from discovery.transport.rpc.server_selection import ServerList
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.simulation.fleet.fleet import Fleet, Machine, Part
 

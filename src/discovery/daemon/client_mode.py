@@ -34,7 +34,8 @@ from discovery.tasks import keep_running, runtime, start_task
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcPool
-from discovery.transport.rpc.forwarder import Forwarder, ServerList, as_discovery_errors
+from discovery.transport.rpc.forwarder import Forwarder, as_discovery_errors
+from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 from discovery.transport.tls import Tls
 

@@ -12,7 +12,8 @@ from discovery.model.errors import RequestLimitExceeded
 from discovery.model.methods import KVS_APPLY, KVS_GET
 from discovery.model.records import DirEntry
 from discovery.model.requests import KeyRequest, KVSRequest
-from discovery.transport.rpc.forwarder import Forwarder, ServerList
+from discovery.transport.rpc.forwarder import Forwarder
+from discovery.transport.rpc.server_selection import ServerList
 from tests.server.rig import TIMEOUT, Node, start_cluster
 from tests.transport.rpc.helpers import open_pool
 

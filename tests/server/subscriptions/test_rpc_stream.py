@@ -19,7 +19,8 @@ from discovery.model.records import CheckServiceNode, HealthCheck
 from discovery.server.subscriptions import publisher, rpc_stream, topics
 from discovery.transport.rpc import forwarder, subscriptions
 from discovery.transport.rpc.client import RpcPool
-from discovery.transport.rpc.forwarder import Forwarder, ServerList
+from discovery.transport.rpc.forwarder import Forwarder
+from discovery.transport.rpc.server_selection import ServerList
 from discovery.wire import yamux
 from tests.framework.waiting import wait_until
 from tests.server.access.tokens import ROOT, start_protected_cluster

@@ -14,8 +14,9 @@ from discovery.transport.dialer import Dialer
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.datacenters import DatacenterForwarder
-from discovery.transport.rpc.forwarder import Forwarder, ServerList
+from discovery.transport.rpc.forwarder import Forwarder
 from discovery.transport.rpc.server import RpcServer
+from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls
 from tests.support.schema import METHODS
 

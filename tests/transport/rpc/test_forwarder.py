@@ -20,7 +20,8 @@ from discovery.model.errors import (
     RequestFailed,
 )
 from discovery.transport.dialer import Dialer
-from discovery.transport.rpc.forwarder import LeaderForwarder, ServerList
+from discovery.transport.rpc.forwarder import LeaderForwarder
+from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.tls import Tls, TlsOptions
 from tests.support.archives import MemorySink
 from tests.transport.certificates import Authority

@@ -10,7 +10,7 @@ from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.methods import KVS_APPLY, STATUS_LEADER
 from discovery.model.requests import KVSRequest
 from discovery.tasks import LARGE_GROUP
-from discovery.transport.rpc import forwarder as forwarder_module
+from discovery.transport.rpc import server_selection
 from discovery.transport.rpc.forwarder import Forwarder
 
 from .fake_servers import WRITE, Cluster, Handler, Server, never_reply, raise_error, return_entry, stop_on_request
@@ -49,8 +49,8 @@ def count_calls(server: Server, method: str) -> int:
 
 @pytest.fixture
 async def servers(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Servers]:
-    monkeypatch.setattr(forwarder_module, "REFRESH_SECONDS", 600.0)
-    monkeypatch.setattr(forwarder_module, "VALID_SECONDS", 1200.0)
+    monkeypatch.setattr(server_selection, "REFRESH_SECONDS", 600.0)
+    monkeypatch.setattr(server_selection, "VALID_SECONDS", 1200.0)
     async with AsyncExitStack() as stack:
         cluster, servers = Cluster(stack), Servers()
         servers.follower, servers.leader = await cluster.server(servers.handle), await cluster.server(servers.handle)
@@ -90,7 +90,7 @@ async def test_address_that_is_no_known_server_is_not_contacted(servers: Servers
 
 
 async def test_address_expires(servers: Servers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forwarder_module, "VALID_SECONDS", 0.0)
+    monkeypatch.setattr(server_selection, "VALID_SECONDS", 0.0)
     await servers.write()
     assert count_calls(servers.leader, STATUS_LEADER) == 1
     assert await servers.write() == (ALL_WRITTEN, [LARGE_GROUP, 0])

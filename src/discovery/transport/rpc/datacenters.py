@@ -31,7 +31,8 @@ from discovery.tasks import cancel_task, runtime, start_task
 from discovery.transport.dialer import Dialer
 
 from .client import NoReply, RpcError, RpcPool
-from .forwarder import ServerList, compute_timeout, convert_error, watch_silent_servers
+from .forwarder import compute_timeout, convert_error
+from .server_selection import ServerList, watch_silent_servers
 from .snapshots import restore_snapshot, save_snapshot
 
 T = TypeVar("T")

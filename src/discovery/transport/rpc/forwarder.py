@@ -27,9 +27,8 @@ Source: Consul's documented client behaviour (server rotation, RPC hold time).
 
 import asyncio
 import logging
-import math
 import random
-from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from contextvars import Context
 from functools import partial
@@ -51,10 +50,10 @@ from discovery.model.errors import (
     RequestLimitExceeded,
     ViewInvalid,
 )
-from discovery.model.methods import OPERATOR_TRANSFER_LEADER, STATUS_LEADER, Method, Reply, Request
+from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
 from discovery.model.query import RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
-from discovery.model.requests import DCSpecificRequest, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
+from discovery.model.requests import ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
 from discovery.tasks import (
     LARGE_GROUP,
     BackgroundTasks,
@@ -69,6 +68,7 @@ from discovery.telemetry import fields
 
 from .batches import BatchClient, SendAlone
 from .client import NoReply, RpcError, RpcPool
+from .server_selection import LeaderLookup, ServerList, watch_silent_servers
 from .silent_servers import SilentServers
 from .subscriptions import HEARTBEAT_SECONDS, SubscriptionClient
 
@@ -88,130 +88,6 @@ In this way, a server that has restarted gets subscriptions again.
 
 _CALL_ERRORS: Final = (RpcError, NoReply)
 log = logging.getLogger(__name__)
-
-REFRESH_SECONDS: Final = 1.0
-"""Time between two lookups of the leader's address, while that address is in use.
-
-It is also the time limit for each call of a lookup.
-"""
-VALID_SECONDS: Final = 2 * REFRESH_SECONDS
-"""Time for which the leader's address is used after a lookup has confirmed it."""
-
-
-class LeaderLookup:
-    """Background lookup of the leader's address, so that a client agent can send requests directly to the leader.
-
-    No request waits for the lookup. An address is used only if it is one of `servers` and the leader itself has replied, because
-    an agent may reach the followers but not the leader. An outdated address is safe: every server forwards writes. Closing `pool`
-    ends a lookup in progress.
-    """
-
-    def __init__(self, pool: RpcPool, servers: Container[str], datacenter: str) -> None:
-        self._pool = pool
-        self._servers = servers
-        self._request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
-        self._address = ""
-        self._valid_until = self._refresh_at = -math.inf
-        self._tasks = BackgroundTasks()
-
-    def select(self, server: str) -> str:
-        """Return the address of the leader if it is known, and otherwise `server`.
-
-        If a new lookup is due, also start it in the background, by asking `server` for its leader.
-        """
-        now = runtime.monotonic()
-        if now >= self._refresh_at and not self._tasks:
-            self._refresh_at = now + REFRESH_SECONDS
-            self._tasks.spawn(self._look_up(server))
-        return self._address if now < self._valid_until else server
-
-    def forget(self, address: str) -> None:
-        """Stop using a server that has failed, until a lookup confirms it again."""
-        if address == self._address:
-            self._valid_until = -math.inf
-
-    async def _look_up(self, server: str) -> None:
-        try:
-            leader = await self._ask(server)
-            if leader == server or (leader in self._servers and await self._ask(leader) == leader):
-                self._address, self._valid_until = leader, runtime.monotonic() + VALID_SECONDS
-        except (RpcError, NoReply) as error:
-            log.debug("failed to reach the leader, writes pass through another server", extra=fields(error=error))
-
-    async def _ask(self, address: str) -> str:
-        return await self._pool.call(address, STATUS_LEADER, self._request, REFRESH_SECONDS)
-
-
-class ServerList:
-    """Addresses of the known servers. Requests go to the first one. New servers are inserted at a random position."""
-
-    def __init__(self, rng: random.Random) -> None:
-        self._rng = rng
-        self._addresses: list[str] = []
-        self._is_in_use = False
-
-    def __len__(self) -> int:
-        return len(self._addresses)
-
-    def __contains__(self, address: object) -> bool:
-        return address in self._addresses
-
-    def update(self, addresses: Sequence[str]) -> list[str]:
-        """Replace the list of servers, and return the removed addresses.
-
-        Once requests have used the first server, it stays first unless it is removed. Before that, a new server may take the
-        first place. Otherwise all agents that join through the same member would choose the same server, because they learn of
-        the servers in the same order.
-        """
-        known = set(addresses)
-        removed = [address for address in self._addresses if address not in known]
-        updated = [address for address in self._addresses if address in known]
-        for address in sorted(known - set(updated)):
-            updated.insert(self._rng.randint(1 if updated and self._is_in_use else 0, len(updated)), address)
-        self._addresses = updated
-        return removed
-
-    def in_order(self) -> list[str]:
-        return list(self._addresses)
-
-    def first(self) -> str | None:
-        self._is_in_use = bool(self._addresses)
-        return self._addresses[0] if self._addresses else None
-
-    def demote(self, address: str) -> None:
-        """Move a failed server to the end, if it is the first one."""
-        if self._addresses and self._addresses[0] == address:
-            self._addresses.append(self._addresses.pop(0))
-
-    def prefer(self, address: str) -> None:
-        """Move a server to the front."""
-        self._addresses.sort(key=lambda other: other != address)
-
-    def rebalance(self) -> None:
-        """Shuffle the servers. Call it periodically, so that servers that have restarted get clients again."""
-        self._rng.shuffle(self._addresses)
-
-
-def watch_silent_servers(pool: RpcPool, servers: ServerList, datacenter: str, on_given_up: Callable[[str], None]) -> None:
-    """Make `pool` fail the writes that wait for a server that has stopped responding and is not the leader.
-
-    To find the leader, the other `servers` are asked. See `silent_servers` for the full rule.
-    """
-    request = DCSpecificRequest(datacenter=datacenter, allow_stale=True)
-    failures = 0
-
-    async def find_leader(silent: str) -> str:
-        nonlocal failures
-        leader = ""
-        # Only one server is asked at a time, because each agent of the datacenter may do so, and needs a connection for it.
-        if others := [each for each in servers.in_order() if each != silent]:
-            with suppress(RpcError, NoReply):
-                timeout = REFRESH_SECONDS + 2 * pool.connect_seconds
-                leader = await pool.call(others[failures % len(others)], STATUS_LEADER, request, timeout)
-        failures += not leader
-        return leader
-
-    pool.on_write = SilentServers(pool, find_leader, on_given_up).watch
 
 
 class _StaleWatchers:
