@@ -18,7 +18,7 @@ from tests.support import back_ends
 from tests.support.namespaces import isolate_process
 from tests.support.shares import Share
 from tests.support.skips import SkipCheck
-from tests.support.slowest_files import LongestFirst, SlowestFiles
+from tests.support.slowest_files import CostMeter, CostsByDirectory, LongestFirst, SlowestFiles
 from tests.support.steady_clock import use_steady_clock
 
 # Every run tests the same examples, and `pytest --hypothesis-profile=explore` new ones. They have no
@@ -113,7 +113,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--longest-first", action="store_true", help="distribute whole files, and start with the longest ones")
     parser.addoption("--effect-of", metavar="SETTING", help="run only the tests whose mark effect_of names this setting")
     parser.addoption("--share", metavar="K/N", help="divide the tests into N shares, and run only share K, counted from 1")
-    parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the seconds of the N slowest files")
+    parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="print the N slowest files and CPU times")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -148,5 +148,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Share(share))
     if config.getoption("longest_first"):
         config.pluginmanager.register(LongestFirst())
+    if config.getoption("slowest_files"):
+        config.pluginmanager.register(CostMeter())
     if not is_worker and (count := config.getoption("slowest_files")):
         config.pluginmanager.register(SlowestFiles(count))
+        config.pluginmanager.register(CostsByDirectory())

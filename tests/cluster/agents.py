@@ -44,10 +44,15 @@ class BackEnd:
     """Real processes and the real clock. `virtual_agents.py` has the other back end."""
 
     is_virtual = False
+    process_starts = 0
+    """Number of our agents that all instances have started as real processes, for `--slowest-files`."""
 
     def start(self, agent: "Agent") -> subprocess.Popen[bytes]:
+        command = agent.command()
+        if command[0] == sys.executable:
+            BackEnd.process_starts += 1
         with agent.log_file.open("ab") as log:
-            return subprocess.Popen([*agent.prefix, *agent.command()], stdout=log, stderr=log)
+            return subprocess.Popen([*agent.prefix, *command], stdout=log, stderr=log)
 
     def isolate_test(self) -> contextlib.AbstractContextManager[None]:
         """Return the context of one test."""
