@@ -222,11 +222,6 @@ class _Users:
             self.loop.run(asyncio.wait(tasks) if tasks else asyncio.sleep(0))
 
 
-def draw_size(rng: random.Random) -> int:
-    """Return the number of servers. It is the first choice of a fleet, so it can be predicted without running one."""
-    return rng.choice([3, 3, 3, 4, 5])
-
-
 class Fleet:
     """All agents of one history. The token of client agents may write nodes, but not services, as the documentation advises."""
 
@@ -236,7 +231,7 @@ class Fleet:
 
     def __init__(self, folder: Path, back_end: VirtualBackEnd, rng: random.Random) -> None:
         self.back_end, self._folder, self._rng = back_end, folder, rng
-        self.sizes = {"dc1": draw_size(rng)}
+        self.sizes = {"dc1": rng.choice([3, 3, 3, 4, 5])}
         """Number of servers in each datacenter."""
         self.has_min_quorum = rng.random() < 0.8
         self.snapshot_threshold = rng.choice([16, 16, 16, 16384])

@@ -28,7 +28,7 @@ from .deadlines import Deadlines
 from .disks import Disks
 from .etcd import Etcd
 from .faults import Faults
-from .fleet import Fleet, Part, draw_size
+from .fleet import Fleet, Part
 from .half_applied import HalfApplied
 from .hostile import Hostile
 from .keys import Keys
@@ -91,7 +91,7 @@ OUTAGE_PARTS: Final = (Operators, Faults, Outages)
 FIRST_OUTAGE_SEED: Final = 10_000_000
 """The fleets of this seed and all later ones have one datacenter, and long outages of discovery itself."""
 CI_SEEDS: Final = (8814, 15428, 17282, 4798)
-"""Seeds that each run of the suite has. `test_answers.py` adds short histories for the `situations` that these miss."""
+"""Seeds that each run of the suite has. `test_answers.py` adds further histories for the `situations` that these miss."""
 _CALM_OPERATIONS: Final = 6
 """Number of operations after the start and each `settle`, before the next fault."""
 _SERVICE_ROUNDS, _SERVICE_ROUND_OPERATIONS = 6, 12
@@ -275,21 +275,17 @@ def _predict(seed: int) -> Counter[str]:
     counts = Counter[str]()
     for step in _generate(seed, counts):
         counts[step.name] += 1
-    fleet = ["four_servers"] * (draw_size(_create_fleet_rng(seed)) == 4) + ["long"] * (not is_short(seed))
+    fleet = ["long"] * (not is_short(seed))
     return counts + Counter([*fleet, *(part.__name__ for part in list_parts(seed))])
 
 
 def rank_seeds(seeds: Iterable[int], needs: str) -> list[int]:
     """Return the seeds that have all `needs`, the most promising first. Short seeds come before long ones.
 
-    `needs` has names of parts and of steps, and perhaps `four_servers` or `long`, separated by spaces.
+    `needs` has names of parts and of steps, and perhaps `long`, separated by spaces.
     """
     scores = {seed: math.prod(_predict(seed)[name] for name in needs.split()) for seed in seeds}
     return sorted(filter(scores.get, scores), key=lambda seed: (not is_short(seed), -scores[seed]))
-
-
-def _create_fleet_rng(seed: int) -> random.Random:
-    return random.Random(f"fleet {seed}")
 
 
 @contextlib.contextmanager
@@ -313,7 +309,7 @@ def simulate(seed: int, steps: Iterable[Step] | None = None, folder: Path | None
         ):
             parts = list_parts(seed)
             create_fleet = Federation if Datacenters in parts else PeeredFleet if Peers in parts else Fleet
-            fleet = create_fleet(folder or Path(temporary), back_end, _create_fleet_rng(seed))
+            fleet = create_fleet(folder or Path(temporary), back_end, random.Random(f"fleet {seed}"))
             # Only with four servers can the three replicas of a range move.
             fleet.has_range = Ranges in parts and (is_short(seed) or seed % 2 == 0 or fleet.sizes["dc1"] == 4)
             result.trace, result.checked = fleet.trace, fleet.checked

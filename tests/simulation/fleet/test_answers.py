@@ -2,55 +2,93 @@
 
 from collections import Counter
 from functools import cache
-from typing import Final
+from typing import Final, NamedTuple
 
 import pytest
 
+from .catalog import Catalog
+from .clients import Clients
+from .commands import Commands
 from .deadlines import JUDGED_SECONDS, Deadlines
+from .etcd import Etcd
 from .fleet import Part
-from .history import CI_SEEDS, PARTS, Result, Step, count_faults, find_length, list_parts, rank_seeds, simulate
+from .history import CI_SEEDS, PARTS, Result, count_faults, find_length, list_parts, parse_steps, simulate
 from .live_instances import LiveInstances
-from .steps import KINDS
+from .long_work import LongWork
+from .options import Options
+from .power import Power
+from .ranges import Ranges
+from .sessions import Sessions
+from .snapshots import Snapshots
+from .tokens import Tokens
 
 pytestmark = pytest.mark.timeout(2400)  # The seeds need minutes of processor time, and get a fraction of a core.
 
-_NEEDS: Final = {
-    "write acknowledged just before all servers lost power": "fail_power_everywhere",
-    "state compared after an installed snapshot": "fall_behind",
-    "leader after a transfer": "transfer_leadership",
-    "agent removed by a command": "remove_failed_agent",
-    "range split": "split_or_merge",
-    "ranges merged": "split_or_merge settle split_or_merge",
-    "server drained": "drain_server four_servers",
-    "read beside a change of leader": "hurry_clients depose_writing_leader",
-    "leader that hears nothing while it writes": "hurry_clients depose_writing_leader",
-    "answers of an agent without servers": "ask_isolated_client",
-    "instance removed while an agent was cut off": "ask_isolated_client",
-    "warning in DNS": "settle",
-    "warning hidden by only_passing": "settle",
-    "cut-off holder lost its session": "cut_off_holder",
-    "session ended with its failed node": "cut_off_holder",
-    "lock in a range taken after a lock-delay": "Ranges",
-    "lock-delay across a change of leader": "change_leader_in_lock_delay",
-    "expired TTL check at its deadline": "wait_for_deadlines",
-    "live instance beside a fault of its agent": "slow_links",
-    "dead machine at its deadline": "lose_machine",
-    "deadline after a fault without settle": "restart wait_for_deadlines",
+
+class _Histories(NamedTuple):
+    """Steps in the format of `scripts/simulate --replay`, and the seeds of small fleets that run them.
+
+    Without steps, each fleet runs its generated history.
+    """
+
+    seeds: tuple[int, ...]
+    steps: str
+
+
+_FURTHER_HISTORIES: Final[dict[type[Part], _Histories]] = {
+    Power: _Histories((101, 177, 60), "fail_power:0 settle:0 fail_power_everywhere:0"),
+    Snapshots: _Histories((197, 312, 338), "fall_behind:0 settle:0 kill_all_servers:0"),
+    Commands: _Histories((93, 190, 457), "transfer_leadership:0 settle:0 remove_failed_agent:0"),
+    # A drain needs a fleet with four servers.
+    Ranges: _Histories((415, 35, 629), "split_or_merge:0 settle:0 split_or_merge:0 drain_server:0"),
+    LongWork: _Histories((139, 326, 70), "wait_for_deadlines:0"),
+    Clients: _Histories(
+        (630, 417, 70, 103), "hurry_clients:0 depose_writing_leader:1 hurry_clients:1 depose_writing_leader:2 settle:0 " * 3
+    ),
+    Tokens: _Histories((112, 186, 261), "create_token:0 revoke_token:0 settle:0 lose_machine:0"),
+    Options: _Histories((153, 262, 387), "settle:0 ask_isolated_client:0 wait_for_deadlines:0"),
+    Sessions: _Histories(
+        (252, 503, 631, 51, 105, 193),
+        "wait_for_deadlines:0 wait_for_deadlines:1 change_leader_in_lock_delay:0 "
+        "settle:0 change_leader_in_lock_delay:1 cut_off_holder:0",
+    ),
+    Catalog: _Histories((129, 365, 504, 139, 326), "wait_for_deadlines:0 wait_for_deadlines:1"),
+    # A write that takes effect without a response needs the dense faults of a generated history.
+    Etcd: _Histories((215, 4, 18, 141, 600, 433, 120), ""),
+    Deadlines: _Histories((101, 177, 93), "wait_for_deadlines:0 lose_machine:0 end_fault:0 wait_for_deadlines:0"),
+    LiveInstances: _Histories((101, 177, 93), "slow_links:0 slow_links:1 check_availability:0"),
 }
-"""What a situation needs beside its own part: further parts, `four_servers`, and the steps that lead to it in a sound fleet."""
-_MAX_FURTHER_SEEDS: Final = 12
+"""Histories that lead directly to the situations of each part.
+
+Each change of the agent shifts the timing of `CI_SEEDS`, so they miss other situations each time. These histories then run in
+order until none is missing. One or two seeds are usually enough, and the others are spares.
+"""
+_COUNTING_PARTS: Final = [pytest.param(part, id=part.__name__) for part in (*PARTS, Deadlines, LiveInstances) if part.situations]
 
 
 @cache
-def _simulate_once(seed: int, names: tuple[str, ...]) -> Result:
-    return simulate(seed, [Step(name, seed) for name in names] or None)
+def _simulate_once(seed: int, steps: str) -> Result:
+    # The background clients start after the first step, so that step must be short.
+    return simulate(seed, parse_steps(f"compare_states:0 {steps}") if steps else None)
 
 
-def _check_seed(seed: int, *names: str) -> Result:
-    """Run the named steps in the fleet of a seed, or else its generated history."""
-    result = _simulate_once(seed, names)
+def _check_seed(seed: int, steps: str = "") -> Result:
+    """Run the steps in the fleet of a seed, or else its generated history."""
+    result = _simulate_once(seed, steps)
     assert not result.failure, result.describe()
     return result
+
+
+def _check_missing_situations(part: type[Part], checked: Counter[str]) -> None:
+    """Run the further histories of a part until they have met the situations that `checked` does not have."""
+    histories = _FURTHER_HISTORIES[part]
+    missing = [situation for situation in part.situations if not checked[situation]]
+    for seed in histories.seeds:
+        assert part in list_parts(seed), f"seed {seed} does not have {part.__name__}: choose another in _FURTHER_HISTORIES"
+        if missing:
+            result = _check_seed(seed, histories.steps)
+            missing = [situation for situation in missing if not result.checked[situation]]
+    assert not missing, f"no history has checked {missing}: add the steps that lead there to _FURTHER_HISTORIES"
 
 
 @pytest.mark.parametrize("seed", CI_SEEDS)
@@ -65,18 +103,13 @@ def test_deadlines_apply_in_a_quarter_of_the_time() -> None:
     assert sum(each.checked[JUDGED_SECONDS] for each in results) >= sum(each.seconds for each in results) / 4
 
 
-@pytest.mark.parametrize(
-    "part", [part for part in (*PARTS, Deadlines, LiveInstances) if part.situations], ids=lambda part: part.__name__
-)
+@pytest.mark.parametrize("part", _COUNTING_PARTS)
 def test_seeds_together_meet_each_situation(part: type[Part]) -> None:
-    """Each change of the agent shifts the timing of the seeds. If they then miss a situation, further histories lead to it."""
     checked = sum((_check_seed(seed).checked for seed in CI_SEEDS), Counter[str]())
-    for situation in part.situations:
-        needs = f"{part.__name__} {_NEEDS.get(situation, '')}"
-        names = [name for name in needs.split() if name in KINDS]
-        seeds = [] if checked[situation] else rank_seeds(range(500), needs)[:_MAX_FURTHER_SEEDS]
-        # The fleets with the fewest parts are the cheapest.
-        seeds.sort(key=lambda seed: len(list_parts(seed)))
-        while seeds and not checked[situation]:
-            checked += _check_seed(seeds.pop(0), *names).checked
-        assert checked[situation], f"no seed with {needs!r} has checked {situation!r}: make it more frequent, or add to _NEEDS"
+    _check_missing_situations(part, checked)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("part", _COUNTING_PARTS)
+def test_further_histories_alone_meet_each_situation(part: type[Part]) -> None:
+    _check_missing_situations(part, Counter())
