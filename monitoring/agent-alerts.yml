@@ -1,1 +1,1 @@
-../src/discovery/cli/monitoring/agent-alerts.yml
+../src/discovery/cli/init/monitoring/agent-alerts.yml

@@ -9,7 +9,7 @@ from itertools import chain
 
 import pytest
 
-from discovery.model import extras
+from discovery.base import extras
 from tests.framework.paths import ROOT
 from tests.framework.repository import list_imports, normalize, read_lock
 

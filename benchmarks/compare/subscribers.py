@@ -1,6 +1,6 @@
 """Simulated client agents that subscribe to a service. They use the agent's own code for connections, retries and decoding.
 
-They store no instances and do not gossip. Their calls and pauses follow those of `daemon/forwarding/` and `local/sync.py`.
+They store no instances and do not gossip. Their calls and pauses follow those of `client/` and `local/anti_entropy.py`.
 """
 
 import asyncio
@@ -14,12 +14,12 @@ from pathlib import Path
 from tests.cluster.agents import SERVER_PORT, Agent
 from tests.transport.certificates import Authority
 
-from discovery.daemon.forwarding.views import SPREAD_SECONDS
-from discovery.daemon.lookups import TIMEOUT_SECONDS
-from discovery.model import methods
+from discovery.base.errors import DiscoveryError
+from discovery.client.service_views import SPREAD_SECONDS
+from discovery.daemon.dns_lookups import TIMEOUT_SECONDS
 from discovery.model.acl import PermissionsRequest
-from discovery.model.errors import DiscoveryError
-from discovery.model.requests import KeyRequest, NodeSpecificRequest, RegisterRequest, ServiceSpecificRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import KeyRequest, NodeSpecificRequest, RegisterRequest, ServiceSpecificRequest
 from discovery.tasks import Pacing, follow
 from discovery.transport.dialer import ConnectionT, Dialer
 from discovery.transport.rpc import forwarder as forwarding

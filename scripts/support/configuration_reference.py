@@ -14,7 +14,7 @@ import yaml
 
 from discovery.config import schema
 from discovery.config.schema import Effect, Key
-from discovery.model.value_types import ValueType
+from discovery.model.settings.value_types import ValueType
 
 _PAGE = Path(__file__).parents[2] / "docs/configuration.md"
 _DESCRIPTIONS = _PAGE.with_name("configuration-keys.yml")

@@ -16,8 +16,8 @@ from discovery.acl.identities import (
 )
 from discovery.acl.permissions import ACL, AGENT, INTENTION, KEY, NODE, OPERATOR, SERVICE, SESSION, Access
 from discovery.acl.rules import parse
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.model.acl import AclRole, AclToken, NodeIdentity, ServiceIdentity, TemplatedPolicy, TemplateVariables
-from discovery.model.errors import InvalidRequest, RequestFailed
 
 
 def authorizer(*texts: str) -> Authorizer:

@@ -22,9 +22,9 @@ from discovery.acl.permissions import (
 )
 from discovery.acl.rules import parse
 from discovery.acl.sharing import is_decided_locally
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError, InvalidRequest, RemoteError, RequestFailed
-from discovery.model.requests import Request
+from discovery.base.errors import DiscoveryError, InvalidRequest, RemoteError, RequestFailed
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import Request
 
 WRITE = Access.WRITE
 

@@ -12,13 +12,13 @@ import pytest
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
+from discovery.client.service_views import Views
 from discovery.config.options import Options
-from discovery.daemon.forwarding.views import Views
 from discovery.http.options import HttpOptions
 from discovery.http.request.read_cache import ReadCache
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.records import DirEntry
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.server.access.call import Call
 from discovery.server.access.guard import _filter_once
 from discovery.server.execution.shared_results import _Cache, _SharedResult

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 
 from discovery.daemon.client_mode import ClientMode
-from discovery.model.methods import STATUS_LEADER
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.methods import STATUS_LEADER
+from discovery.model.rpc.requests import DCSpecificRequest
 
 from .cluster import CountedCluster, run_cluster
 from .counting import Figures

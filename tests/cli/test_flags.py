@@ -4,7 +4,7 @@ import pytest
 
 from discovery.cli import flags as f
 from discovery.cli.flags import Arguments, CommandHelp, Flag, FlagType
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 
 COMMAND = CommandHelp("kv get [options] KEY", "Shows a value.\n\n    $ discovery kv get a")
 FLAGS = (

@@ -21,8 +21,8 @@ from types import FunctionType, GeneratorType
 import msgspec
 
 from discovery.__main__ import main
-from discovery.daemon.garbage_collection import CollectionSchedule
-from discovery.model.bounded_map import BoundedMap
+from discovery.base.bounded_map import BoundedMap
+from discovery.daemon.monitors.garbage_collection import CollectionSchedule
 from discovery.telemetry.process_memory import release_free_memory
 
 

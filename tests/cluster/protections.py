@@ -21,5 +21,8 @@ def storing_protections() -> Iterator[None]:
         words = original(agent)
         return [words[0], "-c", _PROGRAM, *words[3:]] if words[1:3] == ["-m", "discovery"] else words
 
-    with patch.object(Agent, "command", command), patch("discovery.model.support._select_protections", lambda *_: ()):
+    with (
+        patch.object(Agent, "command", command),
+        patch("discovery.validation.unsupported_fields._select_protections", lambda *_: ()),
+    ):
         yield

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.raft.messages import (
     AppendEntries,
     AppendReply,

@@ -11,10 +11,10 @@ import pytest
 
 from discovery.config.definitions import SHAPES, Nested
 from discovery.config.load import Sources, load
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.daemon.agent import Agent as AgentInProcess
 from discovery.features.migration.takeover.unit import describe_unit_override
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 from discovery.telemetry import LogOptions, Logs
 from tests.cli.programs import Result, run_in_process
 from tests.framework.invalid_definitions import INVALID_CHECKS, INVALID_SERVICES

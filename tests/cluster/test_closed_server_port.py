@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
+from discovery.base.error_texts import NO_INCOMING_CONNECTIONS
 from tests.framework.waiting import until
 
 from .agents import SEEDS, SHORT_TIMEOUTS, Cluster, running

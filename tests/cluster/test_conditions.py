@@ -20,8 +20,8 @@ import pytest
 
 from discovery.features.diagnostics.doctor.cluster import _check_health
 from discovery.features.diagnostics.doctor.findings import Level
-from discovery.server.replication.condition import Condition
-from discovery.server.replication.replica import Replica
+from discovery.replication.condition import Condition
+from discovery.replication.replica import Replica
 from tests.cli.programs import run_in_process
 from tests.framework.waiting import until
 

@@ -14,7 +14,7 @@ from discovery.config import schema
 from discovery.config.cloud_join import JOIN_KEYS
 from discovery.config.definitions import SHAPES
 from discovery.config.schema import Effect
-from discovery.model.value_types import ValueType
+from discovery.model.settings.value_types import ValueType
 from tests.framework.waiting import until
 from tests.http.conftest import ROUTES
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.cluster_files import read_setting
+from discovery.cli.init.cluster_files import read_setting
 from tests.cli.programs import run
 from tests.framework.acls import call, succeeds
 from tests.framework.init_command import Start, init

@@ -20,10 +20,10 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.identifiers import Address, ServerId
 from discovery.daemon.identity import DataDirectory, IdentityError
-from discovery.model.identifiers import Address, ServerId
 from discovery.raft.messages import Configuration, Entry, EntryKind, HardState, Server, encode_configuration
-from discovery.server.replication.raft_node import open_storage
+from discovery.replication.raft_node import open_storage
 from discovery.storage.force_configuration import last_entry
 from discovery.storage.recovery import RecoveredState
 from tests.framework.waiting import until

@@ -11,7 +11,7 @@ import pytest
 from dnslib import RCODE
 
 from discovery.acl.identity import PermissionDenied
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.server.endpoints import status
 from tests.framework.waiting import until
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.commands.init import INIT
+from discovery.cli.init.command import INIT
 from tests.framework.paths import ROOT
 from tests.support.namespaces import moved_into
 

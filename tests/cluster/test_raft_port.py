@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.messages import InstallSnapshot
 from tests.framework.waiting import until
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from discovery.cli.cluster_files import read_setting
-from discovery.cli.retirement import Retirement
+from discovery.cli.init.cluster_files import read_setting
+from discovery.cli.init.retirement import Retirement
 from tests.cli.programs import Result, run_in_process
 from tests.framework.acls import call, succeeds
 from tests.framework.waiting import until
@@ -91,7 +91,7 @@ def test_retired_client_does_not_return(site: Site, monkeypatch: pytest.MonkeyPa
     until(lambda: server.dns("shop.service.consul").rr, "the service")
 
     with monkeypatch.context() as patch:
-        patch.setattr("discovery.cli.retirement._WAIT_SECONDS", 0.0)
+        patch.setattr("discovery.cli.init.retirement._WAIT_SECONDS", 0.0)
         assert "still runs" in site.run(f"-retire={name}").err
     assert site.list_nodes(server) == {"s1"}
     client.kill()

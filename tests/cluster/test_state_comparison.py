@@ -12,7 +12,7 @@ import pytest
 from discovery.api_client.client import Client
 from discovery.api_client.endpoint import Endpoint
 from discovery.features.diagnostics.doctor.cluster import check_raft
-from discovery.server.endpoints.comparison import FIRST_SECONDS
+from discovery.server.endpoints.state_comparison import FIRST_SECONDS
 from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from tests.features.ranges.secure_cluster import SecureCluster
 from tests.framework.doctor import doctor

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.local.sync import Syncer
+from discovery.local.anti_entropy import Syncer
 from tests.framework.waiting import until
 
 from .agents import SEEDS, BackEnd, Cluster, running

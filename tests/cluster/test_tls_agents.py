@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.commands.init import INIT
 from discovery.cli.commands.tls import TLS
+from discovery.cli.init.command import INIT
 from tests.framework.tls import HTTPS_PORT, SERVER_NAME, certificate_of, files, trusting_anybody
 from tests.framework.waiting import until
 from tests.transport.certificates import Authority

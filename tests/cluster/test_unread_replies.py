@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model.requests import KeyRequest
+from discovery.model.rpc.requests import KeyRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.wire import go_msgpack, msgpack_rpc, yamux
 from tests.framework.waiting import until

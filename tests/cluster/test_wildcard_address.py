@@ -9,7 +9,7 @@ import dns.message
 import dns.query
 import pytest
 
-from discovery.model.identifiers import expand_wildcard
+from discovery.base.identifiers import expand_wildcard
 from tests.cluster.agents import Agent
 from tests.framework.waiting import until
 from tests.support.ports import free_port

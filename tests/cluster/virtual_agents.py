@@ -34,16 +34,17 @@ from unittest import mock
 from dnslib import DNSRecord
 
 from discovery.__main__ import load_schema
+from discovery.base.redaction import Redactor
 from discovery.cli.commands.agent import FLAGS, create_sources
 from discovery.cli.flags import read_flags
 from discovery.config.load import load
-from discovery.daemon import garbage_collection, memory_limit, settings
+from discovery.daemon import settings
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.children.child import _LineFormatter
+from discovery.daemon.monitors import garbage_collection, memory_limit
 from discovery.daemon.run import _Process
 from discovery.daemon.server_mode import ServerMode
 from discovery.features.ranges.process import __main__ as range_process
-from discovery.model.redaction import Redactor
 from discovery.tasks import report_failure, runtime, supervise
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.telemetry import Logs

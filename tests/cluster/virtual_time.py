@@ -18,7 +18,7 @@ from contextvars import Context
 from functools import partial, wraps
 from typing import Any, Final, TypeVar, TypeVarTuple, cast
 
-from discovery.server.replication.raft_node import Storage
+from discovery.replication.raft_node import Storage
 from discovery.storage.disk import use_disk
 from discovery.tasks.runtime import Runtime, StartChild, start_process, use_runtime
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from discovery.config.interfaces import InterfaceAddress
+from discovery.config.address_templates.interfaces import InterfaceAddress
 from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.options import Options
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
-from discovery.model.sections import Section
+from discovery.model.settings.sections import Section
 
 BASE = 'data_dir = "/var/lib/discovery"\nbind_addr = "127.0.0.1"\nnode_name = "n"\n'
 """Minimal configuration that loads without warnings."""

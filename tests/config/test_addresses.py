@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from discovery.config.interfaces import InterfaceAddress, list_interfaces
+from discovery.config.address_templates.interfaces import InterfaceAddress, list_interfaces
 from discovery.config.load import Sources, load
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
 
 from .helpers import BASE, LOOPBACK, MACHINE, interface, load_fragments, load_options, read_error

@@ -3,7 +3,7 @@
 import pytest
 
 from discovery.config.audit import AuditSink, read_audit_sinks
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 
 from .helpers import BASE, load_fragments, read_error
 

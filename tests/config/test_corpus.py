@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from discovery.config.load import LoadedConfig, Sources, load
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
 
 from .helpers import by_key

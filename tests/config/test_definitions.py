@@ -10,10 +10,10 @@ from discovery.daemon.settings import check_specs, service_specs
 from discovery.local.settings import Settings
 from discovery.local.sidecar import create_sidecar
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.naming import go_name
 from discovery.model.records import Connect, Proxy, ServiceAddress, Weights
-from discovery.model.value_types import ValueType
+from discovery.model.settings.value_types import ValueType
+from discovery.syntax.duration import Duration
+from discovery.syntax.field_names import go_name
 
 from .helpers import load_options, read_error
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.recommended import Cluster, format_configuration, format_prometheus
+from discovery.cli.init.recommended_config import Cluster, format_configuration, format_prometheus
 from discovery.config.load import Sources, load
 from discovery.features import FEATURES
 from tests.framework.paths import ROOT

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.config.read import HCL, SourceText, parse, parse_hcl
-from discovery.config.tree import ConfigError, to_python
-from discovery.model.hcl import Array, Entry, Scalar, Table
+from discovery.config.sources.read import HCL, SourceText, parse, parse_hcl
+from discovery.config.sources.tree import ConfigError, to_python
+from discovery.syntax.hcl import Array, Entry, Scalar, Table
 
 
 def parse_value(text: str) -> object:

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.config import json_text
-from discovery.config.tree import ConfigError, to_python
-from discovery.model.hcl import Array, Scalar, Table
+from discovery.config.sources import json_text
+from discovery.config.sources.tree import ConfigError, to_python
+from discovery.syntax.hcl import Array, Scalar, Table
 
 
 def parse_or_error(text: str) -> Table | str:

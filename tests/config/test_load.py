@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from discovery.config.load import LoadedConfig, Sources, find_keys_requiring_restart, load, read_services
 from discovery.config.schema import Effect, known_keys
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
 
 from .helpers import BASE, MACHINE, by_key, load_fragments, load_options

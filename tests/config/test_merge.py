@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from discovery.config.load import LoadedConfig, Sources, load
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
 
 from .helpers import BASE, MACHINE, by_key, load_fragments

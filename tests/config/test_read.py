@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.config import read
 from discovery.config.load import Sources, load
-from discovery.config.tree import ConfigError
+from discovery.config.sources import read
+from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
 
 from .helpers import BASE, load_fragments

@@ -8,7 +8,7 @@ import pytest
 from discovery.config import schema
 from discovery.config.options import Options
 from discovery.config.schema import Effect
-from discovery.model.value_types import ValueType
+from discovery.model.settings.value_types import ValueType
 from tests.framework.paths import SOURCE
 
 from .helpers import BASE, by_key, load_fragments, read_error

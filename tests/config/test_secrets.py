@@ -7,9 +7,9 @@ import pytest
 from discovery.config import schema
 from discovery.config.definitions import SHAPES
 from discovery.config.load import Sources, load
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
-from discovery.model.value_types import ValueType
+from discovery.model.settings.value_types import ValueType
 
 from .helpers import BASE, MACHINE, load_fragments
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from discovery.config.interfaces import InterfaceAddress
-from discovery.config.templates import TemplateError, expand
+from discovery.config.address_templates.expand import TemplateError, expand
+from discovery.config.address_templates.interfaces import InterfaceAddress
 
 from .helpers import LOOPBACK, interface
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.daemon.certificates import read_certificates
 
 from .helpers import BASE, load_fragments, load_options, read_error

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from discovery.config.load import Sources, load
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
 
 from .helpers import BASE, MACHINE, load_fragments, load_options, read_error

@@ -7,8 +7,8 @@ import pytest
 from discovery.acl.identity import TokenUnknown
 from discovery.acl.permissions import AGENT, NODE, SERVICE, Access
 from discovery.acl.settings import TokenSlots
+from discovery.base.errors import NotFound
 from discovery.daemon.agent_tokens import FILE_NAME, AgentIdentities, AgentTokens
-from discovery.model.errors import NotFound
 from tests.http.identities import FakeIdentities
 
 

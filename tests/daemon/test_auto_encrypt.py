@@ -11,7 +11,7 @@ from discovery.features.mesh.agent import auto_encrypt
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import AgentIdentity
 from discovery.features.mesh.schema import AgentCertificate, CaRoots, IssuedCertificate
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 from discovery.transport.rpc.client import NoReply
 from tests.config.helpers import load_options
 

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from discovery.daemon.certificate_monitor import Expiry
+from discovery.daemon.monitors.certificate_files import Expiry
 
 DAY = 24 * 3600
 

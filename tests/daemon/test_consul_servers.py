@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from discovery.base.errors import RemoteError
 from discovery.daemon.consul_servers import ConsulServerDetector
-from discovery.model.errors import RemoteError
 from discovery.model.server_members import ALIVE, FAILED, LEFT
 from tests.local.helpers import run_ready_tasks
 

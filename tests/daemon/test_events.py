@@ -5,9 +5,9 @@ import asyncio
 import msgpack
 import pytest
 
-from discovery.daemon.events import EVENT_PREFIX, UserEvents, create_event, decode_event, encode_event
+from discovery.base.errors import RequestFailed
+from discovery.daemon.gossip.user_events import EVENT_PREFIX, UserEvents, create_event, decode_event, encode_event
 from discovery.model.agent import AgentService, UserEvent
-from discovery.model.errors import RequestFailed
 
 
 def receive_event(event: UserEvent, *services: AgentService) -> list[str]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.daemon.garbage_collection import CollectionSchedule, HeapSize, collect_when_grown, configure_collector
+from discovery.daemon.monitors.garbage_collection import CollectionSchedule, HeapSize, collect_when_grown, configure_collector
 from discovery.telemetry import Metrics, process_memory
 from discovery.telemetry.process_memory import read_resident_bytes
 from tests.framework.waiting import wait_until

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.daemon import keyring
+from discovery.daemon.gossip import keyring
 
 FIRST, SECOND = b"1" * 32, b"2" * 16
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from discovery.daemon.lookups import TIMEOUT_SECONDS, LookupDelegate, limit_silence
-from discovery.model import methods
-from discovery.model.delegate import WatchedReply
-from discovery.model.errors import RequestFailed
-from discovery.model.requests import QueryMeta, ServiceSpecificRequest
+from discovery.base.errors import RequestFailed
+from discovery.daemon.dns_lookups import TIMEOUT_SECONDS, LookupDelegate, limit_silence
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import WatchedReply
+from discovery.model.rpc.requests import QueryMeta, ServiceSpecificRequest
 from tests.cluster.virtual_time import ManualClock
 from tests.http.fakes import FakeWatch
 from tests.local.helpers import now, simulate

@@ -7,7 +7,7 @@ from typing import cast
 
 import pytest
 
-from discovery.daemon.loop_lag import LAG_INTERVAL_SECONDS, LAG_WARNING_SECONDS, LoopLagMonitor
+from discovery.daemon.monitors.loop_lag import LAG_INTERVAL_SECONDS, LAG_WARNING_SECONDS, LoopLagMonitor
 from discovery.tasks import runtime
 from discovery.telemetry import Sample
 from discovery.telemetry.delays import Delays

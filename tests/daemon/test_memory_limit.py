@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.daemon import memory_limit
-from discovery.daemon.memory_limit import RESERVE_BYTES, MemoryLimitMonitor
+from discovery.daemon.monitors import memory_limit
+from discovery.daemon.monitors.memory_limit import RESERVE_BYTES, MemoryLimitMonitor
 from discovery.telemetry.process_memory import read_memory_limit
 from tests.cluster.agents import Agent
 from tests.framework.waiting import until

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 import pytest
 from msgspec.structs import replace
 
-from discovery.daemon import pools
-from discovery.daemon.pools import MergeRules, member_to_api, validate_wan
+from discovery.daemon.gossip import pools
+from discovery.daemon.gossip.pools import MergeRules, member_to_api, validate_wan
 from discovery.membership.pool import Member, MemberStatus, RefusedMerge
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from discovery.daemon.retry_join import Goal, RetriesExhausted, stay_joined
-from discovery.model.errors import RequestFailed
+from discovery.base.errors import RequestFailed
+from discovery.daemon.gossip.retry_join import Goal, RetriesExhausted, stay_joined
 
 
 class Pool:

@@ -8,8 +8,8 @@ from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.options import Autopilot, InternalRpcTls, ListenAddresses, Performance, Ports, Tls, UnixSockets
 from discovery.daemon import certificates, settings
-from discovery.model.duration import Duration
-from discovery.model.sections import DnsConfig, HttpConfig
+from discovery.model.settings.sections import DnsConfig, HttpConfig
+from discovery.syntax.duration import Duration
 from tests.daemon.helpers import NODE_ID, options
 from tests.support.schema import SCHEMA
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from discovery.daemon.slow_requests import split_duration
-from discovery.model.requests import DelaysReply
+from discovery.daemon.monitors.slow_requests import split_duration
+from discovery.model.rpc.requests import DelaysReply
 from discovery.telemetry.delays import Period, RequestKind, SlowRequest
 
 BUSY = DelaysReply(disk=[(-9, -8), (-6, -3)], replication=[(-3, -2)], confirmation=[(-4, 0)])

@@ -11,18 +11,18 @@ from pathlib import Path
 import pytest
 
 from discovery.acl.settings import TokenSlots
-from discovery.daemon import keyring
+from discovery.base.errors import RequestFailed
+from discovery.base.identifiers import ServerId
 from discovery.daemon.agent_tokens import FILE_NAME, AgentTokens
+from discovery.daemon.gossip import keyring
 from discovery.daemon.identity import DataDirectory, IdentityError
 from discovery.local.persist import file_name
 from discovery.membership.snapshot_file import SnapshotFile
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import RequestFailed
-from discovery.model.identifiers import ServerId
 from discovery.storage.disk import Disk
 from discovery.storage.files import LOG_FILE, atomic_write
 from discovery.storage.log import LogStore
+from discovery.syntax.duration import Duration
 from tests.framework.paths import SOURCE
 from tests.local.helpers import simulate, start_local_state
 

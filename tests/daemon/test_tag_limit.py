@@ -9,13 +9,13 @@ from msgspec.structs import replace
 import discovery
 from discovery.config.options import Etcd, InternalRpcTls, Options, Ports, Tls
 from discovery.daemon.errors import StartFailed
+from discovery.daemon.gossip.tag_limit import fit_tags, reserve_later_tags
 from discovery.daemon.settings import gossip_tags
-from discovery.daemon.tag_limit import fit_tags, reserve_later_tags
 from discovery.features.callers.record import TAG, digest
 from discovery.features.etcd.validation import _derive
 from discovery.gossip.serf_messages import encode_tags
 from discovery.model.server_members import GROUP_NAME, parse_capabilities
-from discovery.server.replication.address_proofs import sign
+from discovery.replication.address_proofs import sign
 from tests.server.rig import FakeMember
 from tests.support.schema import SCHEMA
 
@@ -73,7 +73,7 @@ def test_tags_that_are_set_later_are_known() -> None:
         "daemon/agent.py",
         "daemon/agent.py",
         "daemon/agent.py",
-        "daemon/gossip.py",
+        "daemon/gossip/agent_gossip.py",
         "daemon/server_mode.py",
         "features/callers/agent.py",
         "features/ranges/routing/server.py",

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 
 import msgspec
 
-from discovery.model.duration import Duration, Nanoseconds
+from discovery.syntax.duration import Duration, Nanoseconds
 
 _PATCH: Final = {"ResourceFilter": {"ResourceType": "cluster", "TrafficDirection": "outbound"}, "Op": "remove", "Path": "/name"}
 

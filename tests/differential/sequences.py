@@ -21,7 +21,7 @@ from discovery.http.endpoints.session import SessionBody
 from discovery.http.endpoints.txn import Operation
 from discovery.model import acl, records
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.requests import DeregisterRequest, RegisterRequest
+from discovery.model.rpc.requests import DeregisterRequest, RegisterRequest
 
 from . import bodies, logins
 from .bodies import CHECK_IDS, GATEWAYS, KEYS, NODES, SERVICES, SERVICES_OR_ALL, SESSIONS, Bodies, Choice, words

@@ -6,9 +6,8 @@ from typing import Any
 
 import msgspec
 
-from discovery.model import methods
-from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
-from discovery.model.errors import DiscoveryError, NoPathToDatacenter, NotFound
+from discovery.base.errors import DiscoveryError, NoPathToDatacenter, NotFound
+from discovery.model.mesh.virtual_ips import IndexedVirtualIps
 from discovery.model.records import (
     CheckServiceNode,
     Connect,
@@ -22,7 +21,9 @@ from discovery.model.records import (
     ServiceNode,
     Weights,
 )
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import ArchiveSink, LeaderContact, WatchedReply
+from discovery.model.rpc.requests import (
     IndexedCheckServiceNodes,
     IndexedNodes,
     IndexedNodeServices,
@@ -33,7 +34,6 @@ from discovery.model.requests import (
     PreparedQueryExecuteResponse,
     ServiceSpecificRequest,
 )
-from discovery.model.virtual_ips import IndexedVirtualIps
 
 
 class FakeWatch:

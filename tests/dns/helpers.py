@@ -16,7 +16,7 @@ from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.dns.options import DnsOptions
 from discovery.dns.server import DnsServer
 from discovery.dns.sockets import bind_all
-from discovery.model.delegate import Delegate
+from discovery.model.rpc.delegate import Delegate
 from discovery.telemetry import Metrics
 from tests.dns.catalog import FakeCatalog, reference_catalog
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from discovery.dns.answer_file import FILE_NAME, MAX_BYTES, Answer, AnswerFile, Contents, Grant
 from discovery.dns.cluster_tracker import KnownCluster
 from discovery.model.records import CheckServiceNode, Node, NodeService
-from discovery.model.requests import IndexedCheckServiceNodes
+from discovery.model.rpc.requests import IndexedCheckServiceNodes
 
 
 async def test_full_answer_file_keeps_the_most_recent_answers(tmp_path: Path) -> None:

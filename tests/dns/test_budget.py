@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.dns.options import DnsOptions
-from discovery.model.delegate import WatchedReply
+from discovery.model.rpc.delegate import WatchedReply
 from tests.cluster.virtual_time import in_virtual_time
 from tests.dns.catalog import FakeCatalog, StoredQuery
 from tests.dns.helpers import running_server

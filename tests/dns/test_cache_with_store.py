@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 
 from discovery.dns.options import DnsOptions
 from discovery.dns.server import DnsServer
-from discovery.model import methods
 from discovery.model.commands import Command, Deregister, Register
-from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
 from discovery.model.records import HealthCheck, NodeService
-from discovery.model.requests import DeregisterRequest, RegisterRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import ArchiveSink, LeaderContact, WatchedReply
+from discovery.model.rpc.requests import DeregisterRequest, RegisterRequest
 from discovery.server.context import ServerContext
 from discovery.server.endpoints import catalog
 from discovery.state.store import StateStore

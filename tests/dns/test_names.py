@@ -19,7 +19,7 @@ from discovery.dns.names import (
     classify,
 )
 from discovery.dns.wire import lowercase
-from discovery.model.dns_name import parse_name
+from discovery.validation.dns_names import parse_name
 
 ZONES = Zones(parse_name("consul."), parse_name("sub.consul."))
 

@@ -6,7 +6,7 @@ import pytest
 
 from discovery.dns.options import DnsOptions, parse_recursor
 from discovery.dns.wire import MalformedMessage, parse_query
-from discovery.model.sections import Soa
+from discovery.model.settings.sections import Soa
 from tests.dns.catalog import FakeCatalog
 from tests.dns.helpers import Client, running_server
 

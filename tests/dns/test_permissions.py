@@ -2,8 +2,8 @@
 
 import pytest
 
+from discovery.base.errors import RemoteError
 from discovery.dns.options import DnsOptions
-from discovery.model.errors import RemoteError
 from tests.dns.catalog import reference_catalog
 from tests.dns.helpers import running_server
 from tests.http.identities import FakeIdentities

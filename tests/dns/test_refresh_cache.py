@@ -5,11 +5,11 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from discovery.base.errors import DiscoveryError, NoServers
 from discovery.dns.refresh_cache import IDLE_SECONDS, MAX_SILENCE_SECONDS, REPEAT_SECONDS, RefreshCache
-from discovery.model import methods
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError, NoServers
-from discovery.model.requests import ServiceSpecificRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import ServiceSpecificRequest
+from discovery.syntax.duration import Duration
 from tests.dns.catalog import FakeCatalog, reference_catalog
 from tests.local.helpers import now, run_ready_tasks, simulate
 

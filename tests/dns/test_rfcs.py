@@ -9,8 +9,8 @@ import dns.rcode
 import dns.rrset
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.dns.options import DnsOptions
-from discovery.model.errors import RequestFailed
 from discovery.model.records import QueryTemplate, ServiceAddress
 from tests.dns.catalog import FakeCatalog, StoredQuery, reference_catalog
 from tests.dns.helpers import Client, Response, running_server

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
+from discovery.base.errors import NoLeader, NoServers
 from discovery.dns.options import DnsOptions
 from discovery.dns.stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, NotCached, StaleCache
-from discovery.model import methods
-from discovery.model.errors import NoLeader, NoServers
-from discovery.model.requests import ServiceSpecificRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import ServiceSpecificRequest
 from tests.dns.catalog import FakeCatalog, reference_catalog
 from tests.dns.helpers import running_server
 from tests.local.helpers import now, simulate

@@ -13,11 +13,11 @@ import dns.message
 import dns.rcode
 import pytest
 
+from discovery.base.errors import DiscoveryError, NoLeader, NoPathToDatacenter, NoServers, RemoteError, RequestFailed
 from discovery.dns.options import DnsOptions
 from discovery.dns.sockets import bind_all, close_all
 from discovery.dns.tcp import IDLE_TIMEOUT_SECONDS, MAX_PIPELINED, Connections, TcpConnection
 from discovery.dns.wire import MAX_MESSAGE_BYTES
-from discovery.model.errors import DiscoveryError, NoLeader, NoPathToDatacenter, NoServers, RemoteError, RequestFailed
 from tests.dns.catalog import FakeCatalog, reference_catalog
 from tests.dns.helpers import HOST, Client, make_server, running_server
 from tests.framework.waiting import wait_until

@@ -10,7 +10,7 @@ from discovery.dns.options import DnsOptions
 from discovery.dns.response_builder import build_response
 from discovery.dns.shuffled_response import shuffle_response
 from discovery.dns.wire import AAAA, SRV, TXT, A, Edns, Query, Record
-from discovery.model.dns_name import Name
+from discovery.validation.dns_names import Name
 
 NAME: Name = (b"web", b"service", b"consul")
 OPTIONS = DnsOptions()

@@ -13,7 +13,7 @@ from discovery.dns.answers import RecordGroup, RecordSet, address_record
 from discovery.dns.options import DnsOptions
 from discovery.dns.response_builder import build_response
 from discovery.dns.wire import SRV, TXT, A, Edns, Query, Record, Response, encode_response
-from discovery.model.dns_name import parse_name
+from discovery.validation.dns_names import parse_name
 from tests.dns.helpers import running_server
 
 BIG, HUGE = "big.service.consul", "huge.service.consul"

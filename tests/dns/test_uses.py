@@ -8,11 +8,11 @@ import dns.message
 import dns.rcode
 import pytest
 
+from discovery.base.errors import RemoteError
 from discovery.dns import server
 from discovery.dns.options import DnsOptions
-from discovery.model.errors import RemoteError
 from discovery.model.lookups import Use, list_query_uses
-from discovery.model.requests import PreparedQueryExecuteResponse
+from discovery.model.rpc.requests import PreparedQueryExecuteResponse
 from tests.dns.catalog import QUERY_ID, reference_catalog
 from tests.dns.helpers import HOST, running_server
 from tests.http.identities import FakeIdentities

@@ -13,7 +13,7 @@ from discovery.__main__ import load_schema
 from discovery.config import schema
 from discovery.http.openapi.document import build_document
 from discovery.http.router import list_routes
-from discovery.model.support import GAPS
+from discovery.validation.unsupported_fields import GAPS
 from tests.framework.paths import ROOT
 from tests.transport.peers import needs
 

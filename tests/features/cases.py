@@ -21,7 +21,7 @@ import msgspec
 
 from discovery.features import FEATURES
 from discovery.model.commands import Command
-from discovery.model.methods import Method
+from discovery.model.rpc.methods import Method
 
 _FOLDERS: Final = [Path(__file__).with_name(feature.name) for feature in FEATURES]
 

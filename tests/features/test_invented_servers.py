@@ -8,11 +8,11 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.identifiers import Address, join_child_address
 from discovery.features.agent_commands.agent import CommandReceiver
 from discovery.features.ranges.process import addresses
 from discovery.features.ranges.schema import Range, RangeReplica
 from discovery.features.ui import agent as ui_agent
-from discovery.model.identifiers import Address, join_child_address
 from discovery.model.server_members import CAPABILITIES_TAG, ENTRY_INTENTIONS_TAG, find_servers
 from discovery.server.execution.datacenters import Datacenters, WanPool
 from discovery.tasks import cancel_task

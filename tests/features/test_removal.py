@@ -7,7 +7,7 @@ import pytest
 
 from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.schema import known_keys
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.daemon.errors import StartFailed
 from discovery.daemon.features import EnabledFeatures
 from discovery.features import FEATURES

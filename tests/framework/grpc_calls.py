@@ -9,7 +9,7 @@ from typing import Any, ParamSpec
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from discovery.model.limits import ClientQuota
+from discovery.base.limits import ClientQuota
 from discovery.transport.grpc.calls import Router
 from discovery.transport.grpc.client import MAX_MESSAGE_BYTES
 from discovery.transport.grpc.options import GrpcOptions

@@ -1,8 +1,8 @@
 """Invalid definitions of services and checks, each with its error message."""
 
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
 from discovery.model.records import Connect, Proxy, Weights
+from discovery.syntax.duration import Duration
 
 SECOND = Duration.from_seconds(1)
 META = "Invalid Service Meta: Couldn't load metadata pair "

@@ -24,7 +24,7 @@ from tests.fuzz.target import TARGETS, Target, load
 INSTRUMENTED: Final = [
     *("discovery.config", "discovery.dns.wire", "discovery.gossip", "discovery.http.connection", "discovery.http.fastpath"),
     *("discovery.raft.messages", "discovery.state", "discovery.transport.raft.frames", "discovery.wire", "dnslib", "hcl"),
-    *("discovery.acl", "discovery.features.migration.snapshot", "discovery.model.filters", "discovery.features.sql.protocol"),
+    *("discovery.acl", "discovery.features.migration.snapshot", "discovery.syntax.filters", "discovery.features.sql.protocol"),
     *(
         "discovery.features.etcd.api.gateway",
         "discovery.features.etcd.files",

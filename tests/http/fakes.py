@@ -6,13 +6,13 @@ from typing import Any
 
 import msgspec
 
-from discovery.model import methods
+from discovery.base.errors import DiscoveryError, NotFound, RemoteError
 from discovery.model.agent import AgentService, CheckRun, MemberInfo, Permit, UserEvent, permit_all
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
-from discovery.model.errors import DiscoveryError, NotFound, RemoteError
 from discovery.model.records import Coordinate, HealthCheck, NodeService
-from discovery.model.requests import IndexedDirEntries, QueryMeta
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import ArchiveSink, LeaderContact, WatchedReply
+from discovery.model.rpc.requests import IndexedDirEntries, QueryMeta
 from discovery.telemetry import Metrics
 
 META: dict[str, Any] = {"index": 7, "known_leader": True, "consistency_level": "leader"}

@@ -6,16 +6,16 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import RemoteError
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, INTENTION_MATCH, IndexedIntentionMatches
 from discovery.http.endpoints import access
 from discovery.http.endpoints.access import server_decides
 from discovery.http.options import HttpOptions
 from discovery.http.routes import Route
-from discovery.model import methods
 from discovery.model.agent import AgentService, UserEvent
-from discovery.model.errors import RemoteError
 from discovery.model.records import HealthCheck
-from discovery.model.requests import ChangesReply
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import ChangesReply
 from tests.features.cases import collect_lines
 from tests.http.conftest import ROUTES, ApiHarness, encode_request
 from tests.http.fakes import META, FakeMetrics

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import DiscoveryError
+from discovery.base.redaction import hide_credentials
 from discovery.http.options import HttpOptions
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError
-from discovery.model.redaction import hide_credentials
+from discovery.model.rpc import methods
 
 from .conftest import ApiHarness
 from .identities import FakeIdentities

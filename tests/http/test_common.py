@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.errors import NoLeader, NoPathToDatacenter, NoServers, OutcomeUnknown, RemoteError, RequestFailed
 from discovery.http.options import HttpOptions
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import accepts_gzip, to_json
-from discovery.model import methods
-from discovery.model.errors import NoLeader, NoPathToDatacenter, NoServers, OutcomeUnknown, RemoteError, RequestFailed
 from discovery.model.records import DirEntry, Node
-from discovery.model.requests import IndexedDirEntries, IndexedNodes
-from discovery.model.sections import Limits
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedDirEntries, IndexedNodes
+from discovery.model.settings.sections import Limits
 from discovery.transport.listeners.options import Listener
 from tests.http.conftest import ApiHarness, Client, Response, encode_request
 from tests.http.fakes import META

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.http.response.reply import to_json
-from discovery.model import methods
-from discovery.model.delegate import WatchedReply
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import WatchedReply
+from discovery.model.rpc.requests import IndexedDirEntries
 from discovery.server.execution.shared_results import SharedResults, _SharedResult
 from discovery.tasks import response_memory
 from discovery.tasks.response_memory import MAX_BYTES, get_response_memory

@@ -9,9 +9,17 @@ import pytest
 from discovery.http.response import long_json
 from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import to_json
-from discovery.model import methods
 from discovery.model.records import CheckServiceNode, DirEntry, HealthCheck, Node, NodeService
-from discovery.model.requests import IndexedDirEntries, NodeInfo, NodeServiceList, NodeServices, TxnError, TxnResponse, TxnResult
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
+    IndexedDirEntries,
+    NodeInfo,
+    NodeServiceList,
+    NodeServices,
+    TxnError,
+    TxnResponse,
+    TxnResult,
+)
 from tests.http.conftest import ApiHarness, encode_request
 
 

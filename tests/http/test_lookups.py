@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, TokenUnchecked, TokenUnknown
+from discovery.base.errors import NoLeader
 from discovery.http import lookups
 from discovery.http.openapi.operation import find_operation
 from discovery.http.options import HttpOptions
-from discovery.model import methods, requests
 from discovery.model.agent import AgentService
-from discovery.model.errors import NoLeader
 from discovery.model.lookups import Use
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, ServiceNode
+from discovery.model.rpc import methods, requests
 from tests.framework.waiting import wait_until
 from tests.http.conftest import ROUTES, ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch

@@ -4,8 +4,8 @@ import logging
 
 import pytest
 
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError
+from discovery.base.errors import DiscoveryError
+from discovery.model.rpc import methods
 
 from .conftest import ApiHarness
 

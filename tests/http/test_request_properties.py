@@ -20,11 +20,11 @@ from discovery.http.options import HttpOptions
 from discovery.http.request.json_body import DecodeError, Decoder
 from discovery.http.request.query_string import Params
 from discovery.http.response.reply import to_json
-from discovery.model import methods
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.delegate import WatchedReply
 from discovery.model.records import DirEntry, PreparedQuery
-from discovery.model.requests import CoordinateUpdateRequest, IndexedDirEntries, KVSRequest, RegisterRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import WatchedReply
+from discovery.model.rpc.requests import CoordinateUpdateRequest, IndexedDirEntries, KVSRequest, RegisterRequest
 from tests.http.conftest import ApiHarness, Response, encode_request
 from tests.http.fakes import META, FakeDelegate, FakeWatch
 from tests.support.tiers import split_examples

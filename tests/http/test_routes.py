@@ -7,7 +7,7 @@ import pytest
 from discovery.http.options import HttpOptions
 from discovery.http.router import Router
 from discovery.model.agent import AgentService
-from discovery.model.url_paths import clean_path
+from discovery.syntax.url_paths import clean_path
 from tests.http.conftest import ROUTES, ApiHarness
 
 

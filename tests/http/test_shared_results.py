@@ -9,9 +9,9 @@ import pytest
 
 from discovery.http.request import context
 from discovery.http.response.long_json import encode_within
-from discovery.model.delegate import WatchedReply
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
-from discovery.model.requests import IndexedCheckServiceNodes
+from discovery.model.rpc.delegate import WatchedReply
+from discovery.model.rpc.requests import IndexedCheckServiceNodes
 from discovery.server.execution import shared_results
 from discovery.server.execution.shared_results import _Cache, _SharedResult
 from tests.http.conftest import ApiHarness

@@ -9,8 +9,6 @@ from discovery.http.response.long_json import encode_json
 from discovery.http.response.reply import to_json
 from discovery.http.response.views import CheckView, ProxyView, ServiceView
 from discovery.model.agent import AgentService
-from discovery.model.duration import Duration
-from discovery.model.filters.evaluation import compile_filter
 from discovery.model.records import (
     CheckDefinition,
     CheckServiceNode,
@@ -22,7 +20,9 @@ from discovery.model.records import (
     ServiceNode,
     Upstream,
 )
-from discovery.model.requests import NodeInfo, NodeServices, TxnResponse, TxnResult
+from discovery.model.rpc.requests import NodeInfo, NodeServices, TxnResponse, TxnResult
+from discovery.syntax.duration import Duration
+from discovery.syntax.filters.evaluation import compile_filter
 
 SERVICE = NodeService(id="w", service="w", proxy=Proxy(upstreams=[Upstream(destination_name="db")]))
 CHECK = HealthCheck(check_id="c", interval="10s", definition=CheckDefinition(interval=Duration(0), ttl=Duration(0)))

@@ -11,11 +11,11 @@ from discovery.http.endpoints import health
 from discovery.http.response import watched_lists
 from discovery.http.response.reply import Reply, to_json
 from discovery.http.response.watched_lists import WatchedLists
-from discovery.model import methods
-from discovery.model.delegate import ROW_BYTES
-from discovery.model.panic_threshold import Selection
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
-from discovery.model.requests import IndexedCheckServiceNodes
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import ROW_BYTES
+from discovery.model.rpc.requests import IndexedCheckServiceNodes
+from discovery.model.selection.panic_threshold import Selection
 from tests.http.conftest import ApiHarness
 
 

@@ -11,16 +11,15 @@ from unittest.mock import patch
 import msgspec
 
 from discovery.acl.settings import TokenSlots
+from discovery.base.errors import DiscoveryError
+from discovery.local.anti_entropy import Syncer
 from discovery.local.diff import NodeIdentity
 from discovery.local.services import LocalState
 from discovery.local.settings import Settings
-from discovery.local.sync import Syncer
-from discovery.model import methods
-from discovery.model.delegate import ArchiveSink, LeaderContact, WatchedReply
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import ArchiveSink, LeaderContact, WatchedReply
+from discovery.model.rpc.requests import (
     DeregisterRequest,
     Empty,
     IndexedDirEntries,
@@ -34,6 +33,7 @@ from discovery.model.requests import (
     NodeSpecificRequest,
     RegisterRequest,
 )
+from discovery.syntax.duration import Duration
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 

@@ -2,13 +2,13 @@
 
 import pytest
 
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.local import definitions as d
 from discovery.local.entries import FILE, REMOTE
 from discovery.local.settings import Settings
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.records import ServiceAddress, Weights
+from discovery.syntax.duration import Duration
 from tests.framework.invalid_definitions import INVALID_CHECKS, INVALID_SERVICES, SECOND
 
 

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.errors import RemoteError
+from discovery.local.anti_entropy import Syncer
 from discovery.local.services import LocalState
-from discovery.local.sync import Syncer
-from discovery.model import methods
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.deregister_everywhere import MARKER_LIFETIME_SECONDS, build_marker
-from discovery.model.duration import Duration
-from discovery.model.errors import RemoteError
-from discovery.model.requests import KeyRequest, RegisterRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import KeyRequest, RegisterRequest
+from discovery.syntax.duration import Duration
 from tests.local.helpers import NODE, Catalog, WallClock, create_local_state, create_syncer, run_ready_tasks, simulate
 
 HOUR = Duration.from_seconds(3600)

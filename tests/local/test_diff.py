@@ -7,8 +7,8 @@ import pytest
 
 from discovery.local.diff import CatalogView, NodeIdentity, normalize_check, normalize_service, plan_sync
 from discovery.local.entries import CheckEntry, ServiceEntry
-from discovery.model.duration import Duration
 from discovery.model.records import CheckDefinition, HealthCheck, Node, NodeService, ServiceAddress, Weights
+from discovery.syntax.duration import Duration
 from tests.local.helpers import IDENTITY
 
 NODE = Node(IDENTITY.id, IDENTITY.name, "127.0.0.1", "dc1", IDENTITY.tagged_addresses, IDENTITY.meta, 5, 6)

@@ -16,16 +16,17 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.settings import TokenSlots
+from discovery.base.errors import DiscoveryError, InvalidRequest, OutcomeUnknown, RemoteError
+from discovery.base.identifiers import fold
 from discovery.local import states
 from discovery.local.persist import RegistrationStore, SavedCheck, SavedService
 from discovery.local.services import LocalState
-from discovery.model import commands, methods
-from discovery.model import requests as r
+from discovery.model import commands
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError, InvalidRequest, OutcomeUnknown, RemoteError
-from discovery.model.identifiers import fold
 from discovery.model.records import Connect, HealthCheck, NodeService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.syntax.duration import Duration
 from tests.local.helpers import NODE, Catalog, create_local_state, create_syncer, simulate
 from tests.state.store_helpers import StoreHarness
 from tests.support.tiers import split_cases

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
 from discovery.local.definitions import create_node_service
 from discovery.local.persist import RegistrationStore, SavedService
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest
 from discovery.model.records import AGENT_META_KEY, Connect, NodeService, Proxy, ServiceAddress, Upstream
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.syntax.duration import Duration
 from tests.local.helpers import create_local_state
 from tests.server.rig import start_cluster
 

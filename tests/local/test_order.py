@@ -14,15 +14,15 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.settings import TokenSlots
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import FoldedDict
 from discovery.local.diff import CatalogView, normalize_check, normalize_service
 from discovery.local.entries import CheckEntry, ServiceEntry
 from discovery.local.order import Batch, Outcome, PushAbandoned, Steps, SyncOrder, Update, Withdrawn, list_checks
 from discovery.local.registry import Registry
 from discovery.model import commands
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import FoldedDict
 from discovery.model.records import HealthCheck, NodeService
-from discovery.model.requests import DeregisterRequest, RegisterRequest
+from discovery.model.rpc.requests import DeregisterRequest, RegisterRequest
 from tests.local.helpers import IDENTITY, NODE
 from tests.state.store_helpers import StoreHarness
 

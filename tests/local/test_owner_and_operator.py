@@ -10,12 +10,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from discovery.model import methods
+from discovery.base.errors import NoServers
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import NoServers
 from discovery.model.records import Connect
-from discovery.model.requests import IndexedNodeServiceList, NodeServiceList
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedNodeServiceList, NodeServiceList
+from discovery.syntax.duration import Duration
 from tests.local.helpers import Catalog, create_local_state, create_syncer, run_ready_tasks, simulate
 from tests.support.tiers import split_examples
 

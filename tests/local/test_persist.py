@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
 from discovery.model.records import Connect
+from discovery.syntax.duration import Duration
 from tests.local.helpers import TTL, WallClock, create_local_state, read_files, simulate, start_local_state
 
 MINUTE = Duration.from_seconds(60)

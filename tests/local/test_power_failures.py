@@ -18,10 +18,10 @@ from unittest import mock
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.local.persist import file_name
 from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import RequestFailed
 from discovery.model.records import NODE_MAINTENANCE
 from discovery.storage.pending_files import RETRY_SECONDS
 from discovery.tasks import DATA_THREADS

@@ -6,12 +6,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.local.entries import Change
 from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.model.records import Connect, Proxy, Upstream, Weights
+from discovery.syntax.duration import Duration
 from tests.local.helpers import create_local_state, run_ready_tasks, simulate
 
 TTL = Duration.from_seconds(600)

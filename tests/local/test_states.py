@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.errors import NotFound, RequestFailed
 from discovery.local import states
 from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import NotFound, RequestFailed
+from discovery.syntax.duration import Duration
 from tests.local.helpers import WallClock, create_local_state, simulate
 
 SECOND = Duration.from_seconds(1)

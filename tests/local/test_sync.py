@@ -10,14 +10,14 @@ import pytest
 
 from discovery.acl.identity import PermissionDenied, TokenUnchecked
 from discovery.acl.settings import TokenSlots
+from discovery.base.errors import NoLeader, NoServers, RemoteError, RequestFailed
+from discovery.local.anti_entropy import Syncer, scale_factor
 from discovery.local.services import LocalState
-from discovery.local.sync import Syncer, scale_factor
-from discovery.model import methods
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import NoLeader, NoServers, RemoteError, RequestFailed
 from discovery.model.records import HealthCheck, Node, NodeService, Record
-from discovery.model.requests import DeregisterRequest, NodeSpecificRequest, RegisterRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import DeregisterRequest, NodeSpecificRequest, RegisterRequest
+from discovery.syntax.duration import Duration
 from tests.local.helpers import IDENTITY, Catalog, create_local_state, create_syncer, now, run_ready_tasks, simulate
 
 TTL = Duration.from_seconds(100_000)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.model.base64_text import InvalidBase64, decode
+from discovery.syntax.base64_text import InvalidBase64, decode
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.model.bounded_map import BoundedMap
+from discovery.base.bounded_map import BoundedMap
 
 STEPS = st.lists(
     st.tuples(st.sampled_from(["put"] * 4 + ["get", "touch", "pop", "clear"]), st.sampled_from("abcde"), st.integers(0, 6)),

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.model.duration import Duration
+from discovery.model.rpc import requests as r
+from discovery.syntax.duration import Duration
 from tests.features.cases import collect_cases
 from tests.state.commands import commands
 from tests.support.schema import SCHEMA, decode_block

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.model.duration import Duration, InvalidDuration
+from discovery.syntax.duration import Duration, InvalidDuration
 
 SECOND = 10**9
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.error_texts import find_kind, find_reset_index, read_kind
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.error_texts import find_kind, find_reset_index, read_kind
 
 from .error_samples import ERROR_SAMPLES, ERROR_TEXTS
 

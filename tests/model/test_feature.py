@@ -9,8 +9,8 @@ from discovery.features.etcd.state import State as EtcdState
 from discovery.model import commands as c
 from discovery.model.capabilities import Capability
 from discovery.model.feature import Feature, Schema
-from discovery.model.methods import Method
-from discovery.model.requests import Empty
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty
 from discovery.state.features import import_state
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.model.gateway_services import select_without_sidecar
+from discovery.model.mesh.gateway_services import select_without_sidecar
 from discovery.model.records import CheckServiceNode, Connect, Node, NodeService, Proxy
 
 PLAIN = NodeService(id="db-1", service="db")

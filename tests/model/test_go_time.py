@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 from tests.wire import vectors as v
 
 

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.model.requests import QueryMeta, QueryOptions, Request
+from discovery.model.rpc.requests import QueryMeta, QueryOptions, Request
 from tests.support.schema import METHODS
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.model.patterns import MAX_LENGTH, InvalidPattern, compile_pattern
+from discovery.syntax.regular_expressions import MAX_LENGTH, InvalidPattern, compile_pattern
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.model.errors import InvalidRequest, TooLarge
-from discovery.model.problems import Problem, refuse_added, refuse_added_in_steps
+from discovery.base.errors import InvalidRequest, TooLarge
+from discovery.validation.problems import Problem, refuse_added, refuse_added_in_steps
 
 PRESENT, COUNTED = Problem("a"), Problem("a", amount=1)
 

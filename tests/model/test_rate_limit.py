@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.model.rate_limit import ClientRateLimit, TokenBucket
+from discovery.base.rate_limit import ClientRateLimit, TokenBucket
 
 
 def test_token_bucket_allows_burst_then_limits_rate() -> None:
@@ -36,7 +36,7 @@ def test_client_with_too_many_waiting_requests_is_refused() -> None:
 
 
 def test_addresses_without_requests_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("discovery.model.rate_limit._MAX_ADDRESSES", 3)
+    monkeypatch.setattr("discovery.base.rate_limit._MAX_ADDRESSES", 3)
     limit = ClientRateLimit(1.0)
     for number in range(1000):
         limit.reserve(str(number), float(number))

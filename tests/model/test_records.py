@@ -8,8 +8,8 @@ import pytest
 
 from discovery.features.mesh.schema import Intention
 from discovery.model import records as m
-from discovery.model.duration import Duration
-from discovery.model.naming import go_name
+from discovery.syntax.duration import Duration
+from discovery.syntax.field_names import go_name
 
 INDEXES = '"CreateIndex":0,"ModifyIndex":0'
 PROXY = '{"MeshGateway":{},"Expose":{}}'

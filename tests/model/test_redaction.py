@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.model.redaction import Redactor, hide_credentials
+from discovery.base.redaction import Redactor, hide_credentials
 
 
 @pytest.mark.parametrize(

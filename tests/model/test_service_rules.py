@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from discovery.model.records import Connect, Expose, ExposePath, Proxy, Upstream
-from discovery.model.service_rules import format_errors, validate_mesh_service
+from discovery.validation.services import format_errors, validate_mesh_service
 
 
 def proxy(**fields: Any) -> Proxy:

@@ -1,4 +1,4 @@
-"""The fields that the exceptions in `model/sizes.py` apply to."""
+"""The fields that the exceptions in `validation/sizes.py` apply to."""
 
 import inspect
 from collections import defaultdict
@@ -6,8 +6,8 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from discovery.model import sizes
 from discovery.model.definitions import ServiceSpec
+from discovery.validation import sizes
 from tests.support.schema import METHODS
 
 EXEMPTED: Final = {
@@ -83,5 +83,5 @@ def test_exceptions_apply_only_to_the_listed_fields() -> None:
                 owners[name].add(declaring.__name__)
     assert {name: owners[name] for name in names} == {name: set(types.split()) for name, types in EXEMPTED.items()}, (
         "A field has a different limit because of its name. If that is intended, add its type to EXEMPTED. "
-        "Otherwise rename the field, or name the other fields as Type.field in model/sizes.py."
+        "Otherwise rename the field, or name the other fields as Type.field in validation/sizes.py."
     )

@@ -2,9 +2,9 @@
 
 import msgspec
 
+from discovery.model.mesh.service_kinds import CONNECT_PROXY, GATEWAYS
 from discovery.model.records import NodeService
-from discovery.model.service_kinds import CONNECT_PROXY, GATEWAYS
-from discovery.model.support import GAPS, SERVICE, SIDECAR, find_definition_gaps
+from discovery.validation.unsupported_fields import GAPS, SERVICE, SIDECAR, find_definition_gaps
 
 
 def test_service_without_proxy_settings_has_no_gaps() -> None:

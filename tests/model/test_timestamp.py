@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 from discovery.wire import go_msgpack
 
 TEXT = "2026-12-17T13:35:38.218378995Z"

@@ -9,8 +9,8 @@ import msgpack
 import pytest
 
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
-from discovery.model import methods
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, FAILED, find_consul_release
 from discovery.transport.rpc import consul_servers
 from discovery.wire import consul_forms

@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgpack
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.entries.from_consul import convert_configuration
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.leader.entry_changes import plan_changes
@@ -14,8 +15,7 @@ from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, INTERNAL_MESH_CON
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.records import RecordType, split_records
-from discovery.model.errors import RequestFailed
-from discovery.model.requests import ConfigEntryRequest, DCSpecificRequest
+from discovery.model.rpc.requests import ConfigEntryRequest, DCSpecificRequest
 from discovery.state.config_entries import without_indexes
 from discovery.state.store import StateStore
 from discovery.transport.rpc.client import RpcError

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
+from discovery.base.errors import DiscoveryError
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.schema import (
@@ -23,7 +24,6 @@ from discovery.features.mesh.schema import (
 )
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.migration.takeover.polling import is_closed
-from discovery.model.errors import DiscoveryError
 from tests.cluster.agents import SHORT_TIMEOUTS, Agent
 from tests.features.mesh.ca.openssl import verify
 from tests.framework.consul import ConsulAgent

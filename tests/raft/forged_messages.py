@@ -3,7 +3,7 @@
 import random
 from collections.abc import Sequence
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.core import Raft
 from discovery.raft.messages import (
     AppendEntries,

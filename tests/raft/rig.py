@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Options, Raft, Ready, Role
 from discovery.raft.messages import (

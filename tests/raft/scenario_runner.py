@@ -29,7 +29,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Raft, Ready
 from discovery.raft.errors import InvariantViolated, MalformedMessage, RaftError

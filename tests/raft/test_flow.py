@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.core import Raft
 from discovery.raft.errors import InvariantViolated, ProposalRefused
 from discovery.raft.log import ENTRY_OVERHEAD

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Role
 from discovery.raft.errors import AlreadyBootstrapped, ConfigurationRefused, NotLeader, ProposalRefused

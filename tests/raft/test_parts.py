@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.raft import messages as m
 from discovery.raft.configuration import ChangeKind, ConfigurationChange, change_configuration, check_configuration
 from discovery.raft.errors import ConfigurationRefused

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.core import Raft, Role
 from discovery.raft.errors import MalformedMessage, NotLeader
 from discovery.raft.messages import (

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.core import Options, Raft, Role
 from discovery.raft.messages import (
     AppendEntries,

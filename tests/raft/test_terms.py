@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.core import MAX_TERM_STEP, Options, Raft, Role
 from discovery.raft.election_timer import ElectionTimer
 from discovery.raft.errors import InvariantViolated, MalformedMessage

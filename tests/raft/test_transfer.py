@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Role
 from discovery.raft.errors import NotLeader, ProposalRefused, TransferRefused

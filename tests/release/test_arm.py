@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from discovery.model import extras
+from discovery.base import extras
 from tests.cluster.agents import HTTP_PORT, Agent
 from tests.cluster.nemesis import KEEP_FAILED_SERVERS
 from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster

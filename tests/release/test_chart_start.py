@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.cli.recommended import format_secrets
+from discovery.cli.init.recommended_config import format_secrets
 from discovery.config.warnings import LAN_KEYRING
 
 from .builds import PACKAGING

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from discovery import __version__
-from discovery.cli.recommended import read_monitoring_files
+from discovery.cli.init.recommended_config import read_monitoring_files
 from tests.features.pods.stateful_set import CLIENT_FLAGS, SERVER_FLAGS
 from tests.transport.peers import find, needs
 

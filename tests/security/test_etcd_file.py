@@ -13,8 +13,8 @@ import pytest
 from discovery.features.etcd.schema import ETCD_WRITE, EtcdWriteRequest
 from discovery.features.etcd.state import operations as o
 from discovery.features.ranges.process.calls import bind_method
-from discovery.model.methods import KVS_GET
-from discovery.model.requests import KeyRequest
+from discovery.model.rpc.methods import KVS_GET
+from discovery.model.rpc.requests import KeyRequest
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from tests.cluster.agents import Agent, Cluster, fresh_address, run_agent, running

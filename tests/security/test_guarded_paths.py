@@ -14,13 +14,13 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.__main__ import load_schema
+from discovery.base.rate_limit import ClientRateLimit
 from discovery.config.audit import AuditSink
 from discovery.daemon.audit import AuditFiles
 from discovery.http.audit import WriteRecord
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
-from discovery.model import sections
-from discovery.model.rate_limit import ClientRateLimit
+from discovery.model.settings import sections
 from discovery.server.request_limits import LimitedDelegate, RequestLimits
 from discovery.tasks import runtime
 from discovery.tasks.runtime import Runtime, use_runtime

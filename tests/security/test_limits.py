@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 from h2.connection import H2Connection
 
-from discovery.model.limits import ClientQuota
+from discovery.base.limits import ClientQuota
 from discovery.transport.grpc import server as grpc_server
 from discovery.transport.grpc.calls import Call, Router
 from discovery.transport.grpc.options import GrpcOptions

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from discovery.model import methods
 from discovery.model.records import NodeService, Proxy
-from discovery.model.requests import RegisterRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import RegisterRequest
 from discovery.transport.rpc.batches import BatchClient
 from discovery.transport.rpc.client import RpcError
 from tests.cluster.agents import Agent, Cluster, running

@@ -4,9 +4,9 @@ from typing import Any
 
 from discovery.acl.settings import AccessOptions
 from discovery.model import acl as a
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.records import Session
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from tests.server.rig import Node
 
 ENABLED = AccessOptions(enabled=True, allow_by_default=False)

@@ -17,16 +17,16 @@ from unittest import mock
 
 import msgspec
 
+from discovery.base.identifiers import ServerId
 from discovery.config import options as config
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.identifiers import ServerId
-from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import DirEntry, HealthCheck, NodeService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, FAILED, LEFT
 from discovery.raft.core import Options
-from discovery.server.replication.raft_node import open_storage
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.replication.raft_node import open_storage
+from discovery.replication.snapshots import SnapshotPolicy
 from discovery.server.server import Gossip, Server, ServerOptions
 from discovery.tasks.response_memory import Share
 from discovery.telemetry import Metrics

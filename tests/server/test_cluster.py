@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model.identifiers import Address
+from discovery.base.identifiers import Address
 from discovery.model.server_members import ALIVE
 from tests.cluster.virtual_time import in_virtual_time
 from tests.framework.waiting import wait_until

@@ -9,11 +9,11 @@ from typing import Any, Final
 import grpc
 import pytest
 
+from discovery.base.errors import DiscoveryError
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
 from discovery.features.peering.schema import TokenCreation, TrustBundleImport
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import OPERATOR_TRANSFER_LEADER
-from discovery.model.requests import ConfigEntryRequest, TransferLeaderRequest
+from discovery.model.rpc.methods import OPERATOR_TRANSFER_LEADER
+from discovery.model.rpc.requests import ConfigEntryRequest, TransferLeaderRequest
 from discovery.tasks import BackgroundTasks
 from discovery.transport.connection_types import GRPC
 from discovery.transport.rpc.forwarder import LeaderForwarder

@@ -5,9 +5,10 @@ import time
 
 import pytest
 
-from discovery.model import methods, sections
-from discovery.model.errors import RequestLimitExceeded
-from discovery.model.rate_limit import ClientRateLimit
+from discovery.base.errors import RequestLimitExceeded
+from discovery.base.rate_limit import ClientRateLimit
+from discovery.model.rpc import methods
+from discovery.model.settings import sections
 from discovery.server.request_limits import RequestLimits, wait_for_client
 from discovery.telemetry import Metrics
 from discovery.transport.rpc.client import RpcError

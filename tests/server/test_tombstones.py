@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model import methods
 from discovery.model.records import DirEntry
-from discovery.model.requests import KVSRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import KVSRequest
 from discovery.server.leader import duties
 from tests.cluster.virtual_time import in_virtual_time
 from tests.framework.waiting import wait_until

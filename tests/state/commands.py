@@ -8,8 +8,8 @@ from discovery.features.mesh.schema import ConfigEntryChange, Intention, Intenti
 from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.model.duration import Duration
+from discovery.model.rpc import requests as r
+from discovery.syntax.duration import Duration
 
 from .store_helpers import uuid
 

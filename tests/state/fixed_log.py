@@ -11,8 +11,8 @@ from discovery.features.mesh import schema as mesh
 from discovery.model import acl as a
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.model.replication import Origin
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.datacenter_replication import Origin
 from discovery.state.store import StateStore
 from tests.features.cases import FixedLog, collect_cases
 from tests.state.store_helpers import (

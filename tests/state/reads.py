@@ -5,10 +5,10 @@ from typing import Any
 
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import HealthCheck, NodeService
-from discovery.model.requests import RegisterRequest
-from discovery.state.chunks import join_result
+from discovery.model.rpc.requests import RegisterRequest
+from discovery.state.containers.chunks import join_result
 from discovery.state.store import StateStore
 from tests.state.store_helpers import uuid
 

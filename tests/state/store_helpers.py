@@ -3,19 +3,19 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.features.mesh.entries.admission import list_rules
 from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.problems import refuse_added
-from discovery.model.query import Topic
+from discovery.model.query_results import Topic
+from discovery.model.rpc import requests as r
 from discovery.server.leader.admission import judge_registration
-from discovery.state.chunks import join_result
+from discovery.state.containers.chunks import join_result
 from discovery.state.store import Result, StateStore
 from discovery.state.watches import Watch
+from discovery.validation.problems import refuse_added
 from tests.support.schema import SCHEMA, decode_block
 
 

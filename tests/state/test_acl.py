@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from discovery.base.errors import RequestFailed
 from discovery.model import commands as c
 from discovery.model.acl import AclLink, AclPolicy, AclRole, AuthMethod, BindingRule, ServiceIdentity, TokenRow
-from discovery.model.errors import RequestFailed
-from discovery.state.chunks import join_chunks
+from discovery.state.containers.chunks import join_chunks
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA
 

@@ -9,12 +9,12 @@ from typing import Final
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
 from discovery.model.acl import AuthMethod, BindingRule, TokenRow
-from discovery.model.errors import RequestFailed
+from discovery.model.rpc import requests as r
 from discovery.state.store import StateStore
 
 from .store_helpers import (

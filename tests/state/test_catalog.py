@@ -6,7 +6,7 @@ import pytest
 
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.state.chunks import join_result
+from discovery.state.containers.chunks import join_result
 
 from .store_helpers import LeaderHarness, StoreHarness, check, registration, serf, service, uuid
 

@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.model import commands as c
-from discovery.model import requests as r
 from discovery.model.records import HealthCheck, NodeService
+from discovery.model.rpc import requests as r
 from discovery.state import change_feed
-from discovery.state.chunks import join_result
+from discovery.state.containers.chunks import join_result
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA
 

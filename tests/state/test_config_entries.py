@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.features.mesh.chains.checker import ChainChecker
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
-from discovery.model.errors import InvalidRequest, RequestFailed
 
 from .store_helpers import LeaderHarness, StoreHarness, config_entry
 

@@ -4,7 +4,7 @@ import pytest
 
 from discovery.model import commands as c
 from discovery.model.records import Coordinate
-from discovery.state.chunks import join_result
+from discovery.state.containers.chunks import join_result
 
 from .store_helpers import StoreHarness, coordinates
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.errors import RequestFailed
 from discovery.model import commands as c
-from discovery.model.errors import RequestFailed
 from discovery.state.store import StateStore
 from tests.framework.paths import ROOT
 from tests.support.schema import SCHEMA, decode_block

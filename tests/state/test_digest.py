@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from discovery.features.etcd.state import operations as o
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
+from discovery.model.rpc import requests as r
 from discovery.state.digest import compute_digests
 from discovery.state.features import import_state
 from discovery.state.snapshot import Snapshot

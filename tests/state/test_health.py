@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from discovery.model import records as m
-from discovery.model.query import QueryResult
-from discovery.model.requests import NodeServiceList
-from discovery.state.chunks import join_result
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc.requests import NodeServiceList
+from discovery.state.containers.chunks import join_result
 
 from .store_helpers import StoreHarness, check, config_entry, serf, service, uuid
 

@@ -10,10 +10,10 @@ import pytest
 
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.state.chunks import join_result
+from discovery.model.rpc import requests as r
+from discovery.state.containers.chunks import join_result
+from discovery.state.containers.tables import MIN_INDEX
 from discovery.state.store import StateStore
-from discovery.state.tables import MIN_INDEX
 from tests.support.schema import SCHEMA
 
 from .reads import READS

@@ -5,9 +5,10 @@ from itertools import islice
 import pytest
 
 from discovery.model import commands as c
-from discovery.state import graveyard, kv
-from discovery.state.chunks import join_result
-from discovery.state.tables import MIN_INDEX
+from discovery.state import kv
+from discovery.state import kv_tombstones as graveyard
+from discovery.state.containers.chunks import join_result
+from discovery.state.containers.tables import MIN_INDEX
 
 from .store_helpers import StoreHarness, encode_snapshot, kv_op
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.state.large_dict import LargeDict
+from discovery.state.containers.large_dict import LargeDict
 
 
 @given(st.dictionaries(st.text(max_size=3), st.integers()), st.sets(st.text(max_size=3)))

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from discovery.model import commands as c
-from discovery.model import requests as r
 from discovery.model.records import DirEntry, HealthCheck, NodeService
+from discovery.model.rpc import requests as r
 from discovery.state.store import Result, StateStore
 from tests.support.schema import SCHEMA
 

@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from msgspec.structs import replace
 
+from discovery.base.errors import RequestFailed
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.model.errors import RequestFailed
-from discovery.model.query import QueryResult
-from discovery.state.chunks import Chunks, join_chunks, join_result
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc import requests as r
+from discovery.state.containers.chunks import Chunks, join_chunks, join_result
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
 from tests.support.schema import SCHEMA

@@ -14,9 +14,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model.query import QueryResult
-from discovery.state.chunks import join_result
-from discovery.state.tables import MIN_INDEX
+from discovery.model.query_results import QueryResult
+from discovery.state.containers.chunks import join_result
+from discovery.state.containers.tables import MIN_INDEX
 from discovery.state.watches import Watch
 
 from .commands import KEYS, keys, values

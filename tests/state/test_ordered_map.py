@@ -7,9 +7,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from discovery.model.identifiers import prefix_end
-from discovery.state import ordered_map
-from discovery.state.ordered_map import OrderedMap, View
+from discovery.base.identifiers import prefix_end
+from discovery.state.containers import ordered_map
+from discovery.state.containers.ordered_map import OrderedMap, View
 
 names = st.text("ab\0\U0010ffff", max_size=4)
 

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.model.errors import RequestFailed
+from discovery.model.rpc import requests as r
 
 from .store_helpers import StoreHarness, query, session, uuid
 

@@ -8,9 +8,9 @@ import pytest
 
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
+from discovery.model.rpc import requests as r
 from discovery.state import kv
-from discovery.state.ordered_map import OrderedMap
+from discovery.state.containers.ordered_map import OrderedMap
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA, decode_block
 

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.state.chunks import join_result
+from discovery.state.containers.chunks import join_result
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA
 

@@ -18,9 +18,9 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model.duration import Duration
 from discovery.state.snapshot import FORMAT, InvalidSnapshot, limit_frames, read_rows, split_snapshots
 from discovery.state.store import StateStore, verify_backup, verify_snapshot
+from discovery.syntax.duration import Duration
 from tests.framework.snapshots import HEADER, NO_ROWS, ONE_ROW, SERVICE, frame, restore_commands, restore_store
 from tests.support.schema import SCHEMA
 

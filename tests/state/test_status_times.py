@@ -5,8 +5,8 @@ import pytest
 
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.state.chunks import join_result
+from discovery.model.rpc import requests as r
+from discovery.state.containers.chunks import join_result
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA, decode_block
 

@@ -5,10 +5,10 @@ from typing import Any
 import pytest
 
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.model.requests import TxnOp
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.requests import TxnOp
 from discovery.server.leader.admission import judge_operation
-from discovery.state.chunks import join_result
+from discovery.state.containers.chunks import join_result
 
 from .store_helpers import (
     StoreHarness,

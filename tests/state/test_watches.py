@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from discovery.model import commands as c
-from discovery.model.query import Topic
+from discovery.model.query_results import Topic
 from discovery.state.watches import Watch, Watches
 
 from .store_helpers import StoreHarness, check, registration, service

@@ -9,7 +9,7 @@ from typing import Literal
 
 import pytest
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.core import Options, Raft
 from discovery.storage.recovery import RecoveredState
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.raft.messages import Configuration, Entry, EntryKind, HardState, Server, SnapshotMeta
 from discovery.storage.log import LogStore, StoredLog
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.messages import HardState
 from discovery.storage.checkpoints import checkpoint
 from discovery.storage.errors import CorruptLog, DiskFull, StorageError, StorageFailed, UnsupportedFormat

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.errors import InvariantViolated
 from discovery.raft.messages import Entry, EntryKind, HardState
 from discovery.storage import checkpoints

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.messages import UNKNOWN_VOTE, HardState
 from discovery.storage.errors import DataDirectoryLocked
 from discovery.storage.log import StoredLog

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.messages import Entry, EntryKind, HardState
 from discovery.storage.checkpoints import checkpoint
 from discovery.storage.errors import CorruptLog, DataDirectoryOwnerMismatch

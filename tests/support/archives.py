@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.model.requests import QueryMeta
+from discovery.model.rpc.requests import QueryMeta
 from discovery.wire import archive
 from discovery.wire.archive import ArchiveMeta
 

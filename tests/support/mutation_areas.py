@@ -34,7 +34,7 @@ AREAS = {
         ],
     ),
     "store": Area(
-        ["state/kv.py", "state/session.py", "state/txn.py", "state/graveyard.py"],
+        ["state/kv.py", "state/session.py", "state/txn.py", "state/kv_tombstones.py"],
         [
             "tests/state/test_kv.py",
             "tests/state/test_session.py",
@@ -63,7 +63,7 @@ AREAS = {
         ],
     ),
     "sharing": Area(
-        ["server/execution/shared_results.py", "daemon/forwarding/shared_queries.py", "daemon/forwarding/views.py"],
+        ["server/execution/shared_results.py", "client/shared_queries.py", "client/service_views.py"],
         [
             "tests/server/endpoints/test_shared_results.py",
             "tests/daemon/forwarding/test_shared_queries.py",

@@ -17,7 +17,7 @@ from discovery.model.records import (
     ServicePort,
     Weights,
 )
-from discovery.model.requests import RegisterRequest
+from discovery.model.rpc.requests import RegisterRequest
 from tests.support.effects import find_marked_tests, list_applied_keys
 
 REGISTRATIONS: dict[str, type[msgspec.Struct]] = {

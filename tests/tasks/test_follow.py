@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.acl.identity import TokenUnknown, is_refusal
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.tasks import Pacing, follow
 from tests.local.helpers import now, simulate
 

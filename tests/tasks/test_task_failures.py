@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from discovery.daemon import memory_limit
+from discovery.daemon.monitors import memory_limit
 from discovery.local.checks import alias, periodic
 from discovery.local.checks.result import Result, passing
 from discovery.local.checks.ttl import TtlCheck

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from discovery import tasks
-from discovery.model.requests import TxnError, TxnResponse, TxnResult
+from discovery.model.rpc.requests import TxnError, TxnResponse, TxnResult
 from discovery.tasks import (
     client_address,
     get_scheduler,

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model.redaction import Redactor
+from discovery.base.redaction import Redactor
 from discovery.telemetry import fields
 from discovery.telemetry.logs import JsonFormatter, LogOptions, Logs, TextFormatter
 

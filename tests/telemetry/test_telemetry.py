@@ -287,7 +287,7 @@ def test_log_lines_have_consuls_format(logs: Logs, stream: io.StringIO) -> None:
     logs.set_level("trace")
     logging.getLogger("agent.server.raft").info("election won", extra=fields(tally=2, term="a b"))
     logging.getLogger("discovery.http.server").warning("slow %s", "client")
-    logging.getLogger("discovery.local.sync").error("failed", extra=fields(error='say "no"', empty=""))
+    logging.getLogger("discovery.local.anti_entropy").error("failed", extra=fields(error='say "no"', empty=""))
     logging.getLogger("agent").log(TRACE, "tiny")
     logging.getLogger("agent").debug("small")
     logs.flush()

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from discovery.model.requests import QueryMeta
+from discovery.model.rpc.requests import QueryMeta
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport import connection
 from discovery.transport.connection_types import RAFT, RPC, RPC_MULTIPLEXED, SNAPSHOT, TLS

@@ -6,7 +6,7 @@ import ssl
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from discovery.model.limits import ClientQuota
+from discovery.base.limits import ClientQuota
 from discovery.transport.listeners.tls_listener import TlsListener
 from tests.cluster.virtual_time import VirtualTimeLoop
 

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 from msgspec.msgpack import encode
 
+from discovery.base.identifiers import ServerId
+from discovery.base.release import RELEASE_TAG
 from discovery.model import capabilities
 from discovery.model import commands as c
-from discovery.model.identifiers import ServerId
-from discovery.model.release import RELEASE_TAG
 from discovery.model.server_members import has_unsupported_release
 from discovery.raft.messages import Entry, EntryKind, HardState
-from discovery.server.replication.capability_gate import CapabilityGate
-from discovery.server.replication.raft_node import open_storage
+from discovery.replication.capability_gate import CapabilityGate
+from discovery.replication.raft_node import open_storage
 from discovery.state.store import StateStore
 from discovery.storage.errors import UnsupportedFormat
 from discovery.storage.files import LOG_FILE

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model.config_entries import CHAIN_KINDS, PROTOCOL_KINDS
+from discovery.model.mesh.config_entries import CHAIN_KINDS, PROTOCOL_KINDS
 from tests.cluster.agents import Agent, Cluster, running
 from tests.features.mesh.state.random_entries import COLLIDING, generate_entry
 from tests.security.entries import HTTP, entry, last_index, request, write

@@ -10,7 +10,7 @@ import tracemalloc
 import pytest
 from msgspec.structs import replace
 
-from discovery.model.errors import NewerFormat, RequestFailed
+from discovery.base.errors import NewerFormat, RequestFailed
 from discovery.wire import archive
 from tests.support.archives import make_archive, member, pack
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.model.records import DirEntry, HealthCheck, NodeService
-from discovery.model.requests import BootstrapRequest, ConfigEntryRequest, KVSRequest, RegisterManyRequest, RegisterRequest
+from discovery.model.rpc.requests import BootstrapRequest, ConfigEntryRequest, KVSRequest, RegisterManyRequest, RegisterRequest
 from discovery.wire import bounded_decode, go_msgpack
 from discovery.wire.bounded_decode import BULK_REQUEST, REQUEST
 from tests.support.schema import METHODS

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.model.duration import Duration
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries
+from discovery.model.rpc.requests import IndexedDirEntries
+from discovery.syntax.duration import Duration
 from discovery.wire import go_msgpack
 from tests.state import commands
 from tests.support.schema import METHODS

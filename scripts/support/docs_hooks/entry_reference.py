@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 
-from discovery.model.support import GAPS, REGISTRATIONS, Effect
+from discovery.validation.unsupported_fields import GAPS, REGISTRATIONS, Effect
 
 _PLACEHOLDER = re.compile(r"<!-- unsupported fields: (refused|without effect) -->")
 

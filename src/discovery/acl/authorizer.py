@@ -20,7 +20,7 @@ Source: Consul's documentation of ACL rules.
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 
 from .permissions import (
     ACL,

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.bounded_map import BoundedMap
+from discovery.base.bounded_map import BoundedMap
 
 from .authorizer import RESOURCES, Authorizer
 from .permissions import ACL, KEY, Access, Permission

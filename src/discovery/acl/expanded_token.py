@@ -5,11 +5,11 @@ from typing import Any
 
 import msgspec
 
+from discovery.base.errors import DiscoveryError
 from discovery.model import acl as a
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method
+from discovery.syntax.field_names import always, new_list
 
 from .identities import IdentityHolder, create_synthetic_policy, list_identities
 from .identity import is_refusal

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple, Protocol
 
+from discovery.base.errors import InvalidRequest
 from discovery.model.acl import AclPolicy, NodeIdentity, ServiceIdentity, TemplatedPolicy
-from discovery.model.errors import InvalidRequest
 
 from .permissions import ACL, AGENT, EVENT, KEY, MESH, NODE, QUERY, SERVICE, SESSION, UNNAMED, Access
 from .rules import Match, Rule, quote

@@ -5,8 +5,8 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.model.error_kinds import REFUSAL_KINDS, ErrorKind
-from discovery.model.errors import DiscoveryError
+from discovery.base.error_kinds import REFUSAL_KINDS, ErrorKind
+from discovery.base.errors import DiscoveryError
 
 from .authorizer import ALLOW_ALL, Authorizer
 from .decision_log import DecisionLog

@@ -2,7 +2,7 @@
 
 from functools import cache
 
-from discovery.model.requests import ServiceSpecificRequest
+from discovery.model.rpc.requests import ServiceSpecificRequest
 
 from .authorizer import Authorizer
 from .permissions import NODE, SERVICE, Access

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from discovery.model.hcl import Entry, Scalar, SyntaxFault, Table
+from discovery.syntax.hcl import Entry, Scalar, SyntaxFault, Table
 
 from .permissions import UNNAMED
 from .rules import InvalidRules, parse, quote

@@ -18,9 +18,9 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
+from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import HealthCheck, NodeService
-from discovery.model.service_kinds import CONNECT_PROXY
 
 from .identity import Identity
 from .permissions import MESH, NODE, SERVICE, Access

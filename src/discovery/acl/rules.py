@@ -13,9 +13,9 @@ from typing import Final, NoReturn
 
 import msgspec
 
-from discovery.model.errors import InvalidRequest
-from discovery.model.go_text import clean_text
-from discovery.model.hcl import Entry, Node, Scalar, SyntaxFault, Table
+from discovery.base.errors import InvalidRequest
+from discovery.syntax.go_text import clean_text
+from discovery.syntax.hcl import Entry, Node, Scalar, SyntaxFault, Table
 
 from .permissions import (
     ACL,

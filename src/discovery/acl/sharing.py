@@ -22,8 +22,8 @@ With `sharing_key` alone as the key, B would get the result of A in step 4, alth
 
 from typing import Any
 
-from discovery.model.methods import Method
-from discovery.model.requests import Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Request
 
 
 def is_decided_locally(method: Method[Any, Any], request: Request, datacenter: str) -> bool:

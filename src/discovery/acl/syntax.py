@@ -12,8 +12,8 @@ from functools import cache
 from types import SimpleNamespace
 from typing import Any, ClassVar, Final, NoReturn
 
-from discovery.model.go_text import clean_text
-from discovery.model.hcl import Lexer, Parser, SyntaxFault, Table
+from discovery.syntax.go_text import clean_text
+from discovery.syntax.hcl import Lexer, Parser, SyntaxFault, Table
 
 _CONSTANT: Final = re.compile(r"true|false|null|-?[\d.].*")
 _MAX_DEPTH: Final = 32

@@ -22,10 +22,10 @@ from types import MappingProxyType
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, cast
 from urllib.parse import quote, urlencode
 
-from discovery.model.error_texts import find_kind
-from discovery.model.identifiers import join_host_port
-from discovery.model.purposes import INSPECT, PURPOSE_HEADER
-from discovery.model.redaction import hide_credentials
+from discovery.base.error_texts import find_kind
+from discovery.base.identifiers import join_host_port
+from discovery.base.redaction import hide_credentials
+from discovery.model.read_purposes import INSPECT, PURPOSE_HEADER
 
 from .endpoint import Endpoint, TlsFiles
 from .errors import EndpointError

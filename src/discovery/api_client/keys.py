@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from discovery.model.url_paths import is_clean
+from discovery.syntax.url_paths import is_clean
 
 from .client import Client, RequestError, Response
 

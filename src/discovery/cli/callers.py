@@ -14,8 +14,8 @@ from discovery.api_client.callers import (
 )
 from discovery.api_client.client import Client, Params, RequestError, Response
 from discovery.api_client.errors import EndpointError
-from discovery.model.identifiers import fold
-from discovery.model.purposes import COUNTING_HEADER
+from discovery.base.identifiers import fold
+from discovery.model.read_purposes import COUNTING_HEADER
 
 from .flags import program_name
 from .output import escape_unprintable

@@ -7,7 +7,7 @@ from typing import Final
 
 from discovery.api_client.client import Advisor, Client, RequestError, StatusError
 from discovery.api_client.endpoint import Endpoint
-from discovery.model.error_kinds import ErrorKind
+from discovery.base.error_kinds import ErrorKind
 
 from .empty_results import SET_TOKEN
 from .endpoint import resolve_endpoint

@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery.api_client.endpoint import Endpoint, TlsFiles
 from discovery.api_client.errors import EndpointError
-from discovery.model.go_text import parse_bool
+from discovery.syntax.go_text import parse_bool
 
 from .errors import CommandError, format_file_error
 from .flags import HTTP_OPTIONS, Arguments, Flag, FlagType

@@ -12,8 +12,8 @@ from enum import StrEnum
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, TypeAlias
 
-from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.go_text import parse_bool
+from discovery.syntax.duration import Duration, InvalidDuration
+from discovery.syntax.go_text import parse_bool
 
 from .empty_results import EmptyResults
 from .errors import CommandError

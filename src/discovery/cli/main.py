@@ -22,7 +22,7 @@ _COMMANDS: Final[Mapping[str, LazyCommand]] = {
     "event": LazyCommand("event:EVENT", "Fires a user event"),
     "force-leave": LazyCommand("members:FORCE_LEAVE", "Forces a failed member into the left state"),
     "info": LazyCommand("info:INFO", "Shows runtime information about the agent"),
-    "init": LazyCommand("init:INIT", "Creates the certificates, tokens and configuration of a cluster"),
+    "init": LazyCommand("command:INIT", "Creates the certificates, tokens and configuration of a cluster", "discovery.cli.init"),
     "join": LazyCommand("members:JOIN", "Joins the agent to a cluster"),
     "keygen": LazyCommand("keyring:KEYGEN", "Generates a gossip encryption key"),
     "keyring": LazyCommand("keyring:KEYRING", "Manages gossip encryption keys"),

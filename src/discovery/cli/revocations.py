@@ -6,8 +6,8 @@ from typing import Any, Final
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT
 from discovery.api_client.client import Client, RequestError, StatusError
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.release import RELEASE_TAG
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.release import RELEASE_TAG
 
 _HAS_LEFT: Final = 3
 _COPY_WAIT_SECONDS: Final = 5.0

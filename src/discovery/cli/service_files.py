@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from discovery.config.load import read_services
-from discovery.config.read import FORMATS
-from discovery.config.tree import ConfigError
+from discovery.config.sources.read import FORMATS
+from discovery.config.sources.tree import ConfigError
 
 from .errors import CommandError
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
+from .address_templates.expand import NoAddressError, TemplateError, expand_addresses
+from .address_templates.interfaces import InterfaceAddress, list_interfaces
 from .cloud_join import is_cloud_join
 from .decode import Settings
 from .error_collector import ErrorCollector
-from .interfaces import InterfaceAddress, list_interfaces
-from .templates import NoAddressError, TemplateError, expand_addresses
 
 UNIX_PREFIX: Final = "unix://"
 _TEMPLATE_START: Final = "{{"

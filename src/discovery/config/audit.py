@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.duration import Duration, InvalidDuration, decode_duration
-from discovery.model.naming import match_fields
+from discovery.syntax.duration import Duration, InvalidDuration, decode_duration
+from discovery.syntax.field_names import match_fields
 
 from .options import Options
 

@@ -7,8 +7,8 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from discovery.model.go_text import parse_bool
-from discovery.model.redaction import HIDDEN
+from discovery.base.redaction import HIDDEN
+from discovery.syntax.go_text import parse_bool
 
 JOIN_KEYS: Final = ("retry_join", "retry_join_wan", "start_join", "start_join_wan")
 _PART: Final = r"(\w+)(?:=|\s+=\s*)(\"(?:\\.|[^\"\\])*\"|[^\s\"]\S*|)"

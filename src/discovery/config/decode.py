@@ -11,16 +11,16 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from discovery.model import service_rules
-from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.go_text import parse_bool, parse_int
-from discovery.model.hcl import Array, Entry, Node, Scalar, Table
-from discovery.model.naming import go_name
-from discovery.model.value_types import LISTS, ValueType
+from discovery.model.settings.value_types import LISTS, ValueType
+from discovery.syntax.duration import Duration, InvalidDuration
+from discovery.syntax.field_names import go_name
+from discovery.syntax.go_text import parse_bool, parse_int
+from discovery.syntax.hcl import Array, Entry, Node, Scalar, Table
+from discovery.validation import services as service_rules
 
 from . import definitions, schema
 from .definitions import SHAPES, Nested, Repetition
-from .tree import ConfigError, Document, Position, to_python
+from .sources.tree import ConfigError, Document, Position, to_python
 
 _TYPO_SIMILARITY = 0.8
 """Minimum `difflib` similarity at which an unknown key is a likely typo of a known key."""

@@ -10,15 +10,15 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from discovery.base.limits import MAX_PORT
 from discovery.model.feature import Feature
-from discovery.model.limits import MAX_PORT
-from discovery.model.sections import Section
+from discovery.model.settings.sections import Section
 
+from .address_templates.interfaces import InterfaceAddress
 from .addresses import UNIX_PREFIX, AddressResolver, is_ip, is_unspecified, strip_brackets
 from .decode import Settings
 from .error_collector import ErrorCollector
 from .features import find_functions
-from .interfaces import InterfaceAddress
 from .options import ListenAddresses, Options, Ports
 from .schema import known_keys
 from .tls import complete_tls, protect_grpc_port

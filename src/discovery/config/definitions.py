@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from discovery.model.value_types import ValueType
+from discovery.model.settings.value_types import ValueType
 
 
 class Repetition(StrEnum):

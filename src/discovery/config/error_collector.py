@@ -1,10 +1,10 @@
 """Collection of the errors in a complete configuration."""
 
-from discovery.model.redaction import Redactor
+from discovery.base.redaction import Redactor
 
 from .decode import Settings, format_errors
 from .secrets import find_secrets
-from .tree import ConfigError
+from .sources.tree import ConfigError
 
 
 class ErrorCollector:

@@ -24,7 +24,7 @@ from .decode import Decoded, Settings
 from .error_collector import ErrorCollector
 from .options import Needs, Options
 from .schema import Effect, known_keys
-from .tree import ConfigError
+from .sources.tree import ConfigError
 
 
 def find_functions(

@@ -12,23 +12,23 @@ from typing import Final
 import msgspec
 
 from discovery.model.feature import Feature
-from discovery.model.sections import Section
+from discovery.model.settings.sections import Section
 
+from .address_templates.interfaces import InterfaceAddress, list_interfaces
 from .addresses import AddressResolver
 from .cloud_join import JOIN_KEYS, is_cloud_join, is_usable
 from .decode import Decoded, Settings, decode
 from .defaults import apply_defaults
 from .error_collector import ErrorCollector
 from .features import check_missing_features, find_functions, refuse_missing_protection, translate_etcd_settings
-from .interfaces import InterfaceAddress, list_interfaces
 from .log_subsystems import check_log_subsystems
 from .merge import create_dev_settings, decode_flags, merge, replace_deprecated_keys
 from .options import Options
-from .read import FORMATS, FileVersions, SourceText, parse, read_config_versions, read_files, read_fragments
 from .schema import known_keys
 from .secrets import find_secrets
+from .sources.read import FORMATS, FileVersions, SourceText, parse, read_config_versions, read_files, read_fragments
+from .sources.tree import ConfigError, Position
 from .tolerance import resolve_recursors, tolerate
-from .tree import ConfigError, Position
 from .validate import validate
 from .warnings import find_deprecation_warnings, find_warnings
 

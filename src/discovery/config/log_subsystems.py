@@ -12,7 +12,7 @@ from .options import Options
 
 _LOGGERS: Final = {
     "agent": "discovery",
-    "agent.anti_entropy": "discovery.local.sync",
+    "agent.anti_entropy": "discovery.local.anti_entropy",
     "agent.server.autopilot": "discovery.server.autopilot",
     "agent.server.raft": "discovery.server.raft",
     "agent.server.rpc": "discovery.transport.rpc",

@@ -6,12 +6,12 @@ Source: Consul documentation (agent configuration: the order of sources); Consul
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from discovery.model.duration import InvalidDuration
-from discovery.model.value_types import LISTS, MAPS
+from discovery.model.settings.value_types import LISTS, MAPS
+from discovery.syntax.duration import InvalidDuration
 
 from .decode import Setting, Settings, parse_value
 from .schema import DEPRECATED_KEYS, known_keys
-from .tree import ConfigError
+from .sources.tree import ConfigError
 
 COMMAND_LINE: Final = "command line"
 _IMPLIED: Final = {

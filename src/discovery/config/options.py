@@ -1,7 +1,7 @@
 """Options of the agent, with one struct for each section of Consul's configuration language.
 
 Each field has the name of its key: `options.dns_config.max_stale` is `dns_config { max_stale }`. Durations are in seconds.
-Defaults are defined only here and in `model/sections.py`;
+Defaults are defined only here and in `model/settings/sections.py`;
 `schema` derives the known keys, their types and defaults from these structs. When a key gets an
 effect, add a field here, remove the key from the tables in `schema`, and describe it in docs/configuration-keys.yml.
 
@@ -16,8 +16,8 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 import msgspec
 
-from discovery.model.sections import DnsConfig, HttpConfig, Limits, Seconds, Section
-from discovery.model.value_types import ValueType
+from discovery.model.settings.sections import DnsConfig, HttpConfig, Limits, Seconds, Section
+from discovery.model.settings.value_types import ValueType
 
 Secret: TypeAlias = Annotated[str, ValueType.SECRET]
 """Text that is never shown or logged."""

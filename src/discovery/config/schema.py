@@ -14,8 +14,8 @@ from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 import msgspec
 from msgspec import structs
 
-from discovery.model.sections import Section
-from discovery.model.value_types import ValueType
+from discovery.model.settings.sections import Section
+from discovery.model.settings.value_types import ValueType
 
 from .options import Needs, Options
 

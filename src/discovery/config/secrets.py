@@ -5,10 +5,10 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any, Final
 
-from discovery.model.naming import go_name
-from discovery.model.redaction import HIDDEN, hide_credentials
-from discovery.model.sections import Section
-from discovery.model.value_types import ValueType
+from discovery.base.redaction import HIDDEN, hide_credentials
+from discovery.model.settings.sections import Section
+from discovery.model.settings.value_types import ValueType
+from discovery.syntax.field_names import go_name
 
 from .cloud_join import is_cloud_join, replace_credentials
 from .decode import Settings

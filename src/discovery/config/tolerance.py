@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.identifiers import join_host_port
-from discovery.model.value_types import ValueType
+from discovery.base.identifiers import join_host_port
+from discovery.model.settings.value_types import ValueType
 
 from .addresses import UNIX_PREFIX, is_ip, split_recursor
 from .decode import Settings

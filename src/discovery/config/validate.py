@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from discovery.model import base64_text
-from discovery.model.dns_name import MAX_LABEL_BYTES, parse_name
-from discovery.model.identifiers import join_host_port
+from discovery.base.identifiers import join_host_port
 from discovery.model.records import Weights
-from discovery.model.sections import Limits
-from discovery.model.service_rules import validate_metadata, validate_weights
-from discovery.model.value_types import ValueType
+from discovery.model.settings.sections import Limits
+from discovery.model.settings.value_types import ValueType
+from discovery.syntax import base64_text
+from discovery.validation.dns_names import MAX_LABEL_BYTES, parse_name
+from discovery.validation.services import validate_metadata, validate_weights
 
 from .addresses import UNIX_PREFIX, is_ip, is_unspecified, split_recursor
 from .audit import read_audit_sinks

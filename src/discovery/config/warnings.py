@@ -12,12 +12,12 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from discovery.model.check_fields import find_check_warnings, find_service_check_warnings
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.dns_name import find_service_dns_warnings
-from discovery.model.duration import decode_duration
 from discovery.model.feature import Feature
-from discovery.model.support import find_definition_gaps
+from discovery.syntax.duration import decode_duration
+from discovery.validation.check_fields import find_check_warnings, find_service_check_warnings
+from discovery.validation.dns_names import find_service_dns_warnings
+from discovery.validation.unsupported_fields import find_definition_gaps
 
 from .addresses import UNIX_PREFIX
 from .cloud_join import JOIN_KEYS, check_cloud_join, is_cloud_join

@@ -18,30 +18,31 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError, RequestFailed
+from discovery.base.identifiers import ServerId, join_host_port
+from discovery.base.limits import ClientQuota
+from discovery.base.redaction import Redactor
+from discovery.base.release import COMPATIBLE_VERSION
+from discovery.client.server_contact import ContactHooks
 from discovery.config.audit import read_audit_sinks
 from discovery.config.load import LoadedConfig, Sources, find_changed_keys, find_keys_requiring_restart, load
 from discovery.config.options import Options
-from discovery.config.read import FileVersions, read_config_versions
+from discovery.config.sources.read import FileVersions, read_config_versions
+from discovery.config.sources.tree import ConfigError
 from discovery.config.statsd import COLLECTOR_KEYS, read_collector
-from discovery.config.tree import ConfigError
 from discovery.dns.server import DnsServer
 from discovery.dns.sockets import bind_all
 from discovery.http.audit import WriteRecord
 from discovery.http.server import HttpServer
+from discovery.local.anti_entropy import Syncer
 from discovery.local.services import LocalState
-from discovery.local.sync import Syncer
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.feature import Schema
-from discovery.model.identifiers import ServerId, join_host_port
-from discovery.model.limits import ClientQuota
 from discovery.model.lookups import LookupCounter
-from discovery.model.redaction import Redactor
-from discovery.model.release import COMPATIBLE_VERSION
-from discovery.model.requests import CoordinateUpdateRequest, LivenessReport
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import CoordinateUpdateRequest, LivenessReport
 from discovery.model.server_members import RESTART_TAG, SYNCED_TAG
+from discovery.replication.raft_node import Storage, open_storage
 from discovery.server.external_files import load_local_files
-from discovery.server.replication.raft_node import Storage, open_storage
 from discovery.storage.errors import DataDirectoryOwnerMismatch, StorageError
 from discovery.storage.force_configuration import can_vote
 from discovery.storage.replacement import set_aside
@@ -65,25 +66,24 @@ from discovery.transport.listeners.options import Listener
 from . import open_files, settings
 from .agent_tokens import AgentIdentities, AgentTokens
 from .audit import AuditFiles
-from .certificate_monitor import CertificateMonitor
 from .certificates import Certificates, Contexts, read_certificates
 from .client_mode import ClientMode
 from .control import Control
+from .dns_lookups import LookupDelegate, describe_agent
 from .errors import StartFailed, opening
-from .events import UserEvents
 from .features import EnabledFeatures
-from .forwarding.server_contact import ContactHooks
-from .garbage_collection import collect_when_grown
-from .gossip import GossipPools
+from .gossip.agent_gossip import GossipPools
+from .gossip.keyring import KeyringError
+from .gossip.user_events import UserEvents
 from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
-from .keyring import KeyringError
-from .lookups import LookupDelegate, describe_agent
-from .loop_lag import LoopLagMonitor
-from .memory_limit import MemoryLimitMonitor, warn_of_low_memory
 from .mode import AgentMode
+from .monitors.certificate_files import CertificateMonitor
+from .monitors.garbage_collection import collect_when_grown
+from .monitors.loop_lag import LoopLagMonitor
+from .monitors.memory_limit import MemoryLimitMonitor, warn_of_low_memory
+from .monitors.slow_requests import SlowRequestLog
 from .preflight import check_configuration, check_data_dir
 from .server_mode import ServerMode
-from .slow_requests import SlowRequestLog
 
 _log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from discovery.acl.identities import agent_recovery_rules
 from discovery.acl.identity import Identity
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
-from discovery.model.errors import NotFound, NotStored
+from discovery.base.errors import NotFound, NotStored
 from discovery.storage.pending_files import PendingFiles
 from discovery.telemetry import fields
 

@@ -11,13 +11,13 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import DiscoveryError
 from discovery.config.load import LoadedConfig
 from discovery.config.options import FeatureTls, Options, TlsInterface
-from discovery.config.read import FileVersions, read_file_versions
-from discovery.config.tree import ConfigError
+from discovery.config.sources.read import FileVersions, read_file_versions
+from discovery.config.sources.tree import ConfigError
 from discovery.local.checks.tls import AgentTls
 from discovery.local.checks.tls import TlsContexts as CheckContexts
-from discovery.model.errors import DiscoveryError
 from discovery.transport.tls import (
     InvalidTls,
     PortableTls,

@@ -11,15 +11,23 @@ import msgspec
 
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
+from discovery.base.rate_limit import TokenBucket
+from discovery.client import consul_permissions
+from discovery.client.features import ClientFeatures
+from discovery.client.lost_services import LostServices
+from discovery.client.reconnection import Recovery
+from discovery.client.server_contact import ContactHooks, ServerContact
+from discovery.client.service_views import Views
+from discovery.client.shared_queries import SharedQueries
+from discovery.client.token_cache import ClientIdentityResolver
 from discovery.config.options import Options
-from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.delegate import ArchiveSink, Delegate, KeyOutcome, KeyRouter, WatchedReply
-from discovery.model.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
 from discovery.model.feature import Feature
-from discovery.model.methods import Method, Reply, Request
-from discovery.model.rate_limit import TokenBucket
-from discovery.model.requests import KeyRequest, KVSRequest, QueryOptions
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import ArchiveSink, Delegate, KeyOutcome, KeyRouter, WatchedReply
+from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.requests import KeyRequest, KVSRequest, QueryOptions
 from discovery.model.server_members import (
     ALIVE,
     CONFIRMATION_TIME,
@@ -39,15 +47,7 @@ from discovery.transport.rpc.server_selection import ServerList
 from discovery.transport.rpc.snapshots import restore_snapshot, save_snapshot
 from discovery.transport.tls import Tls
 
-from .forwarding import consul_permissions
-from .forwarding.client_features import ClientFeatures
-from .forwarding.client_identities import ClientIdentityResolver
-from .forwarding.lost_services import LostServices
-from .forwarding.recovery import Recovery
-from .forwarding.server_contact import ContactHooks, ServerContact
-from .forwarding.shared_queries import SharedQueries
-from .forwarding.views import Views
-from .lookups import as_timely_reply, limit_silence, track_cluster
+from .dns_lookups import as_timely_reply, limit_silence, track_cluster
 
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
 """Minimum and maximum time until the agent switches to another server, to spread the load. The time is random."""

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from discovery.model.errors import DiscoveryError, is_unknown_method
-from discovery.model.identifiers import Address
+from discovery.base.errors import DiscoveryError, is_unknown_method
+from discovery.base.identifiers import Address
 from discovery.model.server_members import ALIVE, Member, ServerMember, parse_server
 from discovery.tasks import BackgroundTasks
 from discovery.telemetry import fields

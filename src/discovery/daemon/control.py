@@ -3,21 +3,21 @@
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from discovery import __version__
+from discovery.base.errors import DiscoveryError, InvalidRequest
+from discovery.base.identifiers import fold
+from discovery.base.release import COMPATIBLE_VERSION
 from discovery.dns.server import DnsServer
 from discovery.membership.pool import MemberStatus, UnknownMember
-from discovery.model import methods
 from discovery.model.agent import MemberInfo, UserEvent
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID, Coordinate
-from discovery.model.release import COMPATIBLE_VERSION
-from discovery.model.requests import EventFireRequest, NodeSpecificRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import EventFireRequest, NodeSpecificRequest
 
 from . import info
 from .debug_config import build_debug_config
-from .events import create_event, encode_event
 from .features import AgentContext
-from .pools import member_to_api
+from .gossip.pools import member_to_api
+from .gossip.user_events import create_event, encode_event
 from .settings import node_identity
 
 

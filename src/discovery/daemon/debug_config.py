@@ -10,14 +10,14 @@ from operator import getitem
 from typing import Any, Final
 
 from discovery import __version__
+from discovery.base.identifiers import join_host_port
+from discovery.base.release import COMPATIBLE_VERSION
 from discovery.config.options import Options
 from discovery.config.schema import known_keys
 from discovery.config.secrets import hide_secrets
-from discovery.model.duration import Duration
-from discovery.model.identifiers import join_host_port
-from discovery.model.naming import go_name
-from discovery.model.release import COMPATIBLE_VERSION
-from discovery.model.value_types import ValueType
+from discovery.model.settings.value_types import ValueType
+from discovery.syntax.duration import Duration
+from discovery.syntax.field_names import go_name
 
 _SAME_NAME: Final = """
     auto_reload_config autopilot.cleanup_dead_servers autopilot.disable_upgrade_migration autopilot.last_contact_threshold

@@ -22,11 +22,11 @@ from discovery.acl.settings import AccessOptions, TokenSlots
 from discovery.config.options import Options
 from discovery.dns.server import DnsServer
 from discovery.http.server import HttpServer
+from discovery.local.anti_entropy import Syncer
 from discovery.local.services import LocalState
-from discovery.local.sync import Syncer
-from discovery.model.delegate import Delegate
 from discovery.model.feature import Feature
 from discovery.model.lookups import LookupCounter
+from discovery.model.rpc.delegate import Delegate
 from discovery.server.context import ServerContext
 from discovery.tasks import BackgroundTasks, load_module
 from discovery.telemetry import Logs, Metrics
@@ -34,8 +34,8 @@ from discovery.transport.grpc.calls import Router
 
 from .certificates import Certificates
 from .errors import StartFailed
-from .events import UserEvents
-from .gossip import GossipPools
+from .gossip.agent_gossip import GossipPools
+from .gossip.user_events import UserEvents
 from .mode import AgentMode
 
 

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from discovery.model.errors import NEWER_FORMAT_ADVICE
+from discovery.base.errors import NEWER_FORMAT_ADVICE
 from discovery.storage.damaged_log import DamagedLog
 from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, atomic_write, make_directory, read_surviving_text, restrict_to_owner

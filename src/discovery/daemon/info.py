@@ -6,8 +6,8 @@ import sys
 import threading
 
 from discovery import __version__
+from discovery.base.release import COMPATIBLE_VERSION
 from discovery.model.agent import LocalServices
-from discovery.model.release import COMPATIBLE_VERSION
 
 from . import open_files
 

@@ -9,8 +9,8 @@ from typing import Protocol
 from discovery.acl.resolver import Identities
 from discovery.config.options import Options
 from discovery.dns.cluster_tracker import ClusterTracker
-from discovery.model.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
-from discovery.model.methods import Method, Reply, Request
+from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import Member
 from discovery.server.context import ServerContext
 

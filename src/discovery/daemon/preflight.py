@@ -9,18 +9,18 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.settings import TokenSlots
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import FoldedDict
+from discovery.base.redaction import Redactor
 from discovery.config.addresses import UNIX_PREFIX
 from discovery.config.audit import read_audit_sinks
 from discovery.config.decode import format_errors
 from discovery.config.load import LoadedConfig
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.local.checks.tls import TlsContexts
 from discovery.local.definitions import find_port
 from discovery.local.registration import prepare_file_check, prepare_file_service
-from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Feature
-from discovery.model.identifiers import FoldedDict
-from discovery.model.redaction import Redactor
 
 from . import settings
 from .certificates import Contexts, read_certificates

@@ -14,15 +14,15 @@ from typing import Final
 import uvloop
 
 from discovery import __version__
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import join_host_port
+from discovery.base.redaction import Redactor
+from discovery.base.release import COMPATIBLE_VERSION
 from discovery.config.addresses import is_unspecified
 from discovery.config.load import LoadedConfig, Sources
 from discovery.config.options import Options
-from discovery.config.tree import ConfigError
-from discovery.model.errors import DiscoveryError
+from discovery.config.sources.tree import ConfigError
 from discovery.model.feature import Schema
-from discovery.model.identifiers import join_host_port
-from discovery.model.redaction import Redactor
-from discovery.model.release import COMPATIBLE_VERSION
 from discovery.storage.errors import StorageError
 from discovery.storage.files import atomic_write
 from discovery.tasks import CONFIG_THREADS, BackgroundTasks, load_module, stop_agent_on_failure
@@ -35,9 +35,9 @@ from discovery.telemetry.prometheus import PROMETHEUS_MODULE
 from . import open_files, settings
 from .agent import Agent
 from .errors import StartFailed
-from .garbage_collection import configure_collector
+from .gossip.keyring import KeyringError
 from .identity import IdentityError
-from .keyring import KeyringError
+from .monitors.garbage_collection import configure_collector
 
 _log = logging.getLogger(__name__)
 

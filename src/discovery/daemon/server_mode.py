@@ -9,15 +9,15 @@ from pathlib import Path
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
+from discovery.base.identifiers import join_host_port
 from discovery.config.options import Options
 from discovery.dns.cluster_tracker import ClusterTracker
-from discovery.model.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
 from discovery.model.feature import Schema
-from discovery.model.identifiers import join_host_port
-from discovery.model.methods import Method, Reply, Request
+from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, WatchedReply
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, Member, find_servers
+from discovery.replication.raft_node import Storage
 from discovery.server.execution.datacenters import WanPool
-from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
 from discovery.tasks import runtime
@@ -26,10 +26,10 @@ from discovery.transport.tls import Tls
 
 from . import settings
 from .consul_servers import ConsulServerDetector
+from .dns_lookups import track_cluster
 from .errors import opening
-from .gossip import GossipPools
-from .lookups import track_cluster
-from .service_health import list_health_series
+from .gossip.agent_gossip import GossipPools
+from .monitors.service_health import list_health_series
 
 
 class ServerMode:

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 from discovery import __version__
 from discovery.acl.settings import AccessOptions, TokenSlots
+from discovery.base.identifiers import Address, ServerId, expand_wildcard
+from discovery.base.release import COMPATIBLE_VERSION, RELEASE_TAG
 from discovery.config.log_subsystems import find_logger_name
 from discovery.config.options import Options
 from discovery.dns.options import DnsOptions
@@ -21,11 +23,8 @@ from discovery.local.checks.tls import TlsContexts as CheckContexts
 from discovery.local.diff import NodeIdentity
 from discovery.local.settings import Settings as LocalSettings
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration, decode_duration
 from discovery.model.feature import Feature, Schema
-from discovery.model.identifiers import Address, ServerId, expand_wildcard
 from discovery.model.records import AGENT_META_KEY, AutopilotConfig, Locality
-from discovery.model.release import COMPATIBLE_VERSION, RELEASE_TAG
 from discovery.model.server_members import (
     CAPABILITIES_TAG,
     CONNECT_CA_TAG,
@@ -35,9 +34,10 @@ from discovery.model.server_members import (
     RECONNECT_TIMEOUT_TAG,
 )
 from discovery.raft.core import Options as RaftOptions
+from discovery.replication.snapshots import SnapshotPolicy
 from discovery.server.options import COORDINATE_UPDATE_PERIOD
-from discovery.server.replication.snapshots import SnapshotPolicy
 from discovery.server.server import ServerOptions
+from discovery.syntax.duration import Duration, decode_duration
 from discovery.telemetry import LogOptions
 from discovery.transport.listeners.options import Listener
 

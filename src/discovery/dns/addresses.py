@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.model.records import CheckServiceNode, Node, NodeService
-from discovery.model.wan_addresses import find_wan_port, rank_addresses, remove_ports
+from discovery.model.selection.wan_addresses import find_wan_port, rank_addresses, remove_ports
 
 from .wire import AAAA, ANY, A
 

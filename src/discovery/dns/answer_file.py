@@ -14,9 +14,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.panic_threshold import META_KEY
 from discovery.model.records import CheckServiceNode, HealthCheck, NodeService
-from discovery.model.requests import IndexedCheckServiceNodes, IndexedNodeServices, NodeServices, PreparedQueryExecuteResponse
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, NodeServices, PreparedQueryExecuteResponse
+from discovery.model.selection.panic_threshold import META_KEY
 from discovery.storage.pending_files import PendingFiles
 from discovery.tasks import DATA_THREADS, cancel_task, start_task
 from discovery.telemetry import fields

@@ -14,10 +14,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.dns_name import Name, parse_name
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 from discovery.model.records import FAILING, PASSING, WARNING, CheckServiceNode, Node
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.validation.dns_names import Name, parse_name
 
 from .addresses import (
     BOTH,

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 
-from discovery.model.errors import DiscoveryError
+from discovery.base.errors import DiscoveryError
 from discovery.tasks import Pauses
 
 from .options import DnsOptions

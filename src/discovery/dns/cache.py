@@ -12,9 +12,9 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.delegate import Watch
+from discovery.base.bounded_map import BoundedMap
 from discovery.model.lookups import Use
+from discovery.model.rpc.delegate import Watch
 
 MAX_VARIANTS: Final = 16
 MAX_LONG_VARIANTS: Final = 4

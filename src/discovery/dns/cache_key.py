@@ -6,7 +6,7 @@ options such as cookies.
 
 from typing import Final, NamedTuple
 
-from discovery.model.dns_name import Name
+from discovery.validation.dns_names import Name
 
 from .wire import HEADER, encode_name
 

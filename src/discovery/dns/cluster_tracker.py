@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from discovery.acl.identity import is_lasting_refusal
-from discovery.model.errors import DiscoveryError, is_unknown_method
-from discovery.model.requests import RaftStatsReply
+from discovery.base.errors import DiscoveryError, is_unknown_method
+from discovery.model.rpc.requests import RaftStatsReply
 from discovery.tasks import runtime, start_task
 
 _log = logging.getLogger(__name__)

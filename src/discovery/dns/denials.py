@@ -5,8 +5,8 @@ from typing import Any
 
 from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
-from discovery.model.methods import Method, Reply
-from discovery.model.requests import IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeServices, PreparedQueryExecuteResponse
 from discovery.telemetry import Metrics
 
 from .interfaces import Catalog, CatalogReply, QueryT

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
-from discovery.model.delegate import Watch
-from discovery.model.methods import Method, Reply
-from discovery.model.requests import QueryOptions
+from discovery.model.rpc.delegate import Watch
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import QueryOptions
 
 QueryT = TypeVar("QueryT", bound=QueryOptions)
 ReplyT_co = TypeVar("ReplyT_co", covariant=True)
@@ -26,7 +26,7 @@ class Catalog(Protocol):
 
 
 class DnsDelegate(Catalog, Protocol):
-    """Part of `model.delegate.Delegate` that the DNS server uses."""
+    """Part of `model.rpc.delegate.Delegate` that the DNS server uses."""
 
     def holds_lease(self) -> bool:
         """Return whether this server leads and holds the lease, so that a cached response may serve a default read."""

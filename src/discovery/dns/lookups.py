@@ -6,7 +6,7 @@ For that name, the steps are:
 2. `Resolver` reads the instances of `web` with their checks from the catalog. By default any server may reply (`allow_stale`). If
    that server's last contact with the leader is older than `max_stale`, the read is repeated at the leader.
 3. Instances with a critical check are dropped, and with `only_passing` also those with a warning. If the service has a panic
-   threshold and too few instances remain, unhealthy ones are returned too (`model/panic_threshold.py`).
+   threshold and too few instances remain, unhealthy ones are returned too (`model/selection/panic_threshold.py`).
 4. `answers.py` builds the records from the instances' addresses. They are returned with the watch of the read, so that the
    response can be cached until the instances change.
 
@@ -44,17 +44,15 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_lasting_refusal
-from discovery.model import methods
+from discovery.base.errors import DiscoveryError, NotFound, lacks_path
+from discovery.base.identifiers import fold
 from discovery.model.capabilities import is_unavailable
-from discovery.model.delegate import Watch
-from discovery.model.dns_name import Name
-from discovery.model.duration import InvalidDuration
-from discovery.model.errors import DiscoveryError, NotFound, lacks_path
-from discovery.model.identifiers import fold
-from discovery.model.methods import Method
-from discovery.model.panic_threshold import apply_panic_threshold
+from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP
 from discovery.model.records import CONSUL_SERVICE, CheckServiceNode, PreparedQuery
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import Watch
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import (
     DCSpecificRequest,
     NodeSpecificRequest,
     PreparedQueryExecuteRequest,
@@ -63,10 +61,12 @@ from discovery.model.requests import (
     QuerySource,
     ServiceSpecificRequest,
 )
-from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP
+from discovery.model.selection.panic_threshold import apply_panic_threshold
+from discovery.syntax.duration import InvalidDuration
 from discovery.tasks import in_batches, runtime
 from discovery.telemetry import Metrics
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.validation.dns_names import Name
 
 from .addresses import format_address, pack_address, returned_families, select_named_port
 from .answers import (

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.dns_name import Name
+from discovery.validation.dns_names import Name
 
 from .wire import Response, lowercase
 

@@ -3,9 +3,9 @@
 import ipaddress
 from functools import lru_cache
 
-from discovery.model.dns_name import Name, parse_name
-from discovery.model.duration import Duration
-from discovery.model.sections import DnsConfig
+from discovery.model.settings.sections import DnsConfig
+from discovery.syntax.duration import Duration
+from discovery.validation.dns_names import Name, parse_name
 
 _DNS_PORT = 53
 

@@ -15,12 +15,12 @@ import socket
 from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
-from discovery.model.dns_name import Name
-from discovery.model.limits import ClientQuota
+from discovery.base.limits import ClientQuota
 from discovery.tasks import runtime, start_task
 from discovery.tasks.resolver import get_family
 from discovery.telemetry import Counter, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.validation.dns_names import Name
 
 from .options import DnsOptions, parse_recursor
 from .wire import (

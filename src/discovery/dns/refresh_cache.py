@@ -16,12 +16,12 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model import methods
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import Method, Reply
-from discovery.model.requests import DCSpecificRequest, QueryMeta, QueryOptions
-from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.errors import DiscoveryError
+from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import DCSpecificRequest, QueryMeta, QueryOptions
 from discovery.tasks import Pacing, cancel_task, follow, start_task
 
 from .interfaces import Catalog, CatalogReply, QueryT

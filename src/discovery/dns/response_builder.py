@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from discovery.model.dns_name import Name
+from discovery.validation.dns_names import Name
 
 from .answers import RecordGroup, RecordSet
 from .options import DnsOptions

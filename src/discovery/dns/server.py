@@ -13,8 +13,8 @@ import msgspec
 
 from discovery.acl.identity import Identity, is_lasting_refusal
 from discovery.acl.resolver import UNRESTRICTED, Identities
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.errors import DiscoveryError
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.errors import DiscoveryError
 from discovery.model.lookups import LookupCounter, Use
 from discovery.tasks import BackgroundTasks, cancel_task, charge, get_scheduler, runtime, start_task
 from discovery.telemetry import Metrics, fields

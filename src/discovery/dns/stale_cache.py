@@ -31,13 +31,13 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity, is_refusal
 from discovery.acl.permissions import NODE, SERVICE, Access
-from discovery.model import methods
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.errors import DiscoveryError, NotFound, lacks_path
-from discovery.model.identifiers import fold
-from discovery.model.methods import Method, Reply
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.errors import DiscoveryError, NotFound, lacks_path
+from discovery.base.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, CheckServiceNode
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import (
     IndexedNodeServices,
     NodeSpecificRequest,
     PreparedQueryExecuteRequest,

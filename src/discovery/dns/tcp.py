@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final, cast
 
-from discovery.model.limits import ClientQuota
+from discovery.base.limits import ClientQuota
 
 from .interfaces import QueryHandler
 from .wire import HEADER, MAX_MESSAGE_BYTES

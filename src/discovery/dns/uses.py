@@ -3,9 +3,9 @@
 A name is added before it is read, so a lookup counts even if it fails. Names of nodes and reverse names ask for no service.
 """
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 from discovery.model.lookups import Use, list_query_uses
-from discovery.model.requests import PreparedQueryExecuteResponse
+from discovery.model.rpc.requests import PreparedQueryExecuteResponse
 
 from .names import Lookup, PreparedQueryLookup, ServiceLookup, VirtualLookup
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from discovery.model.dns_name import MAX_LABEL_BYTES, MAX_NAME_BYTES, Name
+from discovery.validation.dns_names import MAX_LABEL_BYTES, MAX_NAME_BYTES, Name
 
 if TYPE_CHECKING:
     from dnslib import DNSRecord

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.model.patterns import InvalidPattern, compile_pattern
+from discovery.syntax.regular_expressions import InvalidPattern, compile_pattern
 
 from . import keys
 from .codec import MalformedMessage, unpack, unpack_leading, unpack_value

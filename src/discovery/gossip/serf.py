@@ -35,8 +35,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from discovery.model.duration import Duration, InvalidDuration
 from discovery.model.server_members import CLUSTER_TAG, RECONNECT_TIMEOUT_TAG
+from discovery.syntax.duration import Duration, InvalidDuration
 
 from . import serf_messages
 from .broadcasts import BroadcastQueue

@@ -50,7 +50,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from discovery.model.bounded_map import BoundedMap
+from discovery.base.bounded_map import BoundedMap
 
 from .broadcasts import BroadcastQueue
 from .codec import COMPOUND_OVERHEAD, MalformedMessage, encode, unpack

@@ -1,4 +1,4 @@
-"""Consul's HTTP API. This package reaches the cluster only through the interface in `model.delegate`.
+"""Consul's HTTP API. This package reaches the cluster only through the interface in `model.rpc.delegate`.
 
 `connection/` receives a request, and `fastpath/` answers it if it can. Otherwise `server.py` finds the route (`router.py`),
 checks its access rule, and awaits its handler in `endpoints/`. A handler reads the request and calls the servers through

@@ -11,9 +11,9 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 import msgspec
 
 from discovery.acl.identity import Identity, TokenUnknown
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.go_text import clean_text
-from discovery.model.redaction import hide_secret_in_path
+from discovery.base.errors import DiscoveryError, InvalidRequest
+from discovery.base.redaction import hide_secret_in_path
+from discovery.syntax.go_text import clean_text
 from discovery.tasks import runtime
 
 from .request.context import ApiServices

@@ -6,8 +6,8 @@ If `admits` does not accept a request, the request takes the normal path, so tha
 
 from typing import Final
 
-from discovery.model.delegate import RequestLimit
-from discovery.model.rate_limit import ClientRateLimit
+from discovery.base.rate_limit import ClientRateLimit
+from discovery.model.rpc.delegate import RequestLimit
 
 from .audit import AuditLog
 from .options import HttpOptions

@@ -1,6 +1,6 @@
 """Counts the requests that look up a service, if a feature has asked for that (`model/lookups.py`).
 
-The rule: a request counts once, unless it is refused because of its token, or its client only inspects (`model/purposes.py`).
+The rule: a request counts once, unless it is refused because of its token, or its client only inspects (`model/read_purposes.py`).
 One that fails counts too, because its client depends on the service. One that waits is open until it ends.
 
 `Route.uses` tells which services a request names. They are stored with its cached response, so that the fast path can count a
@@ -16,15 +16,15 @@ from typing import Final, TypeVar
 from urllib.parse import unquote
 
 from discovery.acl.identity import TokenUnknown, is_lasting_refusal
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import fold
+from discovery.base.redaction import hide_credentials
 from discovery.http.request.context import RequestContext
 from discovery.http.routes import ListUses
-from discovery.model.errors import DiscoveryError
-from discovery.model.filters.syntax import MAX_LENGTH
-from discovery.model.go_text import clean_text
-from discovery.model.identifiers import fold
 from discovery.model.lookups import LookupCounter, Use, list_query_uses
-from discovery.model.purposes import INSPECT, PURPOSE_HEADER, UPSTREAM, WATCH
-from discovery.model.redaction import hide_credentials
+from discovery.model.read_purposes import INSPECT, PURPOSE_HEADER, UPSTREAM, WATCH
+from discovery.syntax.filters.syntax import MAX_LENGTH
+from discovery.syntax.go_text import clean_text
 
 T = TypeVar("T")
 

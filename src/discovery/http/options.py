@@ -3,8 +3,8 @@
 import ipaddress
 from functools import lru_cache
 
-from discovery.model.query import DEFAULT_WAIT_SECONDS
-from discovery.model.sections import HttpConfig, Limits
+from discovery.model.query_results import DEFAULT_WAIT_SECONDS
+from discovery.model.settings.sections import HttpConfig, Limits
 from discovery.tasks import runtime
 
 KIB = 1024

@@ -7,8 +7,8 @@ general, because clients send many that are harmless.
 from functools import cache
 from typing import Final
 
-from discovery.model.errors import InvalidRequest
-from discovery.model.go_text import go_quote, parse_bool
+from discovery.base.errors import InvalidRequest
+from discovery.syntax.go_text import go_quote, parse_bool
 
 from .openapi.operation import find_operation
 from .openapi.parameters import PARAMETERS

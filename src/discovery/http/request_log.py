@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 from urllib.parse import unquote
 
-from discovery.model.redaction import hide_secret_in_path
+from discovery.base.redaction import hide_secret_in_path
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 from discovery.telemetry.delays import ReportSlowRequest, RequestKind, SlowRequest

@@ -16,11 +16,11 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
+from discovery.base.identifiers import fold
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
-from discovery.model.identifiers import fold
 from discovery.model.lookups import Use
-from discovery.model.url_paths import is_clean
+from discovery.syntax.url_paths import is_clean
 
 if TYPE_CHECKING:
     from aiohttp.web import StreamResponse

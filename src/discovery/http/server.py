@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import TokenUnknown
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError
 from discovery.http.connection.connection import Answer, ConnectionFactory, ConnectionLimits, EncodedResponse, Response
 from discovery.http.fastpath.cached_queries import FastPath, RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
@@ -33,11 +34,10 @@ from discovery.http.response.reply import (
 )
 from discovery.http.routes import Handler
 from discovery.model.agent import AgentControl, LocalServices
-from discovery.model.delegate import Delegate, DirectKeys, RequestLimit
-from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
 from discovery.model.lookups import LookupCounter
-from discovery.model.url_paths import clean_path, is_clean
+from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit
+from discovery.syntax.url_paths import clean_path, is_clean
 from discovery.tasks import OrderedSet, get_scheduler, interrupted_by, release_in_steps
 from discovery.tasks.response_memory import LARGE_BYTES
 from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, RequestKind

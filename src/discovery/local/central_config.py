@@ -12,11 +12,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from discovery.acl.identity import is_lasting_refusal
-from discovery.model import methods
-from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
-from discovery.model.delegate import Delegate
-from discovery.model.errors import DiscoveryError
-from discovery.model.requests import ConfigEntryQuery
+from discovery.base.errors import DiscoveryError
+from discovery.model.mesh.central_merge import EntryName, list_entry_names, merge_defaults
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import Delegate
+from discovery.model.rpc.requests import ConfigEntryQuery
 from discovery.tasks import BackgroundTasks, Pacing, Pauses, cancel_task, follow, keep_running
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 

@@ -13,8 +13,8 @@ from typing import Final
 import msgspec
 
 from discovery.model.agent import AgentService
-from discovery.model.naming import go_name
 from discovery.model.records import Weights
+from discovery.syntax.field_names import go_name
 
 _FNV_OFFSET: Final = 0xCBF29CE484222325
 _FNV_PRIME: Final = 0x100000001B3

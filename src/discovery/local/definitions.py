@@ -9,10 +9,10 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.panic_threshold import META_KEY, is_valid_threshold
+from discovery.model.mesh.virtual_ips import without_virtual_ips
 from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
@@ -25,7 +25,8 @@ from discovery.model.records import (
     ServiceAddress,
     is_empty,
 )
-from discovery.model.service_rules import (
+from discovery.model.selection.panic_threshold import META_KEY, is_valid_threshold
+from discovery.validation.services import (
     find_default_port,
     find_service_mistakes,
     format_errors,
@@ -35,7 +36,6 @@ from discovery.model.service_rules import (
     validate_ports,
     validate_weights,
 )
-from discovery.model.virtual_ips import without_virtual_ips
 
 from .entries import FILE, REMOTE
 from .settings import Settings

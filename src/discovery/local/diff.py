@@ -15,7 +15,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.identifiers import FoldedDict, fold
+from discovery.base.identifiers import FoldedDict, fold
+from discovery.model.mesh.virtual_ips import without_virtual_ips
 from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
@@ -30,7 +31,6 @@ from discovery.model.records import (
     NodeService,
     is_same_check,
 )
-from discovery.model.virtual_ips import without_virtual_ips
 
 from .entries import CheckEntry, ServiceEntry
 

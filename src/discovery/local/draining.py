@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
-from discovery.model.identifiers import FoldedDict
+from discovery.base.identifiers import FoldedDict
 
 from .persist import Folder, SavedDrain
 

@@ -6,8 +6,8 @@ import msgspec
 
 from discovery.model.agent import AgentProxy, AgentService
 from discovery.model.definitions import CheckSpec
+from discovery.model.mesh.service_kinds import CONNECT_PROXY, GATEWAYS
 from discovery.model.records import HealthCheck, NodeService, Proxy
-from discovery.model.service_kinds import CONNECT_PROXY, GATEWAYS
 
 FILE: Final = "file"
 REMOTE: Final = "remote"

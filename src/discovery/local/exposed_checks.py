@@ -17,14 +17,14 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.model.check_targets import HttpError, parse_url
+from discovery.base.identifiers import FoldedDict, join_host_port
+from discovery.base.limits import MAX_PORT
 from discovery.model.definitions import CheckSpec, get_check_type
-from discovery.model.identifiers import FoldedDict, join_host_port
-from discovery.model.limits import MAX_PORT
-from discovery.model.naming import get_key
+from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import ExposePath, NodeService
-from discovery.model.service_kinds import CONNECT_PROXY
+from discovery.syntax.field_names import get_key
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.validation.check_targets import HttpError, parse_url
 
 from .checks.open_connection import DialError, split_address
 from .entries import FILE

@@ -1,4 +1,4 @@
-"""Order of the updates that bring the catalog in line with the agent. It has no I/O and no clock; `sync.py` makes the calls.
+"""Order of the updates that bring the catalog in line with the agent. It has no I/O and no clock; `anti_entropy.py` makes the calls.
 
 Copying the agent's changes can take several updates. Clients read the catalog between them, and each update can fail. In the
 wrong order, they would send clients to an instance that the agent knows to be failing.
@@ -42,9 +42,9 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 from msgspec.structs import replace
 
 from discovery.acl.settings import TokenSlots
-from discovery.model.identifiers import FoldedDict, fold
+from discovery.base.identifiers import FoldedDict, fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, NODE_MAINTENANCE, PASSING, HealthCheck, Node, NodeService
-from discovery.model.requests import DeregisterRequest, RegisterRequest
+from discovery.model.rpc.requests import DeregisterRequest, RegisterRequest
 
 from . import diff
 from .diff import CatalogView, NodeIdentity, SyncPlan

@@ -26,13 +26,13 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from discovery.base.identifiers import fold
 from discovery.model.definitions import CheckSpec
-from discovery.model.duration import Duration, decode_duration
-from discovery.model.identifiers import fold
-from discovery.model.naming import always, new_dict, null
 from discovery.model.records import HealthCheck, NodeService, Record
 from discovery.storage.files import TEMPORARY_FILES, atomic_write, make_directory
 from discovery.storage.pending_files import Owner, PendingFiles, write_each
+from discovery.syntax.duration import Duration, decode_duration
+from discovery.syntax.field_names import always, new_dict, null
 from discovery.telemetry import fields
 
 from .sidecar import sidecar_id

@@ -6,12 +6,12 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
+from discovery.base.identifiers import FoldedDict, fold
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
-from discovery.model.identifiers import FoldedDict, fold
 from discovery.model.records import CONSUL_SERVICE, NodeService, is_reserved
-from discovery.model.sizes import describe_excess
 from discovery.telemetry import fields
+from discovery.validation.sizes import describe_excess
 
 from .definitions import (
     assign_check_id,

@@ -5,8 +5,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 
 import msgspec
 
+from discovery.base.identifiers import FoldedDict
 from discovery.model.agent import AgentService
-from discovery.model.identifiers import FoldedDict
 from discovery.model.records import CRITICAL, HealthCheck, NodeService
 
 from .entries import Change, CheckEntry, ServiceEntry, service_to_api

@@ -17,14 +17,11 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, NotStored, RequestFailed
+from discovery.base.identifiers import FoldedDict, fold
 from discovery.model.agent import AgentService, CheckRun, Permit, permit_all, unknown_id_error
-from discovery.model.check_fields import find_check_warnings, find_service_check_warnings, find_target_warnings
 from discovery.model.definitions import MIN_DEREGISTER_SECONDS, CheckSpec, ServiceSpec, get_check_type
-from discovery.model.delegate import Delegate
-from discovery.model.dns_name import find_service_dns_warnings
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, NotStored, RequestFailed
-from discovery.model.identifiers import FoldedDict, fold
-from discovery.model.problems import refuse_added
+from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import (
     CRITICAL,
     LOST_CHECK_PREFIX,
@@ -36,13 +33,16 @@ from discovery.model.records import (
     NodeService,
     is_reserved,
 )
-from discovery.model.service_kinds import CONNECT_PROXY
-from discovery.model.sizes import require_sizes
-from discovery.model.support import find_service_gaps, list_protections
+from discovery.model.rpc.delegate import Delegate
 from discovery.tasks import BackgroundTasks, keep_running, running_time, runtime
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
+from discovery.validation.check_fields import find_check_warnings, find_service_check_warnings, find_target_warnings
+from discovery.validation.dns_names import find_service_dns_warnings
+from discovery.validation.problems import refuse_added
+from discovery.validation.sizes import require_sizes
+from discovery.validation.unsupported_fields import find_service_gaps, list_protections
 
 from .central_config import CentralConfig
 from .checks.alias import LocalAliases, RemoteAliases

@@ -10,13 +10,13 @@ from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import join_host_port
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import join_host_port
+from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import NodeService, Proxy, Weights, is_default_scope
-from discovery.model.service_kinds import CONNECT_PROXY
-from discovery.model.service_rules import format_errors
+from discovery.syntax.duration import Duration
+from discovery.validation.services import format_errors
 
 from .definitions import find_port, list_service_checks
 from .settings import Settings

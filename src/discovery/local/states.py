@@ -11,8 +11,8 @@ from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Final
 
+from discovery.base.identifiers import fold
 from discovery.model.definitions import CheckSpec
-from discovery.model.identifiers import fold
 from discovery.model.records import PASSING, HealthCheck
 from discovery.tasks.ticks import sleep_until_tick
 

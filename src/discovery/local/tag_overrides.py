@@ -11,7 +11,7 @@ from collections.abc import Container
 
 from msgspec.structs import replace
 
-from discovery.model.identifiers import FoldedDict, fold
+from discovery.base.identifiers import FoldedDict, fold
 from discovery.model.records import NodeService
 
 from .persist import Folder, SavedTags

@@ -17,6 +17,8 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import RequestFailed
+from discovery.base.limits import ClientQuota
 from discovery.gossip.events import (
     ClaimRefuted,
     Event,
@@ -48,8 +50,6 @@ from discovery.gossip.serf_messages import TagsTooLarge
 from discovery.gossip.swim import GossipWarning, OutboundStream
 from discovery.gossip.timing import LAN, LOCAL, WAN, Timing
 from discovery.gossip.vivaldi import Coordinate as GossipCoordinate
-from discovery.model.errors import RequestFailed
-from discovery.model.limits import ClientQuota
 from discovery.model.records import Coordinate
 from discovery.model.server_members import CLUSTER_TAG
 from discovery.tasks import BackgroundTasks, Guard, OrderedSet, runtime

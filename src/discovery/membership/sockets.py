@@ -9,11 +9,11 @@ import socket
 from collections.abc import Callable, Iterator
 from typing import Final, cast
 
+from discovery.base.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
+from discovery.base.limits import ClientQuota
 from discovery.gossip.members import Address
 from discovery.gossip.packets import Packet
 from discovery.gossip.swim import InboundStream, OutboundStream
-from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
-from discovery.model.limits import ClientQuota
 from discovery.tasks import OrderedSet, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.logs import describe_error

@@ -8,12 +8,13 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.syntax.duration import Duration
+from discovery.syntax.field_names import always, new_dict, new_list, null
+from discovery.syntax.timestamp import Timestamp
+
 from .acl_explanation import Explanation
-from .duration import Duration
-from .naming import always, new_dict, new_list, null
 from .records import Record
-from .requests import QueryMeta, QueryOptions, Request
-from .timestamp import Timestamp
+from .rpc.requests import QueryMeta, QueryOptions, Request
 
 REVOCATION_PREFIX: Final = "builtin/revoked-"
 """Start of the names of the roles that record revoked secrets (`server.leader.revocations`)."""

@@ -1,6 +1,7 @@
 """Explanation of an access decision, as servers return it to operators."""
 
-from .naming import always, new_list, null
+from discovery.syntax.field_names import always, new_list, null
+
 from .records import Record
 
 

@@ -5,11 +5,12 @@ from typing import Any, ClassVar, Final, Protocol
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest, NotFound
+from discovery.syntax.duration import Duration, InvalidDuration
+from discovery.syntax.field_names import always, go_name, new_dict, new_list, null
+from discovery.syntax.go_text import go_quote
+
 from .definitions import CheckSpec, ServiceSpec
-from .duration import Duration, InvalidDuration
-from .errors import InvalidRequest, NotFound
-from .go_text import go_quote
-from .naming import always, go_name, new_dict, new_list, null
 from .records import (
     AiRole,
     Connect,
@@ -120,7 +121,7 @@ def permit_all(_services: Iterable[NodeService], _checks: Iterable[CheckSpec]) -
 
 
 class LocalServices(Protocol):
-    """Services and checks of this agent. Methods raise `model.errors.DiscoveryError` with Consul's text and status."""
+    """Services and checks of this agent. Methods raise `base.errors.DiscoveryError` with Consul's text and status."""
 
     def services(self) -> Mapping[str, AgentService]: ...
     def service(self, service_id: str) -> AgentService | None:

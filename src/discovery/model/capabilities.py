@@ -5,7 +5,7 @@ apply it. They cannot simply skip unknown commands either, because their data wo
 
 A *capability* is a named group of commands, snapshot sections and RPC methods that a release has added. Each server
 announces its capabilities in a gossip tag. The rule: servers refuse the commands and methods of a capability until all servers
-announce it (`server.replication.capability_gate`). A failed server counts while it is in the Raft configuration, because it will
+announce it (`replication.capability_gate`). A failed server counts while it is in the Raft configuration, because it will
 read the log when it returns.
 
 For example, a release adds the capability `leases`:
@@ -24,10 +24,11 @@ messages for operators call a capability a "feature".
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from . import methods as m
+from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
+from discovery.base.errors import DiscoveryError, RequestFailed
+
 from .commands import OriginChange, UseNewRules
-from .error_kinds import UNAVAILABLE_KINDS, ErrorKind
-from .errors import DiscoveryError, RequestFailed
+from .rpc import methods as m
 
 
 class Capability(NamedTuple):

@@ -8,7 +8,7 @@ A new command needs a `Capability`. A new field goes to the end of its command, 
 field `author` of each command that has one.
 
 `is_admitted` says that the leader has checked the rules about what users may write, so the store checks none. A command without
-it comes from release 0.4.0 or earlier, and `server.replication.old_entries` keeps it from the store.
+it comes from release 0.4.0 or earlier, and `replication.old_entries` keeps it from the store.
 """
 
 from collections.abc import Sequence
@@ -19,14 +19,8 @@ import msgspec
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from .authors import Author
 from .records import AutopilotConfig, Coordinate
-from .replication import Origin
-from .requests import (
-    DeregisterRequest,
-    PreparedQueryRequest,
-    RegisterRequest,
-    SessionRequest,
-    TxnRequest,
-)
+from .rpc.datacenter_replication import Origin
+from .rpc.requests import DeregisterRequest, PreparedQueryRequest, RegisterRequest, SessionRequest, TxnRequest
 
 FIRST_DISPOSABLE: Final = 128
 """Lowest command tag and lowest snapshot section number for disposable data, which the cluster can afford to lose.

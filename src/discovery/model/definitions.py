@@ -5,8 +5,9 @@ Field names are Consul's. A field that is not given has its zero value. The pack
 
 from typing import ClassVar, Final
 
-from .duration import Duration
-from .naming import always, new_list, null
+from discovery.syntax.duration import Duration
+from discovery.syntax.field_names import always, new_list, null
+
 from .records import AiRole, Connect, Locality, Proxy, Record, ServiceAddress, ServicePort, Weights
 
 MIN_INTERVAL_SECONDS: Final = 1.0

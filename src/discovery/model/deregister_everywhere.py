@@ -10,7 +10,8 @@ import math
 import re
 from typing import Final
 
-from .identifiers import fold
+from discovery.base.identifiers import fold
+
 from .records import DirEntry
 
 MARKER_PREFIX: Final = "_dismissed/"

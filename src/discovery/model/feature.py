@@ -24,12 +24,13 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from discovery.base.errors import NEWER_FORMAT_ADVICE
+from discovery.base.extras import format_install_command
+
 from .capabilities import DELAYS, DIGESTS, LARGE_ROWS, NEW_RULES, ORIGIN, Capability
 from .commands import CORE_COMMANDS, FIRST_DISPOSABLE, Command, Skipped, UnknownCommand, convert_field
-from .errors import NEWER_FORMAT_ADVICE
-from .extras import format_install_command
-from .methods import CORE_METHODS, INTERNAL_CHANGES, Method
-from .requests import get_followed_prefix, merge_changes
+from .rpc.methods import CORE_METHODS, INTERNAL_CHANGES, Method
+from .rpc.requests import get_followed_prefix, merge_changes
 from .snapshot_rows import CORE_SECTIONS
 
 START_BYTES: Final = 64

@@ -8,8 +8,9 @@ import re
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-from .identifiers import fold
-from .requests import PreparedQueryExecuteResponse
+from discovery.base.identifiers import fold
+
+from .rpc.requests import PreparedQueryExecuteResponse
 
 _QUERY_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 

@@ -10,10 +10,10 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from .duration import Duration
-from .errors import InvalidRequest
-from .identifiers import fold
-from .naming import always, go_name, new_dict, new_list, null
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
+from discovery.syntax.duration import Duration
+from discovery.syntax.field_names import always, go_name, new_dict, new_list, null
 
 PASSING = "passing"
 WARNING = "warning"

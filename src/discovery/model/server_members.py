@@ -9,8 +9,8 @@ from typing import Final, Protocol
 
 import msgspec
 
-from .identifiers import Address, ServerId, join_host_port
-from .release import PREVIOUS_RELEASE, RELEASE_TAG
+from discovery.base.identifiers import Address, ServerId, join_host_port
+from discovery.base.release import PREVIOUS_RELEASE, RELEASE_TAG
 
 ALIVE, LEAVING, LEFT, FAILED = 1, 2, 3, 4
 STATUS_NAMES: Final = {ALIVE: "alive", LEAVING: "leaving", LEFT: "left", FAILED: "failed"}
@@ -186,7 +186,7 @@ def parse_server(member: Member) -> ServerMember | None:
 def is_placeholder(server_id: ServerId) -> bool:
     """Return whether an id in the Raft configuration is a placeholder for an absent initial member, and not a real server.
 
-    See `server/replication/bootstrap.py`.
+    See `replication/bootstrap.py`.
     """
     return server_id.startswith(PLACEHOLDER_PREFIX)
 

@@ -7,7 +7,7 @@ import msgspec
 
 from .acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
 from .records import AutopilotConfig, DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, PreparedQuery, Session
-from .replication import Origin
+from .rpc.datacenter_replication import Origin
 
 
 class IndexRow(msgspec.Struct, frozen=True, gc=False):
@@ -18,7 +18,7 @@ class IndexRow(msgspec.Struct, frozen=True, gc=False):
 
 
 class TopicRow(msgspec.Struct, frozen=True, gc=False):
-    """Part of the state that queries can watch (`model.query.Topic`), with the state index of its last change."""
+    """Part of the state that queries can watch (`model.query_results.Topic`), with the state index of its last change."""
 
     topic: tuple[str, ...]
     index: int

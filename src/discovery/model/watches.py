@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from .identifiers import compute_event_index
+from discovery.base.identifiers import compute_event_index
 
 INDEX_VARIABLE: Final = "CONSUL_INDEX"
 FIRST_RETRY_SECONDS: Final = 5.0

@@ -12,7 +12,7 @@ import enum
 
 import msgspec
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 
 from .errors import ConfigurationRefused
 from .messages import Configuration, Server

@@ -45,7 +45,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 
 from .configuration import ConfigurationChange, check_configuration
 from .election_timer import ElectionTimer

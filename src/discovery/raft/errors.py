@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 
 
 class RaftError(Exception):

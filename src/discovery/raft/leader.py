@@ -32,7 +32,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 
 from .configuration import ConfigurationChange, change_configuration
 from .errors import ConfigurationRefused, InvariantViolated, MalformedMessage, ProposalRefused, TransferRefused

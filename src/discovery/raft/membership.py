@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 
 from .errors import InvariantViolated
 from .messages import Configuration, Entry, EntryKind, decode_configuration

@@ -13,7 +13,7 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 
 import msgspec
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 
 Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 """Index, term or sequence number. The maximum is well below the largest signed 64-bit number, which the log can store."""

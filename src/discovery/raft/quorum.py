@@ -6,7 +6,7 @@ import enum
 from collections.abc import Callable, Collection, Mapping
 from typing import TypeVar
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 
 T = TypeVar("T", int, float)
 

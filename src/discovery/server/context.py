@@ -12,17 +12,18 @@ from msgspec.structs import replace
 
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import Address, ServerId
 from discovery.config.options import Options
 from discovery.model.authors import Author
-from discovery.model.comparison import StateComparison
-from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import Address, ServerId
-from discovery.model.methods import Method, Reply, Request
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry
-from discovery.model.requests import Empty, QueryOptions
+from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.requests import Empty, QueryOptions
+from discovery.model.rpc.state_comparison import StateComparison
 from discovery.model.server_members import ALIVE, Member, ServerMember
+from discovery.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, authors, runtime
 from discovery.telemetry import Metrics
@@ -46,7 +47,6 @@ from .leader.acl_replication import AclReplicator
 from .leader.autopilot import Autopilot
 from .leader.primary import Primary
 from .options import ServerOptions
-from .replication.replica import Replica
 
 T = TypeVar("T")
 

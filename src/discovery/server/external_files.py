@@ -5,9 +5,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Protocol
 
+from discovery.base.identifiers import ServerId
 from discovery.config.options import Options
 from discovery.model.feature import Feature
-from discovery.model.identifiers import ServerId
 
 
 class LocalFiles(Protocol):

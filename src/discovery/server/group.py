@@ -11,11 +11,13 @@ from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar
 
 from discovery.acl.resolver import Identities
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import Address, ServerId
-from discovery.model.methods import Method, Reply, Request
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import Address, ServerId
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import Member
+from discovery.replication.raft_node import RaftNode, Storage
+from discovery.replication.replica import Replica
 from discovery.tasks import BackgroundTasks, keep_running
 from discovery.telemetry import Metrics
 from discovery.transport.dialer import Dialer
@@ -32,8 +34,6 @@ from .execution.follower_reads import FollowerReads
 from .execution.lock_delays import LockDelays
 from .leader.duties import LeaderTasks
 from .options import GroupOptions
-from .replication.raft_node import RaftNode, Storage
-from .replication.replica import Replica
 from .request_limits import PortLimits
 
 IdentitiesT = TypeVar("IdentitiesT", bound=Identities)

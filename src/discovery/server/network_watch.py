@@ -21,17 +21,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from discovery.model.identifiers import Address, ServerId
-from discovery.model.methods import STATUS_PING
-from discovery.model.requests import PingRequest
+from discovery.base.identifiers import Address, ServerId
+from discovery.model.rpc.methods import STATUS_PING
+from discovery.model.rpc.requests import PingRequest
 from discovery.model.server_members import id_of
 from discovery.raft.quorum import majority
+from discovery.replication.replica import Replica
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.forwarder import LeaderForwarder
 
 from .options import Gossip
-from .replication.replica import Replica
 
 _CHECK_SECONDS: Final = 1.0
 _GOSSIP_CHECKS: Final = 5

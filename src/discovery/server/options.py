@@ -8,15 +8,15 @@ from typing import Final
 import msgspec
 
 from discovery.acl.settings import AccessOptions
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.model.records import AutopilotConfig
-from discovery.model.requests import KeyringRequest, KeyringResponse
-from discovery.model.sections import Limits
+from discovery.model.rpc.requests import KeyringRequest, KeyringResponse
 from discovery.model.server_members import Member
+from discovery.model.settings.sections import Limits
 from discovery.raft.core import Options as RaftOptions
+from discovery.replication.disk_space import SpaceReserve
+from discovery.replication.snapshots import SnapshotPolicy
 from discovery.server.leader.autopilot import DEFAULTS as AUTOPILOT_DEFAULTS
-from discovery.server.replication.disk_space import SpaceReserve
-from discovery.server.replication.snapshots import SnapshotPolicy
 
 from .execution.datacenters import WanPool
 from .execution.dispatch import RPC_HOLD_TIME

@@ -13,11 +13,11 @@ import logging
 from collections.abc import AsyncIterable, Callable
 from typing import Any, Final
 
-from discovery.model import sections
-from discovery.model.delegate import ArchiveSink, Delegate, LeaderContact, WatchedReply
-from discovery.model.errors import DiscoveryError, RequestLimitExceeded
-from discovery.model.methods import Method, Reply, Request
-from discovery.model.rate_limit import ClientRateLimit, TokenBucket
+from discovery.base.errors import DiscoveryError, RequestLimitExceeded
+from discovery.base.rate_limit import ClientRateLimit, TokenBucket
+from discovery.model.rpc.delegate import ArchiveSink, Delegate, LeaderContact, WatchedReply
+from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.settings import sections
 from discovery.tasks import client_address, is_request_counted, runtime
 from discovery.telemetry import Counter
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -94,7 +94,7 @@ class RequestLimits:
             self._count(method, None if is_forwarded else client_address.get(), write=method.write, is_leader=is_leader)
 
     def try_acquire(self, address: str, *, write: bool) -> bool:
-        """Count a request of the HTTP fast path and return True, if the rate limits let it pass (`model.delegate.RequestLimit`).
+        """Count a request of the HTTP fast path and return True, if the rate limits let it pass (`model.rpc.delegate.RequestLimit`).
 
         Otherwise count nothing and return False. The request then takes the normal path, where `check` accepts or refuses it.
         """
@@ -169,7 +169,7 @@ class PortLimits:
 
 
 class LimitedDelegate:
-    """Wrapper of the server that applies the rate limits to calls from its own HTTP interface (`model.delegate.Delegate`)."""
+    """Wrapper of the server that applies the rate limits to calls from its own HTTP interface (`model.rpc.delegate.Delegate`)."""
 
     def __init__(self, server: Delegate, limits: RequestLimits) -> None:
         self._server = server

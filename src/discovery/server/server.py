@@ -11,16 +11,16 @@ from typing import Final
 import msgspec
 
 from discovery.acl.decision_log import DecisionLog
+from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed
+from discovery.base.identifiers import Address, ServerId, join_host_port, split_child_address
+from discovery.base.release import UPGRADE_ADVICE
 from discovery.config.options import Options
-from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.model.feature import Schema
-from discovery.model.identifiers import Address, ServerId, join_host_port, split_child_address
-from discovery.model.mesh_peers import INTERNAL_MESH_PEERS, IndexedMeshPeers, MeshPeersRequest
-from discovery.model.release import UPGRADE_ADVICE
-from discovery.model.requests import (
+from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, IndexedMeshPeers, MeshPeersRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.requests import (
     BootstrapReply,
     BootstrapRequest,
     OwnMember,
@@ -30,6 +30,15 @@ from discovery.model.requests import (
     TransferLeaderResponse,
 )
 from discovery.model.server_members import FAILED, Member, parse_server
+from discovery.replication.address_proofs import AddressProofs
+from discovery.replication.bootstrap import Bootstrap
+from discovery.replication.capability_gate import CapabilityGate
+from discovery.replication.catch_up import CatchUpMonitor, StallMonitor
+from discovery.replication.known_servers import KnownServers
+from discovery.replication.quorum_monitor import RECOVERY_ADVICE, QuorumMonitor
+from discovery.replication.raft_node import Storage
+from discovery.replication.replica import Replica
+from discovery.replication.snapshots import SnapshotPolicy
 from discovery.tasks import keep_running, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -70,7 +79,7 @@ from .endpoints import (
     status,
 )
 from .endpoints.acl_base import AclService
-from .endpoints.comparison import StateComparer
+from .endpoints.state_comparison import StateComparer
 from .execution import consul_grpc
 from .execution.consul_clients import create_translations
 from .execution.datacenters import Datacenters
@@ -82,19 +91,10 @@ from .leader.autopilot import Autopilot, AutopilotOptions
 from .leader.cluster_id import ClusterIdCreator
 from .leader.duties import LeaderDuties
 from .leader.primary import Primary
-from .leader.reconcile import Reconciler
+from .leader.reconcile_members import Reconciler
 from .leader.restores import Restores
 from .network_watch import NetworkWatch
 from .options import Gossip, ServerOptions
-from .replication.address_proofs import AddressProofs
-from .replication.bootstrap import Bootstrap
-from .replication.capability_gate import CapabilityGate
-from .replication.catch_up import CatchUpMonitor, StallMonitor
-from .replication.known_servers import KnownServers
-from .replication.quorum_monitor import RECOVERY_ADVICE, QuorumMonitor
-from .replication.raft_node import Storage
-from .replication.replica import Replica
-from .replication.snapshots import SnapshotPolicy
 from .request_limits import PortLimits, RequestLimits
 from .snapshot_archive import RemoteSnapshots, SnapshotArchive
 from .subscriptions.consul_stream import create_router
@@ -120,7 +120,7 @@ _BOOTSTRAP_INTERVAL: Final = 0.5
 
 
 class Server:
-    """Server part of an agent, and the delegate of its HTTP and DNS interfaces (`model.delegate.Delegate`).
+    """Server part of an agent, and the delegate of its HTTP and DNS interfaces (`model.rpc.delegate.Delegate`).
 
     Call `start`, then report all changes of the gossip pools. `failed` is called if the server cannot continue.
     Only features read `agent_options`.

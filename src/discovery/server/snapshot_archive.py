@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from discovery.acl.permissions import ACL, Access
-from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import Moved, NoLeader, RequestFailed
+from discovery.base.errors import Moved, NoLeader, RequestFailed
 from discovery.model.feature import Schema
-from discovery.model.requests import QueryMeta
+from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.requests import QueryMeta
 from discovery.raft.messages import SnapshotMeta
+from discovery.replication.replica import Replica
+from discovery.replication.snapshots import Snapshots
 from discovery.server.leader.restores import Restores
-from discovery.server.replication.replica import Replica
-from discovery.server.replication.snapshots import Snapshots
 from discovery.state.store import StateStore
 from discovery.storage.archive_file import ArchiveFile, require_space
 from discovery.tasks import RAFT_THREADS, MinimumRate, run_in_steps, runtime

@@ -15,6 +15,9 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import InvalidRequest, NameTaken
+from discovery.base.identifiers import fold
 from discovery.model.acl import (
     AclLink,
     AclPolicy,
@@ -26,16 +29,13 @@ from discovery.model.acl import (
     TokenRow,
 )
 from discovery.model.commands import AclBootstrap, AclDelete, AclSet
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest, NameTaken
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult, Topic
+from discovery.model.query_results import QueryResult, Topic
 from discovery.model.snapshot_rows import IndexRow
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 
-from .chunks import Chunks, sort_in_chunks
+from .containers.chunks import Chunks, sort_in_chunks
+from .containers.tables import Changes, Indexed, NamedObject, Steps, Table, Topics, with_indexes
 from .features import Section, table_section
-from .tables import Changes, Indexed, NamedObject, Steps, Table, Topics, with_indexes
 
 TOKENS: Final = ("acl-tokens",)
 POLICIES: Final = ("acl-policies",)

@@ -37,19 +37,19 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.base.identifiers import fold
 from discovery.model.authors import Author
-from discovery.model.identifiers import fold
-from discovery.model.query import Topic
+from discovery.model.mesh.virtual_ips import without_virtual_ips
+from discovery.model.query_results import Topic
 from discovery.model.records import PASSING, HealthCheck, Node, NodeService
-from discovery.model.requests import Change, ChangesRequest
-from discovery.model.virtual_ips import without_virtual_ips
+from discovery.model.rpc.requests import Change, ChangesRequest
 
-from .catalog import CHECKS, NODES, SERVICES, Catalog
-from .catalog_tables import Key, with_status_time
+from .catalog.services import destination_id
+from .catalog.tables import Key, with_status_time
+from .catalog.writes import CHECKS, NODES, SERVICES, Catalog
+from .containers.tables import NamedObject, Steps
 from .key_versions import KeyVersions
 from .kv import KVStore
-from .services import destination_id
-from .tables import NamedObject, Steps
 from .watches import PREFIX
 
 CAPACITY: Final = 16_384

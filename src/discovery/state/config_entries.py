@@ -3,15 +3,15 @@
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from discovery.model.config_entries import MALFORMED_ERRORS, ConfigEntry, FindEntry
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult, Topic
-from discovery.model.redaction import HIDDEN, remove_private_keys
-from discovery.model.requests import ConfigEntryRequest
-from discovery.model.service_kinds import INGRESS_GATEWAY
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
+from discovery.base.redaction import HIDDEN, remove_private_keys
+from discovery.model.mesh.config_entries import MALFORMED_ERRORS, ConfigEntry, FindEntry
+from discovery.model.mesh.service_kinds import INGRESS_GATEWAY
+from discovery.model.query_results import QueryResult, Topic
+from discovery.model.rpc.requests import ConfigEntryRequest
 
-from .tables import Changes, NamedObject, Table, Topics
+from .containers.tables import Changes, NamedObject, Table, Topics
 
 CONFIG_ENTRIES: Final = ("config-entries",)
 SERVICE_DEFAULTS: Final = "service-defaults"

@@ -3,12 +3,12 @@
 from collections.abc import Container, Iterable
 from typing import Final
 
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult, Topic
+from discovery.base.identifiers import fold
+from discovery.model.query_results import QueryResult, Topic
 from discovery.model.records import Coordinate, NodeCoordinate
 
-from .chunks import Chunks, sort_in_chunks
-from .tables import Changes, Index, Steps, Table, Topics
+from .containers.chunks import Chunks, sort_in_chunks
+from .containers.tables import Changes, Index, Steps, Table, Topics
 
 COORDINATES: Final = ("coordinates",)
 

@@ -9,27 +9,27 @@ from typing import Any, Final, TypeVar, cast
 
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.model.feature import Schema
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import AutopilotConfig
-from discovery.model.replication import Origin
+from discovery.model.rpc.datacenter_replication import Origin
 from discovery.model.snapshot_rows import IndexRow, RestoreRow, ScopeRow, ServiceRow, TopicRow
 
 from .acl import AccessControl
-from .catalog import Catalog
-from .catalog_reads import CatalogReads
-from .catalog_tables import with_status_time
+from .catalog.peer_catalogs import PeerTopics
+from .catalog.reads import CatalogReads
+from .catalog.tables import with_status_time
+from .catalog.writes import Catalog
 from .config_entries import ConfigEntries
+from .containers.ordered_map import OrderedMap
+from .containers.tables import Changes, Steps, Table, Topics, release_dict
 from .coordinate import Coordinates
 from .features import CoreTables, FeatureState, Section, import_state, table_section
 from .kv import KVStore
-from .ordered_map import OrderedMap
-from .peer_catalogs import PeerTopics
 from .prepared_queries import PreparedQueries
 from .session import Sessions, SessionTable
 from .snapshot import InvalidSnapshot, Releasable, Snapshot, SnapshotReader, iterate_sorted
-from .tables import Changes, Steps, Table, Topics, release_dict
 from .watches import PREFIX
 
 S = TypeVar("S", bound=FeatureState)

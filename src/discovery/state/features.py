@@ -5,15 +5,15 @@ from importlib import import_module
 from typing import Any, NamedTuple, Self
 
 from discovery.model.feature import Feature
-from discovery.model.mesh_peers import MeshPeer
-from discovery.model.query import QueryResult
+from discovery.model.mesh.peers import MeshPeer
+from discovery.model.query_results import QueryResult
 
-from .catalog import Catalog
+from .catalog.writes import Catalog
 from .config_entries import ConfigEntries
+from .containers.tables import Changes, Table, Topics
 from .kv import KVStore
 from .session import Sessions
 from .snapshot import Releasable, Rows, iterate_sorted
-from .tables import Changes, Table, Topics
 
 Handler = Callable[[Any], Any]
 """Function that executes a command. It returns the result, or `Steps` that end with it, or raises `RequestFailed`."""
@@ -83,7 +83,7 @@ class FeatureState:
         self.load(section, rows)
 
     def find_catalog(self, peer_name: str) -> Catalog | None:
-        """Return the catalog of a cluster peer, if this feature has one (`peer_catalogs.py`)."""
+        """Return the catalog of a cluster peer, if this feature has one (`catalog/peer_catalogs.py`)."""
         return None
 
     def list_mesh_peers(self, *, with_exports: bool) -> QueryResult[list[MeshPeer]] | None:

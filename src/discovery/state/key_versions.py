@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from .tables import KeyChange, Steps
+from .containers.tables import KeyChange, Steps
 
 
 class Bound(NamedTuple):

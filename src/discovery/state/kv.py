@@ -13,17 +13,17 @@ from typing import Any, Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.base.identifiers import fold, prefix_end
 from discovery.model.commands import KV
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.identifiers import fold, prefix_end
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry, Session
 
-from .chunks import Chunks
-from .graveyard import LARGE_TREE, Graveyard
+from .containers.chunks import Chunks
+from .containers.ordered_map import OrderedMap, View
+from .containers.tables import MIN_INDEX, Changes, KeyChange, Steps, with_shared_index
+from .kv_tombstones import LARGE_TREE, Graveyard
 from .lookup import PrefixLengths, error_context
-from .ordered_map import OrderedMap, View
-from .tables import MIN_INDEX, Changes, KeyChange, Steps, with_shared_index
 from .watches import KEY, PREFIX
 
 T = TypeVar("T")

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from string import hexdigits
 from typing import Final
 
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.identifiers import fold
+from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.model.records import CheckServiceNode
 
 _UUID_LENGTH: Final = 36

@@ -5,17 +5,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.model.authors import name_query
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult, Topic
+from discovery.model.query_results import QueryResult, Topic
 from discovery.model.records import PreparedQuery, Session
-from discovery.model.requests import PreparedQueryRequest
+from discovery.model.rpc.requests import PreparedQueryRequest
 from discovery.state.lookup import error_context
 
+from .containers.tables import Changes, Index, NamedObject, Steps, Table, Topics
 from .lookup import is_uuid, require_uuid
-from .tables import Changes, Index, NamedObject, Steps, Table, Topics
-from .templates import is_template, render, validate_template
+from .query_templates import is_template, render, validate_template
 
 QUERIES: Final = ("prepared-queries",)
 

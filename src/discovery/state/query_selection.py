@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 from discovery.model.records import FAILING, CheckServiceNode, NodeService, QueryService
 
 from .lookup import has_meta

@@ -10,16 +10,16 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.model.authors import SESSION_KIND, shorten_id
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult, Topic
+from discovery.model.query_results import QueryResult, Topic
 from discovery.model.records import CRITICAL, HealthCheck, Node, Session
-from discovery.model.requests import SessionRequest
+from discovery.model.rpc.requests import SessionRequest
 
-from .chunks import Chunks, sort_in_chunks
+from .containers.chunks import Chunks, sort_in_chunks
+from .containers.tables import Changes, Index, NamedObject, Steps, Table, Topics
 from .lookup import require_uuid
-from .tables import Changes, Index, NamedObject, Steps, Table, Topics
 
 SESSIONS: Final = ("sessions",)
 

@@ -24,11 +24,11 @@ from typing import Any, Final, Protocol
 import msgpack
 import msgspec
 
+from discovery.base.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat, RequestFailed
 from discovery.model.commands import FIRST_DISPOSABLE, encode_array_header
-from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat, RequestFailed
 from discovery.model.feature import Schema
 
-from .tables import Steps
+from .containers.tables import Steps
 
 FORMAT: Final = 1
 

@@ -29,11 +29,11 @@ Rules about what users may write are not its task: the leader checks them, so th
 
 The store is not thread-safe, except where a method says so. Where to find what:
 
-- `database.py` creates all tables. `tables.py` has rows, secondary indexes and undo, and `ordered_map.py` the ordered KV keys.
+- `database.py` creates all tables. `containers/tables.py` has rows, secondary indexes and undo, and `containers/ordered_map.py` the ordered KV keys.
 - `watches.py` notifies readers of changes. `change_feed.py` has the latest changes in order.
 - `snapshot.py` defines the format of a snapshot. `database.py` fills a snapshot from the tables, and loads one.
 - `features.py` has the base class for the state of a feature, which `StateStore.feature` returns.
-- Most other modules have one resource each, such as `kv.py`, `session.py` and `catalog.py`.
+- Most other modules have one resource each, such as `kv.py`, `session.py` and `catalog/writes.py`.
 """
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
@@ -43,13 +43,13 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from discovery.base.errors import RequestFailed
+from discovery.base.identifiers import fold
 from discovery.model import commands as c
-from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema
-from discovery.model.identifiers import fold
-from discovery.model.mesh_peers import MeshPeer
-from discovery.model.query import QueryResult, Topic
-from discovery.model.requests import (
+from discovery.model.mesh.peers import MeshPeer
+from discovery.model.query_results import QueryResult, Topic
+from discovery.model.rpc.requests import (
     ChangesRequest,
     RegisterManyResponse,
     RegisterRequest,
@@ -60,14 +60,14 @@ from discovery.model.requests import (
 )
 from discovery.model.snapshot_rows import RestoreRow, ScopeRow
 
-from .catalog import CHECKS, NODES, SERVICES, Catalog
-from .catalog_reads import CatalogReads
+from .catalog.peer_catalogs import TRUST_BUNDLES
+from .catalog.reads import CatalogReads
+from .catalog.writes import CHECKS, NODES, SERVICES, Catalog
 from .change_feed import BATCH_SIZE, OBJECTS, ChangeBatch, ChangeFeed, Restore, to_change, watched_topics
+from .containers.tables import START, Changes, Steps, Table
 from .database import ALL_KEYS, Database, SnapshotLoader, SnapshotVerifier
 from .features import FeatureState, Handler, import_state
-from .peer_catalogs import TRUST_BUNDLES
 from .snapshot import InvalidSnapshot, Snapshot, limit_frames, split_snapshots
-from .tables import START, Changes, Steps, Table
 from .txn import Txn, TxnOutcome, apply_txn
 from .watches import Watches
 

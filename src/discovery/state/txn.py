@@ -11,9 +11,9 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService
-from discovery.model.requests import (
+from discovery.model.rpc.requests import (
     TxnCheckOp,
     TxnError,
     TxnKVOp,
@@ -25,11 +25,11 @@ from discovery.model.requests import (
     TxnServiceOp,
 )
 
-from .catalog import Catalog
-from .chunks import Chunks, join_chunks
+from .catalog.writes import Catalog
+from .containers.chunks import Chunks, join_chunks
+from .containers.tables import Changes, Steps
 from .kv import KVStore
 from .lookup import validate_node_id
-from .tables import Changes, Steps
 
 R = TypeVar("R", Node, NodeService, HealthCheck)
 T = TypeVar("T")

@@ -1,6 +1,6 @@
 """Watches: notifications that a part of the state has changed.
 
-A *topic* (`model.query.Topic`) names a part of the state, such as one service. A *watch* covers one or more topics, and fires
+A *topic* (`model.query_results.Topic`) names a part of the state, such as one service. A *watch* covers one or more topics, and fires
 once, when the first of them changes. All watches on a topic share one *signal*, which holds the flag `fired`. For example:
 
 1. A hundred blocking queries watch the service `web`, and share its signal.
@@ -16,7 +16,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from discovery.model.query import Topic
+from discovery.model.query_results import Topic
 
 from .lookup import PrefixLengths
 

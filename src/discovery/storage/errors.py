@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 
 
 class StorageError(Exception):

@@ -45,8 +45,8 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.model.errors import NEWER_FORMAT_ADVICE
-from discovery.model.identifiers import ServerId
+from discovery.base.errors import NEWER_FORMAT_ADVICE
+from discovery.base.identifiers import ServerId
 from discovery.raft.errors import InvariantViolated
 from discovery.raft.log import entry_size
 from discovery.raft.messages import Entry, EntryKind, HardState, SnapshotMeta

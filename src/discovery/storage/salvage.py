@@ -33,7 +33,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.messages import Configuration, Entry, HardState, SnapshotMeta, decode_configuration
 
 from .damaged_log import DamagedLog

@@ -21,7 +21,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from discovery.model.errors import NewerFormat, RequestFailed
+from discovery.base.errors import NewerFormat, RequestFailed
 from discovery.raft.messages import SnapshotMeta
 from discovery.tasks import RAFT_THREADS
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
-from discovery.model.errors import NEWER_FORMAT_ADVICE, NewerFormat
+from discovery.base.errors import NEWER_FORMAT_ADVICE, NewerFormat
 from discovery.tasks import ThreadPool
 
 from .pending_files import CLOSE_SECONDS

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from discovery.model.errors import DiscoveryError
+from discovery.base.errors import DiscoveryError
 
 from . import runtime
 

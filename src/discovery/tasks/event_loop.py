@@ -5,7 +5,7 @@ from typing import Any
 
 import uvloop
 
-from discovery.model.limits import MAX_PORT
+from discovery.base.limits import MAX_PORT
 
 from .resolver import get_family, resolve_host
 

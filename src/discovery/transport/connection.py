@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Callable
 from typing import ClassVar, Final, cast
 
-from discovery.model.identifiers import join_host_port, remove_mapped_prefix
+from discovery.base.identifiers import join_host_port, remove_mapped_prefix
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
 from .tls_handshake import TlsFailure, describe_tls_error

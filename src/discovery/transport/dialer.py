@@ -9,8 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.identifiers import Address, join_host_port, split_child_address
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.identifiers import Address, join_host_port, split_child_address
 from discovery.tasks import runtime
 
 from .connection import WRITE_TIMEOUT_SECONDS, Connection, log_tls_failure

@@ -1,4 +1,4 @@
-"""Filter expressions on the event loop, for the HTTP API and for RPC. `model.filters` parses and evaluates them."""
+"""Filter expressions on the event loop, for the HTTP API and for RPC. `syntax.filters` parses and evaluates them."""
 
 import asyncio
 from collections.abc import Mapping, Sequence
@@ -6,10 +6,10 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from discovery.model.filters.evaluation import compile_filter
-from discovery.model.filters.syntax import get_parser
 from discovery.model.records import CheckServiceNode, NodeService, ServiceNode, build_service_node
-from discovery.model.requests import IndexedNodeServiceList, IndexedNodeServices
+from discovery.model.rpc.requests import IndexedNodeServiceList, IndexedNodeServices
+from discovery.syntax.filters.evaluation import compile_filter
+from discovery.syntax.filters.syntax import get_parser
 from discovery.tasks import in_batches
 
 T = TypeVar("T")

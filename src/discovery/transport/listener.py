@@ -36,7 +36,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from discovery.model.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
+from discovery.base.identifiers import is_ipv6_wildcard, join_host_port, remove_mapped_prefix
 from discovery.tasks import BackgroundTasks, OrderedSet, cancel_task, client_address, get_scheduler, keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog

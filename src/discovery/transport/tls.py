@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.bounded_map import BoundedMap
+from discovery.base.bounded_map import BoundedMap
 from discovery.tasks import runtime
 
 from .tls_handshake import (

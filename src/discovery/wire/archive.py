@@ -16,8 +16,8 @@ from typing import BinaryIO, Final, NoReturn
 
 import msgspec
 
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat, RequestFailed
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat, RequestFailed
 from discovery.model.feature import START_BYTES
 
 _META, _STATE, _CHECKSUMS = "meta.json", "state.bin", "SHA256SUMS"

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
 
 import msgspec
 
-from discovery.model.limits import MAX_ELEMENTS, MAX_NESTING
+from discovery.base.limits import MAX_ELEMENTS, MAX_NESTING
 
 from . import go_msgpack
 

@@ -15,11 +15,11 @@ from typing import Any, Final, TypeAlias, TypeVar, get_args, get_origin
 import msgpack
 import msgspec
 
-from discovery.model.config_entries import round_weight
-from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest
+from discovery.base.errors import InvalidRequest
+from discovery.model.mesh.config_entries import round_weight
 from discovery.model.server_members import STATUS_NAMES
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.duration import Duration
+from discovery.syntax.timestamp import Timestamp
 
 from . import go_msgpack
 from .go_msgpack import Buffer, DecodeError

@@ -18,8 +18,8 @@ import msgpack
 import msgspec
 from msgspec import inspect
 
-from discovery.model.delegate import SharedResult
-from discovery.model.timestamp import Timestamp
+from discovery.model.rpc.delegate import SharedResult
+from discovery.syntax.timestamp import Timestamp
 
 T = TypeVar("T")
 Buffer = bytes | bytearray | memoryview

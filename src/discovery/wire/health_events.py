@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery.model import records
-from discovery.model.requests import ServiceSpecificRequest
+from discovery.model.rpc.requests import ServiceSpecificRequest
 
 from .protobuf import InvalidMessage, Message, encode_duration, encode_map, encode_message, encode_struct
 

@@ -5,7 +5,7 @@ import struct
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
-from discovery.model.varint import encode_varint, read_varint
+from discovery.syntax.varint import encode_varint, read_varint
 
 _VARINT: Final = 0
 _FIXED_64: Final = 1

@@ -15,7 +15,7 @@ import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import pkcs12
 
-from discovery.cli.commands.init import INIT
+from discovery.cli.init.command import INIT
 from tests.cli.programs import read_working_directory
 from tests.config.helpers import load_fragments
 from tests.framework.paths import ROOT

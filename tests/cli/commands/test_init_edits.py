@@ -19,12 +19,12 @@ from unittest.mock import Mock
 import pytest
 import yaml
 
-from discovery.cli.cluster_files import create_gossip_key
-from discovery.cli.commands.init import INIT
 from discovery.cli.commands.tls import TLS
-from discovery.cli.generated_files import list_settings
-from discovery.cli.prometheus_servers import describe_remaining_steps, replace_servers
-from discovery.cli.recommended import NOTICE, Cluster, format_prometheus
+from discovery.cli.init.cluster_files import create_gossip_key
+from discovery.cli.init.command import INIT
+from discovery.cli.init.generated_files import list_settings
+from discovery.cli.init.prometheus_servers import describe_remaining_steps, replace_servers
+from discovery.cli.init.recommended_config import NOTICE, Cluster, format_prometheus
 from tests.cli.programs import read_working_directory
 from tests.config.helpers import load_fragments
 from tests.docs.pages import CLUSTER_PAGE, DOCS, read_commands
@@ -128,7 +128,7 @@ class Procedures:
         cluster.with_token().get().configure_mock(status=200, json=lambda: {"AccessorID": "old"})
         cluster.put().json = lambda: {"SecretID": os.urandom(18).hex()}
         with self._monkeypatch.context() as patch:
-            patch.setattr("discovery.cli.commands.init.create_operator_client", Mock(return_value=cluster))
+            patch.setattr("discovery.cli.init.command.create_operator_client", Mock(return_value=cluster))
             assert INIT([f"-replace-token={name}" for name in ("management", "agent", "dns", "metrics", CLIENT)]) == 0
 
     def renew(self) -> None:

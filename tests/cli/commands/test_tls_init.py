@@ -8,8 +8,8 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import pkcs12
 
-from discovery.cli.commands.init import INIT
 from discovery.cli.commands.tls import TLS
+from discovery.cli.init.command import INIT
 from discovery.tasks import runtime
 from tests.config.helpers import load_fragments
 

@@ -8,9 +8,9 @@ import pytest
 from discovery.acl.identity import Identity, PermissionDenied, TokenUnknown
 from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.settings import AccessOptions
-from discovery.daemon.forwarding.client_identities import ClientIdentityResolver
+from discovery.base.errors import NoLeader, NoServers
+from discovery.client.token_cache import ClientIdentityResolver
 from discovery.model.acl import Permissions, PermissionsRequest, PolicyText
-from discovery.model.errors import NoLeader, NoServers
 
 
 class Servers:

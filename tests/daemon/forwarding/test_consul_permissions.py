@@ -2,8 +2,7 @@
 
 from typing import Any
 
-from discovery.daemon.forwarding.consul_permissions import read_permissions
-from discovery.model import methods
+from discovery.client.consul_permissions import read_permissions
 from discovery.model.acl import (
     AclLink,
     AclPolicy,
@@ -16,6 +15,7 @@ from discovery.model.acl import (
     ServiceIdentity,
     TokenResponse,
 )
+from discovery.model.rpc import methods
 
 
 class Servers:

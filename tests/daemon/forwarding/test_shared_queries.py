@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from discovery.daemon.forwarding.shared_queries import SharedQueries
-from discovery.model import methods
-from discovery.model.errors import NoServers
+from discovery.base.errors import NoServers
+from discovery.client.shared_queries import SharedQueries
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, KeyRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest
 from tests.local.helpers import now, simulate
 
 REPLY_SECONDS = 0.1

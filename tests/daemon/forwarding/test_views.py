@@ -13,16 +13,16 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied, is_refusal
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError, RequestFailed
+from discovery.client import service_views as views
+from discovery.client.service_views import ViewReply
 from discovery.config.options import Options
 from discovery.daemon.client_mode import ClientMode
-from discovery.daemon.forwarding import views
-from discovery.daemon.forwarding.views import ViewReply
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.delegate import WatchedReply
-from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.records import CheckServiceNode, Connect, HealthCheck, NodeService, Proxy
 from discovery.model.records import Node as CatalogNode
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.delegate import WatchedReply
 from discovery.telemetry import Metrics
 from discovery.transport.tls import Tls, TlsOptions
 from tests.framework.waiting import wait_until

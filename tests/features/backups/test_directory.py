@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.backups.directory import BackupDirectory
-from discovery.model.errors import RequestFailed
 from discovery.state.store import StateStore
 from discovery.wire import archive
 from tests.support.archives import pack

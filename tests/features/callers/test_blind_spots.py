@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.callers import agent as reporting
 from discovery.features.callers import answer, store
 from discovery.features.callers import record as r
 from discovery.features.callers.schema import ReportReply
-from discovery.model.errors import RequestFailed
 from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, running
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.framework.waiting import until

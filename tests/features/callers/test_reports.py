@@ -15,7 +15,7 @@ from discovery.features.callers import counter, store
 from discovery.features.callers import record as r
 from discovery.features.callers.schema import Report, ReportReply
 from discovery.model.feature import Schema
-from discovery.model.methods import Method
+from discovery.model.rpc.methods import Method
 from discovery.tasks import runtime
 from discovery.transport.rpc.client import RpcPool
 from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, running, time_of_day

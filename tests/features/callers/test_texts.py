@@ -15,7 +15,7 @@ from discovery.api_client.endpoint import Endpoint
 from discovery.cli import callers
 from discovery.features.callers import schema
 from discovery.features.callers.schema import Answer, Caller, Lack
-from discovery.model.purposes import COUNTING_HEADER
+from discovery.model.read_purposes import COUNTING_HEADER
 from tests.cli.programs import FakeAgent
 
 START, END = "2030-01-01T08:00:00Z", "2030-01-31T08:00:00Z"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from aiohttp import test_utils
 
-from discovery.model.errors import RequestFailed
+from discovery.base.errors import RequestFailed
 from tests.cluster.agents import Agent
 from tests.framework.waiting import until
 

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import test_utils, web
 from kubernetes_asyncio.config import incluster_config
 
-from discovery.model.errors import RequestFailed
+from discovery.base.errors import RequestFailed
 from tests.framework.kubeconfig import write_kubeconfig
 from tests.transport.certificates import Authority
 

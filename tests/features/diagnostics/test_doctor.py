@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.error_texts import NO_INCOMING_CONNECTIONS
 from discovery.features.diagnostics.doctor.cluster import _check_health
 from discovery.features.diagnostics.doctor.target import Target
 from discovery.gossip.keys import INSTALL, REMOVE, USE
 from discovery.gossip.serf_messages import UserEventMessage
-from discovery.model.error_texts import NO_INCOMING_CONNECTIONS
 from tests.cli.programs import FakeAgent, run_in_process
 from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running
 from tests.cluster.forged_packets import create_key_queries, send_packet

@@ -8,7 +8,7 @@ import pytest
 from discovery.api_client.client import RequestError
 from discovery.features.diagnostics.doctor import peerings
 from discovery.features.diagnostics.doctor.findings import SUBJECTS
-from discovery.model.mesh_peers import NEW_TOKEN_ADVICE
+from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 
 DIALER: Final = {"Name": "west", "State": "ACTIVE", "PeerID": "id", "StreamStatus": {"ExportedServices": ["api", "db"]}}
 ACCEPTOR: Final = DIALER | {"PeerID": ""}

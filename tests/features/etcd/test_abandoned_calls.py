@@ -10,13 +10,13 @@ from unittest import mock
 
 import pytest
 
+from discovery.base.errors import OutcomeUnknown
 from discovery.features.etcd.api.gateway import connection
 from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.features.etcd.api.server import EtcdServer
 from discovery.features.etcd.rpc.backend import ServerBackend
 from discovery.features.etcd.state import operations as o
-from discovery.model.errors import OutcomeUnknown
 from discovery.telemetry import Metrics
 from tests.framework.waiting import wait_until
 from tests.server.rig import TIMEOUT, start_cluster

@@ -10,7 +10,7 @@ import pytest
 
 from discovery.cli.commands import operator_recover
 from discovery.features.etcd.state import operations as o
-from discovery.server.replication.peers_file import PEERS_FILE
+from discovery.replication.peers_file import PEERS_FILE
 from tests.cluster.agents import Agent
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 from tests.server.rig import start_cluster

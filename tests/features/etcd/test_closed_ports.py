@@ -14,8 +14,8 @@ import pytest
 from discovery.__main__ import load_schema
 from discovery.features.etcd.schema import ETCD_GOSSIP_KEY, ETCD_WRITE, EtcdWriteRequest, GossipKey
 from discovery.features.etcd.state import operations as o
-from discovery.model import methods
-from discovery.model.requests import PingRequest, QueryOptions, RaftRemovePeerRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import PingRequest, QueryOptions, RaftRemovePeerRequest
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.rpc.snapshots import save_snapshot

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features.etcd.commands import FLAGS
 from discovery.features.etcd.settings.peers import find_gossip_port, find_peer_port
 from discovery.features.etcd.settings.table import SETTINGS, Kind

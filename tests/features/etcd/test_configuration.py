@@ -8,7 +8,7 @@ import yaml
 
 from discovery.config.load import LoadedConfig, Sources, load
 from discovery.config.options import Etcd
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.daemon.errors import StartFailed
 from discovery.daemon.settings import raft_options
 from discovery.features import FEATURES

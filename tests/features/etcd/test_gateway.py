@@ -10,11 +10,11 @@ from http.client import HTTPResponse
 
 import pytest
 
+from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.api.gateway import connection
 from discovery.features.etcd.api.gateway.routing import Gateway
 from discovery.features.etcd.api.options import EtcdOptions
 from discovery.http.connection import base
-from discovery.model.limits import MemoryBudget
 from discovery.transport.grpc.calls import Router
 from tests.framework.waiting import TIMEOUT_SECONDS
 

@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
+from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.api.options import EtcdOptions
-from discovery.model.limits import MemoryBudget
 from discovery.transport.grpc.calls import Call, Metadata
 from discovery.transport.grpc.connection import GrpcConnection
 from discovery.transport.grpc.options import GrpcOptions

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.model.requests import BootstrapReply, BootstrapRequest
-from discovery.server.replication.bootstrap import Bootstrap
+from discovery.model.rpc.requests import BootstrapReply, BootstrapRequest
+from discovery.replication.bootstrap import Bootstrap
 from tests.cluster.agents import SEEDS, BackEnd
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
 from tests.framework.waiting import until

@@ -7,7 +7,7 @@ from pathlib import Path
 from discovery.features.etcd.rpc.compaction import Compactor
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
-from discovery.server.replication.disk_space import SpaceReserve
+from discovery.replication.disk_space import SpaceReserve
 from tests.framework.waiting import wait_until
 from tests.server.rig import start_cluster
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from discovery.model.urls import parse_url
+from discovery.features.etcd.urls import parse_url
 from tests.cluster.agents import fresh_address
 from tests.framework.waiting import until
 from tests.support.ports import free_port

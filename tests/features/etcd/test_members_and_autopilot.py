@@ -15,9 +15,9 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
 from discovery.features.etcd.state.store import EtcdStore
-from discovery.model.duration import Duration
+from discovery.replication.snapshots import SnapshotPolicy
 from discovery.server.leader import autopilot, promotion
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.syntax.duration import Duration
 from tests.framework.waiting import wait_until
 from tests.server.rig import Cluster, Node, start_cluster, unused_host
 

@@ -10,19 +10,19 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.identifiers import Address
 from discovery.config.options import Etcd
 from discovery.features.etcd.schema import ETCD_MEMBER, EtcdMemberRequest
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.roster import derive_id
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.duration import Duration
-from discovery.model.identifiers import Address
-from discovery.model.methods import Method
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
 from discovery.model.server_members import CAPABILITIES_TAG
+from discovery.replication.known_servers import KnownServers
 from discovery.server.leader import autopilot, promotion
 from discovery.server.leader.autopilot import DEFAULTS
-from discovery.server.replication.known_servers import KnownServers
+from discovery.syntax.duration import Duration
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.batches import BATCH

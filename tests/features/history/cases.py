@@ -4,7 +4,7 @@ from typing import Final
 
 from discovery.features.history import records as history
 from discovery.features.history import schema as s
-from discovery.model.requests import QueryOptions
+from discovery.model.rpc.requests import QueryOptions
 from tests.features.cases import Case, FixedLog
 
 _RECORDS_KEYS: Final = ("operator:read", "key:read:k/*")

@@ -3,7 +3,7 @@
 import pytest
 
 from discovery.config.load import Sources, load
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features import FEATURES
 
 BASE = 'data_dir = "/data" bind_addr = "127.0.0.1" '

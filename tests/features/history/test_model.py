@@ -29,9 +29,9 @@ from discovery.features.history.schema import HistoryRequest
 from discovery.features.history.store import HistoryStore
 from discovery.features.history.tables import FOREVER
 from discovery.model import commands as c
-from discovery.model.timestamp import Timestamp
 from discovery.state import key_versions
 from discovery.state.change_feed import ChangeFeed
+from discovery.syntax.timestamp import Timestamp
 from tests.state.store_helpers import StoreHarness, encode_snapshot, kv_op
 from tests.support.tiers import split_examples
 

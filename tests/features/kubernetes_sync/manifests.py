@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
+from discovery.base.errors import RequestFailed
 from discovery.features.kubernetes_sync.mirror import WATCH_SECONDS, Expired, OnEvent
 from discovery.features.kubernetes_sync.objects import EndpointSlice, Node, Object, Service
-from discovery.model.errors import RequestFailed
 from discovery.tasks import runtime
 from tests.cluster.agents import Agent
 from tests.framework.waiting import until

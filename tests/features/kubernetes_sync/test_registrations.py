@@ -7,12 +7,12 @@ import msgspec
 import pytest
 
 from discovery.config.options import KubernetesSync
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features.kubernetes_sync.objects import EndpointSlice, Key, Node, Service
 from discovery.features.kubernetes_sync.registrations import Wanted, admit, build_wanted, find_owner
 from discovery.model.records import NodeService, ServiceAddress, ServicePort, Weights
 from discovery.server.leader.admission import judge_registration
-from discovery.state.services import with_defaults
+from discovery.state.catalog.services import with_defaults
 from discovery.state.store import StateStore
 from tests.config.helpers import load_options
 from tests.support.schema import SCHEMA

@@ -7,17 +7,17 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.config.options import KubernetesSync
 from discovery.features.kubernetes_sync.mirror import Mirror
 from discovery.features.kubernetes_sync.objects import EndpointSlice, Service
 from discovery.features.kubernetes_sync.synchronizer import READ_SECONDS, Synchronizer
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.delegate import Delegate
-from discovery.model.errors import RequestFailed
 from discovery.model.records import NodeService
-from discovery.state.chunks import join_chunks
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.delegate import Delegate
+from discovery.state.containers.chunks import join_chunks
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
 from tests.cluster.virtual_time import in_virtual_time

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from discovery.acl.identity import PermissionDenied
+from discovery.base.errors import RequestFailed
 from discovery.features.login.methods.attributes import ServiceAccount, from_claims, from_service_account
 from discovery.features.login.methods.bindings import bind, check_rule
 from discovery.model.acl import (
@@ -16,7 +17,6 @@ from discovery.model.acl import (
     TemplatedPolicy,
     TemplateVariables,
 )  # fmt: skip
-from discovery.model.errors import RequestFailed
 from discovery.transport.filtering import load_parser
 
 LOGIN = from_claims({"team": "Shop", "user": "ann"}, {"groups": ["dev", "ops"]})

@@ -11,11 +11,11 @@ import jwt
 import pytest
 
 from discovery.acl.identity import PermissionDenied
+from discovery.base.errors import RequestFailed
 from discovery.features.login.methods.attributes import Attributes
 from discovery.features.login.methods.config import check_method
 from discovery.features.login.methods.verification import LoginVerifier
 from discovery.model.acl import AuthMethod
-from discovery.model.errors import RequestFailed
 
 from .providers import OidcProvider, Signer, serve
 

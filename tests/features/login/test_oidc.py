@@ -10,13 +10,13 @@ from typing import Any
 import httpx
 import pytest
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.login.methods import pending_logins, signing_keys
 from discovery.features.login.methods.config import check_method
 from discovery.features.login.methods.json_client import ProviderUnavailable
 from discovery.features.login.methods.pending_logins import PendingLogin, PendingLogins
 from discovery.model.acl import AuthMethod
-from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest
+from discovery.syntax.duration import Duration
 from tests.cli import programs
 from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, running
 from tests.framework.waiting import until

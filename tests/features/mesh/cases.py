@@ -7,11 +7,11 @@ from msgspec.structs import replace
 from discovery.features.mesh import schema as mesh
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.model import commands as c
-from discovery.model import requests as r
-from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named
-from discovery.model.mesh_peers import INTERNAL_MESH_PEERS, MeshPeersRequest
+from discovery.model.mesh.gateway_services import CATALOG_GATEWAY_SERVICES, Named
+from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, MeshPeersRequest
+from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP, VirtualIp
 from discovery.model.records import NodeService, Proxy
-from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP, VirtualIp
+from discovery.model.rpc import requests as r
 from tests.features.cases import CLUSTER_ID, Case, Filter, FixedLog
 
 INTENTION: Final = mesh.Intention(source_name="web", destination_name="db", action="allow")

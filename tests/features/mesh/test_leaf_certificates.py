@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from discovery.acl.identity import TokenUnknown
+from discovery.base.errors import CertificateRateExceeded, RequestFailed
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.leaf_certificates import LeafCertificates
 from discovery.features.mesh.schema import (
@@ -21,8 +22,7 @@ from discovery.features.mesh.schema import (
     IssuedCertificate,
 )
 from discovery.http.request.read_cache import ReadCache
-from discovery.model.errors import CertificateRateExceeded, RequestFailed
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.requests import DCSpecificRequest
 from tests.framework.waiting import wait_until
 from tests.server.rig import start_cluster
 

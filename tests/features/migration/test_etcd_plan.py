@@ -2,8 +2,8 @@
 
 import pytest
 
+from discovery.features.etcd.urls import parse_url
 from discovery.features.migration.from_etcd.plan import Member, Plan, _check_server
-from discovery.model.urls import parse_url
 from tests.cluster.agents import fresh_address
 from tests.features.etcd.members import load_command
 

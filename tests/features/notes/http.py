@@ -7,7 +7,7 @@ from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model.requests import NodeSpecificRequest
+from discovery.model.rpc.requests import NodeSpecificRequest
 
 from .schema import NOTE_GET, NOTE_SET, Note, NoteRequest
 

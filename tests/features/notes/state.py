@@ -2,10 +2,10 @@
 
 from collections.abc import Mapping
 
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.base.identifiers import fold
+from discovery.model.query_results import QueryResult
+from discovery.state.containers.tables import Table
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
-from discovery.state.tables import Table
 
 from .schema import Note, NoteChange
 

@@ -6,7 +6,7 @@ from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.peering import schema as s
 from discovery.model.commands import Command
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.rpc.requests import ConfigEntryRequest
 from tests.features.cases import Case, Filter, FixedLog
 
 

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from discovery.features.peering import exporter, importer, status, wire
 from discovery.features.peering.token import decode_token
 from discovery.model import records
-from discovery.model.sizes import MAX_TEXT
-from discovery.server.replication import disk_space
+from discovery.replication import disk_space
 from discovery.storage.disk import Space
+from discovery.validation.sizes import MAX_TEXT
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from discovery.wire.health_events import encode_instance
 from discovery.wire.http2 import frames

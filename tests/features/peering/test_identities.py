@@ -8,9 +8,9 @@ from unittest import mock
 
 import pytest
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import ServerIdentity, agent_uri, gateway_uri, server_uri
-from discovery.model.errors import InvalidRequest
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.transport.tls_handshake import load_issued_certificate
 from tests.cluster.agents import SERVER_PORT, Agent, running

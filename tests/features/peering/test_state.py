@@ -11,10 +11,10 @@ from msgspec.structs import replace
 from discovery.features.peering import schema as s
 from discovery.features.peering.state import Exports, State
 from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node, Proxy
-from discovery.model.sizes import measure_bytes
-from discovery.state.chunks import join_result
+from discovery.state.containers.chunks import join_result
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import StateStore, verify_snapshot
+from discovery.validation.sizes import measure_bytes
 from tests.security.cost.counting import count_work
 from tests.state.store_helpers import StoreHarness, check, config_entry, encode_snapshot, service
 from tests.support.schema import SCHEMA

@@ -9,7 +9,7 @@ import pytest
 from dnslib import RCODE
 
 from discovery.features.peering.leader import REFRESH_SECONDS
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 from tests.cluster.agents import SEEDS, BackEnd, time_of_day
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
 from tests.framework.waiting import until

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.server.replication.replica import Replica
+from discovery.replication.replica import Replica
 from tests.cluster.agents import Agent, current_back_end
 from tests.cluster.virtual_agents import current_links, run_virtual_agents
 from tests.framework.waiting import until

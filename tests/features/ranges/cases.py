@@ -11,7 +11,7 @@ from discovery.features.ranges.schema.routing import ROUTES, RoutesRequest
 from discovery.features.ranges.schema.spans import Ownership, span_of
 from discovery.model import commands as c
 from discovery.model import records as m
-from discovery.model import requests as r
+from discovery.model.rpc import requests as r
 from tests.features.cases import Case, FixedLog
 from tests.state.store_helpers import uuid
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import NoLeader
+from discovery.base.identifiers import Address, join_child_address, join_host_port
 from discovery.features.ranges.process.calls import PROBE, bind_method, wrap_error
 from discovery.features.ranges.process.group_client import GroupClient
-from discovery.model import methods
-from discovery.model.errors import NoLeader
-from discovery.model.identifiers import Address, join_child_address, join_host_port
-from discovery.model.methods import Method
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, KVSRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import IndexedDirEntries, KVSRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
 from discovery.transport.listener import ChildProcesses, Listener

@@ -7,10 +7,10 @@ import ssl
 from pathlib import Path
 from typing import Any
 
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import Address, join_child_address
 from discovery.features.ranges.process.group_client import GroupClient
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import Address, join_child_address
-from discovery.model.methods import Method
+from discovery.model.rpc.methods import Method
 from discovery.transport.connection_types import CHILD_PROCESS, TLS
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls import Tls, TlsOptions

@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import Moved, NoLeader, RequestFailed
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.backups.archive import ATTEMPT, read_commands, read_contents
 from discovery.features.ranges.backups.save import attach, list_saved_ranges
@@ -13,7 +14,6 @@ from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, 
 from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 from discovery.features.ranges.state import State, create_range_store
 from discovery.model import commands as c
-from discovery.model.errors import Moved, NoLeader, RequestFailed
 from discovery.model.records import Session
 from discovery.state.snapshot import InvalidSnapshot, read_rows
 from discovery.state.store import StateStore

@@ -7,7 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from discovery.daemon.forwarding.client_features import ClientContext
+from discovery.base.errors import NoLeader, OutcomeUnknown
+from discovery.client.features import ClientContext
 from discovery.features.ranges import client
 from discovery.features.ranges.process import addresses
 from discovery.features.ranges.process.group_client import GroupClient
@@ -15,10 +16,9 @@ from discovery.features.ranges.routing import key_router
 from discovery.features.ranges.schema import Range, RangedPrefix, RangeTable
 from discovery.features.ranges.schema.routing import ROUTES, RoutesReply
 from discovery.features.ranges.schema.spans import Span
-from discovery.model import methods
-from discovery.model.errors import NoLeader, OutcomeUnknown
-from discovery.model.methods import Method
-from discovery.model.requests import IndexedDirEntries, KeyRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest
 from discovery.model.server_members import Member
 from discovery.tasks import BackgroundTasks
 from discovery.transport.dialer import Dialer

@@ -7,8 +7,8 @@ from itertools import permutations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.identifiers import Address
 from discovery.features.ranges.logic.freshness import CHECK_SECONDS, GRACE_SECONDS, Freshness
-from discovery.model.identifiers import Address
 
 PEERS = [Address(f"s{number}") for number in range(3)]
 STEP_SECONDS = CHECK_SECONDS / 4

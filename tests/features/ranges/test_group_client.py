@@ -5,14 +5,14 @@ from typing import Any
 
 import pytest
 
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.base.identifiers import Address
 from discovery.features.ranges.process import group_client
 from discovery.features.ranges.process.calls import decode_error, encode_error
-from discovery.model import methods
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.identifiers import Address
-from discovery.model.methods import Method
-from discovery.model.requests import IndexedDirEntries, KeyRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest
 from discovery.transport.dialer import Dialer
 from tests.features.ranges.rig import RANGE, WRITE, Rig
 from tests.features.ranges.rig import rig as rig

@@ -15,7 +15,7 @@ import pytest
 from discovery.features.ranges.process.addresses import raft_id
 from discovery.features.ranges.process.directories import Directories, Key
 from discovery.features.ranges.state import create_range_store
-from discovery.server.replication.raft_node import open_storage
+from discovery.replication.raft_node import open_storage
 from discovery.storage.errors import CorruptLog
 from discovery.storage.force_configuration import last_entry
 from discovery.storage.recovery import RecoveredState

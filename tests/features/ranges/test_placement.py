@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest, NotFound
 from discovery.features.ranges.backups.restore import WAIT_SECONDS, _add_staged
 from discovery.features.ranges.logic import actions, declarations, status
 from discovery.features.ranges.logic.placement import choose_new_leader
@@ -16,7 +17,6 @@ from discovery.features.ranges.logic.prefixes import list_blocked_prefixes
 from discovery.features.ranges.schema import RangedPrefix
 from discovery.features.ranges.schema.control import CreateRequest, RecoveryPlan, UpdateRequest
 from discovery.features.ranges.schema.spans import span_of
-from discovery.model.errors import InvalidRequest, NotFound
 from tests.support.tiers import split_cases
 
 from .placement_model import Model, choose_split_key

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
+from discovery.base.identifiers import Address
 from discovery.features.ranges import FEATURE
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.process.__main__ import _install
@@ -21,14 +22,13 @@ from discovery.features.ranges.process.messages import Assignment, Certificates,
 from discovery.features.ranges.schema.backups import OPEN_VIEW
 from discovery.features.ranges.schema.leader import HAND_OVER
 from discovery.features.ranges.state import State
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.identifiers import Address
-from discovery.model.methods import Method
 from discovery.model.records import DirEntry
-from discovery.model.sections import Limits, RequestLimits
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
+from discovery.model.settings.sections import Limits, RequestLimits
+from discovery.replication.disk_space import SpaceReserve
 from discovery.server.access.port import Restriction
-from discovery.server.replication.disk_space import SpaceReserve
 from discovery.storage.errors import StorageError
 from discovery.storage.log import LogStore
 from discovery.transport.dialer import Dialer

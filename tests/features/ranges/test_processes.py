@@ -14,6 +14,8 @@ from typing import Any
 import psutil
 import pytest
 
+from discovery.base.errors import NoLeader
+from discovery.base.identifiers import Address
 from discovery.features.history.records import SERVER_KEY_CHANGES, SERVER_KEY_VALUES
 from discovery.features.ranges import FEATURE
 from discovery.features.ranges.process.addresses import raft_id
@@ -22,12 +24,10 @@ from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.schema.backups import CLOSE_VIEW, HOLD_VIEW, OPEN_VIEW, READ_VIEW
 from discovery.features.ranges.schema.leader import CONFIRMATION_AGE, HAND_OVER
 from discovery.features.ranges.schema.routing import RAISE_INDEX
-from discovery.model import methods
-from discovery.model.errors import NoLeader
-from discovery.model.identifiers import Address
-from discovery.model.methods import Method
 from discovery.model.records import DirEntry, Node
-from discovery.model.requests import KeyRequest, KVSRequest, TxnNodeOp, TxnOp, TxnRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import KeyRequest, KVSRequest, TxnNodeOp, TxnOp, TxnRequest
 from discovery.transport.connection_types import RAFT
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from discovery.server.endpoints.comparison import FIRST_SECONDS
+from discovery.server.endpoints.state_comparison import FIRST_SECONDS
 from discovery.storage.files import LOG_FILE
 from discovery.storage.log import CHECKSUM_SUFFIX, OWNER, LogStore
 from tests.cli.programs import run

@@ -10,8 +10,8 @@ from typing import Final
 
 import pytest
 
+from discovery.base.errors import Moved, RemoteError
 from discovery.http.response.errors import error_reply
-from discovery.model.errors import Moved, RemoteError
 from discovery.server import features
 from discovery.tasks import load_module
 from tests.cluster.agents import Agent, background

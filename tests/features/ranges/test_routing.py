@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic import parts
 from discovery.features.ranges.logic.routes import Routes
@@ -19,13 +20,12 @@ from discovery.features.ranges.schema import routing as rs
 from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 from discovery.features.ranges.state import create_range_store
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.methods import Method
 from discovery.model.records import DirEntry
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
 from discovery.state.change_feed import BATCH_SIZE
-from discovery.state.chunks import join_chunks
+from discovery.state.containers.chunks import join_chunks
 from discovery.state.store import StateStore
 from tests.features.ranges.stores import Group, Transfer
 from tests.server.rig import start_cluster

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import Moved, RequestFailed, is_moved
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import MAIN, Ownership, Span, span_of
 from discovery.features.ranges.state import create_range_store, owner, source
 from discovery.model import commands as c
-from discovery.model import requests as r
-from discovery.model.errors import Moved, RequestFailed, is_moved
 from discovery.model.records import Session
-from discovery.state.graveyard import LARGE_TREE
+from discovery.model.rpc import requests as r
+from discovery.state.kv_tombstones import LARGE_TREE
 from discovery.state.store import StateStore
 from discovery.transport.rpc.client import RpcError
 from discovery.transport.rpc.forwarder import convert_error

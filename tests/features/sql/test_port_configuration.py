@@ -8,7 +8,7 @@ import pytest
 
 from discovery.config.load import Sources, load
 from discovery.config.sizes import parse_size
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.daemon.preflight import check_configuration
 from discovery.features import FEATURES
 from tests.config.helpers import BASE

@@ -3,7 +3,7 @@
 from typing import Final
 
 from discovery.features.status import schema
-from discovery.model import requests as r
+from discovery.model.rpc import requests as r
 from tests.features.cases import INSTANCE, Case, Filter
 
 ACCESS_CASES: Final = (

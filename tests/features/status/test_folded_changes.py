@@ -8,7 +8,7 @@ from discovery.features.status.reads.folded_changes import fold_changes
 from discovery.features.status.schema import RecentChange, RecentChanges, RecentChangesRequest, merge_recent_changes
 from discovery.model import commands as c
 from discovery.model.records import HealthCheck, NodeService, Proxy
-from discovery.model.requests import DeregisterRequest, RegisterRequest
+from discovery.model.rpc.requests import DeregisterRequest, RegisterRequest
 from discovery.state.store import StateStore
 from tests.state.reads import finish, register
 from tests.support.schema import SCHEMA

@@ -12,7 +12,7 @@ from discovery.features.status.reads.recent_changes import list_changes
 from discovery.features.status.schema import HealthRow, KeySearchRequest, RecentChangesRequest
 from discovery.model import commands as c
 from discovery.model.records import Proxy
-from discovery.model.requests import DeregisterRequest
+from discovery.model.rpc.requests import DeregisterRequest
 from discovery.state.change_feed import CAPACITY
 from discovery.state.store import StateStore
 from tests.state.reads import finish, register

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.errors import RequestFailed
+from discovery.base.errors import RequestFailed
 from discovery.wire.archive import ArchiveMeta, read_state, verify
 from tests.fuzz.target import Target
 from tests.support.archives import pack

@@ -17,13 +17,13 @@ from typing import Any, Final, cast
 
 from google.protobuf.json_format import MessageToJson
 
+from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.api import messages
 from discovery.features.etcd.api.gateway.connection import HttpConnection
 from discovery.features.etcd.api.gateway.from_json import decode_request
 from discovery.features.etcd.api.gateway.routing import Gateway
 from discovery.features.etcd.api.methods import METHODS, Method
 from discovery.features.etcd.api.options import EtcdOptions
-from discovery.model.limits import MemoryBudget
 from discovery.transport.grpc.calls import Call, Router
 from tests.features.etcd.samples import example
 from tests.fuzz.connections import Loop

@@ -10,9 +10,9 @@ import re
 from msgspec.structs import fields
 
 from discovery.model.agent import AgentService
-from discovery.model.filters.evaluation import compile_filter
-from discovery.model.filters.syntax import MAX_DEPTH, And, Comparison, Expression, FilterError, Not, parse_filter
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, ServiceNode
+from discovery.syntax.filters.evaluation import compile_filter
+from discovery.syntax.filters.syntax import MAX_DEPTH, And, Comparison, Expression, FilterError, Not, parse_filter
 from tests.framework.filter_samples import INSTANCE, WEB
 from tests.fuzz.target import Target
 

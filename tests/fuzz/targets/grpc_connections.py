@@ -15,8 +15,8 @@ from typing import Final
 import hpack
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, RstStreamFrame
 
+from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.api.options import EtcdOptions
-from discovery.model.limits import MemoryBudget
 from discovery.transport.grpc.calls import Call, Metadata
 from discovery.transport.grpc.connection import GrpcConnection
 from discovery.wire.grpc import MESSAGE_PREFIX

@@ -6,9 +6,9 @@
 
 import math
 
-from discovery.config.read import parse_hcl
-from discovery.config.tree import ConfigError, to_python
-from discovery.model.hcl import Array, Node, Scalar, Table
+from discovery.config.sources.read import parse_hcl
+from discovery.config.sources.tree import ConfigError, to_python
+from discovery.syntax.hcl import Array, Node, Scalar, Table
 from tests.fuzz.target import Target
 
 _ESCAPES = {ord(character): f"\\U{ord(character):08x}" for character in '"\\${}'} | {

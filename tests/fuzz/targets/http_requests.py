@@ -16,14 +16,14 @@ from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.http_parser import HttpRequestParser
 
 from discovery.__main__ import load_schema
+from discovery.base.errors import RequestFailed
 from discovery.http.connection.connection import ConnectionFactory
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
-from discovery.model import methods
-from discovery.model.delegate import DirectKeys
-from discovery.model.errors import RequestFailed
-from discovery.model.requests import KVSRequest
-from discovery.model.sections import Limits
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import DirectKeys
+from discovery.model.rpc.requests import KVSRequest
+from discovery.model.settings.sections import Limits
 from discovery.transport.listeners.options import Listener
 from tests.fuzz.connections import Loop
 from tests.fuzz.target import Target

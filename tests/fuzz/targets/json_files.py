@@ -7,11 +7,11 @@
 
 import json
 
-from discovery.config import json_text
-from discovery.config.repeated_keys import drop_replaced_values
-from discovery.config.tree import ConfigError, Document, to_python
-from discovery.model.go_text import clean_text
-from discovery.model.hcl import Array, Node, Table
+from discovery.config.sources import json_text
+from discovery.config.sources.repeated_keys import drop_replaced_values
+from discovery.config.sources.tree import ConfigError, Document, to_python
+from discovery.syntax.go_text import clean_text
+from discovery.syntax.hcl import Array, Node, Table
 from tests.fuzz.target import Target
 
 

@@ -8,10 +8,10 @@
 from collections.abc import Sequence
 from typing import Final
 
-from discovery.model import methods
-from discovery.model.errors import RequestFailed
+from discovery.base.errors import RequestFailed
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, KeyRequest, KVSRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest, KVSRequest
 from tests.fuzz.target import SEPARATOR, Target
 from tests.fuzz.targets.http_requests import KeyDelegate, Server
 from tests.http.conftest import encode_request

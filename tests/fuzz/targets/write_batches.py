@@ -16,10 +16,10 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest, RequestFailed, get_kind
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.model.errors import InvalidRequest, RequestFailed, get_kind
-from discovery.model.methods import Method
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
 from discovery.tasks import run_in_steps
 from discovery.transport.rpc.batches import BATCH, BatchClient, BatchReply, BatchRequest, BatchServer
 from discovery.transport.rpc.client import RpcError, RpcPool

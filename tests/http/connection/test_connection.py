@@ -17,8 +17,8 @@ from discovery.http.endpoints import kv
 from discovery.http.options import HttpOptions
 from discovery.http.request.parser import ChunkedBody
 from discovery.http.response.reply import Reply
-from discovery.model import methods
-from discovery.model.requests import ChangesReply
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import ChangesReply
 from discovery.transport.listeners.options import Listener
 from tests.framework.waiting import wait_until
 from tests.http.conftest import GET, LEADER, ApiHarness, Client, encode_request

@@ -5,11 +5,11 @@ import gzip
 
 import pytest
 
+from discovery.base.errors import NoLeader, OutcomeUnknown
 from discovery.http.options import HttpOptions
-from discovery.model import methods
-from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.records import DirEntry
-from discovery.model.sections import Limits
+from discovery.model.rpc import methods
+from discovery.model.settings.sections import Limits
 from tests.http.conftest import ApiHarness, encode_request
 
 

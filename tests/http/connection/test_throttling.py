@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from discovery.http.options import HttpOptions
-from discovery.model.sections import Limits
+from discovery.model.settings.sections import Limits
 from tests.http.conftest import GET, LEADER, ApiHarness, encode_request
 
 

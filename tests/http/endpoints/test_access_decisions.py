@@ -4,8 +4,8 @@ from discovery.acl.decision_log import DecisionLog
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.acl.permissions import Access, Permission
 from discovery.http.options import HttpOptions
-from discovery.model import methods
 from discovery.model.acl import AccessDecisions, NeededPermission
+from discovery.model.rpc import methods
 from tests.http.conftest import ApiHarness
 from tests.http.identities import FakeIdentities
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.options import HttpOptions
 from discovery.model.agent import AgentService
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest
 from discovery.model.records import HealthCheck, ServiceAddress
+from discovery.syntax.duration import Duration
 from tests.http.conftest import ApiHarness, encode_request
 
 WEB = AgentService(id="w1", service="web", port=80, content_hash="h1")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.model.errors import NotFound
+from discovery.base.errors import NotFound
 from tests.http.conftest import ApiHarness
 
 

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.http.options import HttpOptions
 from discovery.http.request.read_cache import ReadCache
-from discovery.model import methods
-from discovery.model.errors import RequestFailed
 from discovery.model.records import CheckServiceNode, Coordinate, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     DeregisterRequest,
     Empty,
     IndexedCheckServiceNodes,

@@ -12,8 +12,8 @@ from discovery.features.mesh.schema import (
     CaRoot,
     CaRoots,
 )
-from discovery.model.requests import Empty
-from discovery.model.timestamp import Timestamp
+from discovery.model.rpc.requests import Empty
+from discovery.syntax.timestamp import Timestamp
 from tests.http.conftest import ApiHarness
 
 ROOTS = [

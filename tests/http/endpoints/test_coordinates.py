@@ -3,12 +3,12 @@
 import pytest
 
 from discovery.http.options import HttpOptions
-from discovery.model import methods
 from discovery.model.records import (
     Coordinate,
     NodeCoordinate,
 )
-from discovery.model.requests import DatacenterMap, Empty, IndexedCoordinates, IndexedNodeDump
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import DatacenterMap, Empty, IndexedCoordinates, IndexedNodeDump
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META
 

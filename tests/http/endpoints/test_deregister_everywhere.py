@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from discovery.model import methods
-from discovery.model.requests import DeregisterRequest, KVSRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import DeregisterRequest, KVSRequest
 from tests.http.conftest import ApiHarness
 
 

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import NoLeader
 from discovery.http.endpoints import event_stream
-from discovery.model import methods
-from discovery.model.errors import NoLeader
 from discovery.model.records import CheckServiceNode, DirEntry, HealthCheck, Node, NodeService
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     Change,
     ChangesReply,
     ChangesRequest,

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from discovery.model import methods
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, IndexedKeyList
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedDirEntries, IndexedKeyList
 from tests.http.conftest import ApiHarness, encode_request
 from tests.http.fakes import META
 

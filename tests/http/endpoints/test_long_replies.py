@@ -2,9 +2,9 @@
 
 import asyncio
 
-from discovery.model import methods
 from discovery.model.records import DirEntry
-from discovery.model.requests import TxnResponse, TxnResult
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import TxnResponse, TxnResult
 from tests.http.conftest import ApiHarness
 
 

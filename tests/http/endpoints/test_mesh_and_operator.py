@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.chains.records import Chain, ChainNode, ChainResolver, ChainTarget, ResolverSubset
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_GET,
@@ -16,12 +17,10 @@ from discovery.features.mesh.schema import (
     Intention,
 )
 from discovery.http.options import HttpOptions
-from discovery.model import methods
-from discovery.model.duration import Duration
-from discovery.model.errors import RequestFailed
-from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, IndexedGatewayServices, list_gateway_services
+from discovery.model.mesh.gateway_services import CATALOG_GATEWAY_SERVICES, IndexedGatewayServices, list_gateway_services
 from discovery.model.records import CheckServiceNode, HealthCheck, MeshGateway, Node, NodeService, Proxy
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     AutopilotState,
     IndexedCheckServiceNodes,
     KeyringResponse,
@@ -29,6 +28,7 @@ from discovery.model.requests import (
     ServiceSpecificRequest,
     TransferLeaderResponse,
 )
+from discovery.syntax.duration import Duration
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from discovery.model import methods
-from discovery.model.errors import NotFound
+from discovery.base.errors import NotFound
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, PreparedQuery, QueryService
-from discovery.model.requests import IndexedPreparedQueries, PreparedQueryExecuteResponse, PreparedQueryExplainResponse
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedPreparedQueries, PreparedQueryExecuteResponse, PreparedQueryExplainResponse
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META
 

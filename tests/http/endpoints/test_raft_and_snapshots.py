@@ -4,19 +4,14 @@ import asyncio
 
 import pytest
 
-from discovery.model import methods
-from discovery.model.delegate import ArchiveSink
-from discovery.model.duration import Duration
-from discovery.model.errors import RequestFailed
+from discovery.base.errors import RequestFailed
 from discovery.model.records import (
     AutopilotConfig,
 )
-from discovery.model.requests import (
-    Empty,
-    OperatorHealthReply,
-    QueryMeta,
-    RaftConfigurationResponse,
-)
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.requests import Empty, OperatorHealthReply, QueryMeta, RaftConfigurationResponse
+from discovery.syntax.duration import Duration
 from tests.http.conftest import ApiHarness
 
 ID = "11111111-2222-3333-4444-555555555555"

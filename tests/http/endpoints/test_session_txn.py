@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from discovery.model import methods
-from discovery.model.errors import RequestFailed
+from discovery.base.errors import RequestFailed
 from discovery.model.records import DirEntry, HealthCheck, NodeService, ServiceCheckRef, Session
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     IndexedSessions,
     TxnCheckOp,
     TxnError,

@@ -1,13 +1,13 @@
 """Endpoints of the web interface that summarize nodes and services."""
 
-from discovery.model import methods
 from discovery.model.records import (
     CheckServiceNode,
     HealthCheck,
     Node,
     NodeService,
 )
-from discovery.model.requests import IndexedCheckServiceNodes, IndexedNodeDump, NodeInfo
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, IndexedNodeDump, NodeInfo
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META
 

@@ -5,15 +5,15 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import NoLeader
 from discovery.http.endpoints import kv
 from discovery.http.fastpath.cached_queries import BlockingQuery
 from discovery.http.options import HttpOptions
 from discovery.http.response.reply import to_json
-from discovery.model import methods
-from discovery.model.delegate import LeaderContact
-from discovery.model.errors import NoLeader
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import LeaderContact
+from discovery.model.rpc.requests import IndexedDirEntries
 from tests.framework.waiting import wait_until
 from tests.http.conftest import ApiHarness, Client, Response, encode_request
 from tests.http.fakes import META, FakeWatch

@@ -5,11 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.fastpath.cached_queries import CachedQuery, parse_query
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.parser import RequestParser
 from discovery.http.request.query_string import Params, blocking_options
-from discovery.model.errors import InvalidRequest
 from tests.http.conftest import encode_request
 
 

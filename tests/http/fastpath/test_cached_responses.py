@@ -8,10 +8,10 @@ import pytest
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.options import HttpOptions
 from discovery.http.response.cache_policy import CachePolicy
-from discovery.model import methods
-from discovery.model.delegate import LeaderContact
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, IndexedNodes
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import LeaderContact
+from discovery.model.rpc.requests import IndexedDirEntries, IndexedNodes
 from discovery.tasks import get_scheduler
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch

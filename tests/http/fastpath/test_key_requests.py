@@ -13,7 +13,7 @@ import pytest
 from discovery.__main__ import load_schema
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
-from discovery.model.sections import Limits
+from discovery.model.settings.sections import Limits
 from discovery.transport.listeners.options import Listener
 from tests.framework.waiting import wait_until
 from tests.http.conftest import Client, Response, encode_request

@@ -6,11 +6,11 @@ from unittest import mock
 
 import pytest
 
+from discovery.base.errors import RemoteError
 from discovery.http.options import HttpOptions
-from discovery.model import methods
-from discovery.model.errors import RemoteError
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, IndexedNodes
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedDirEntries, IndexedNodes
 from tests.framework.waiting import wait_until
 from tests.http.conftest import ApiHarness, Client, encode_request
 from tests.http.fakes import META, FakeWatch

@@ -6,7 +6,6 @@ import pytest
 from discovery.http.request import json_body
 from discovery.http.request.json_body import PROXY_RULES, DecodeError, Decoder, FieldRules, parse_json
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
 from discovery.model.records import (
     CheckDefinition,
     Connect,
@@ -20,7 +19,8 @@ from discovery.model.records import (
     Upstream,
     Weights,
 )
-from discovery.model.requests import RegisterRequest
+from discovery.model.rpc.requests import RegisterRequest
+from discovery.syntax.duration import Duration
 
 register = Decoder(RegisterRequest)
 service = Decoder(ServiceSpec)

@@ -19,7 +19,7 @@ from discovery.features.mesh.envoy.values import get_setting
 from discovery.features.watches.validation import read_watches
 from discovery.http.request.json_body import Decoder, FieldRules, unwrap_optional
 from discovery.model.acl import AuthMethod
-from discovery.model.central_merge import merge_defaults
+from discovery.model.mesh.central_merge import merge_defaults
 from discovery.model.records import NodeService, Proxy
 from tests.config.helpers import load_options
 

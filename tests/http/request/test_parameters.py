@@ -2,10 +2,10 @@
 
 import pytest
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.openapi.parameters import PARAMETERS
 from discovery.http.request.query_string import FLAGS, Params
 from discovery.model.agent import AgentService
-from discovery.model.errors import InvalidRequest
 from tests.http.conftest import ApiHarness
 
 

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
+from discovery.base.errors import NoLeader
 from discovery.http.options import HttpOptions
 from discovery.http.request.read_cache import MAX_ENTRIES, ReadCache
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import NoLeader
 from discovery.model.records import CheckServiceNode, Node, NodeService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from tests.framework.waiting import wait_until
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META, FakeDelegate

@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import NoLeader
 from discovery.local.checks.alias import aggregate_status
 from discovery.local.registry import Registry
 from discovery.local.services import LocalState
-from discovery.model import methods
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import NoLeader
 from discovery.model.records import HealthCheck, NodeService, Record
-from discovery.model.requests import NodeSpecificRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import NodeSpecificRequest
+from discovery.syntax.duration import Duration
 from tests.local.helpers import NODE, Catalog, create_local_state, run_ready_tasks, simulate
 
 TTL = Duration.from_seconds(100_000)

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from discovery.base.errors import RequestFailed
 from discovery.local.checks import program
 from discovery.local.checks.docker import DockerProbe
 from discovery.local.checks.http import HttpProbe
@@ -21,7 +22,6 @@ from discovery.local.checks.ports import TcpProbe, UdpProbe
 from discovery.local.checks.script import OsServiceProbe, ScriptProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
 from discovery.model.definitions import CheckSpec
-from discovery.model.errors import RequestFailed
 from tests.framework.waiting import wait_until
 from tests.local.checks.helpers import TIMEOUT, closed_port, http_check, tcp_server
 from tests.transport.certificates import Authority

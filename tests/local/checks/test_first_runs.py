@@ -9,7 +9,7 @@ import pytest
 from discovery.local.checks import factory
 from discovery.local.checks.result import Result
 from discovery.model.definitions import CheckSpec
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 from tests.local.helpers import create_local_state, now, simulate
 
 INTERVAL = 1800

@@ -22,9 +22,9 @@ from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.http_request import create_request
 from discovery.local.checks.http_response import BodyReader, Head, HeadReader
 from discovery.local.checks.open_connection import address_rule
-from discovery.model.check_targets import HttpError, parse_url
 from discovery.model.definitions import CheckSpec
 from discovery.tasks.event_loop import EventLoop
+from discovery.validation.check_targets import HttpError, parse_url
 from tests.transport.certificates import Authority
 
 from .helpers import (

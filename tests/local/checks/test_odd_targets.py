@@ -14,8 +14,8 @@ from discovery.local.checks.http_proxy import find_proxy
 from discovery.local.checks.http_request import create_request
 from discovery.local.checks.ports import TcpProbe, UdpProbe
 from discovery.local.checks.tls import AgentTls, TlsContexts
-from discovery.model.check_targets import parse_url
 from discovery.model.definitions import CheckSpec
+from discovery.validation.check_targets import parse_url
 from tests.transport.certificates import Authority
 
 from . import odd_cases as odd

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 import uvloop
 
+from discovery.base.errors import RequestFailed
 from discovery.local.checks.damping import Damping, Thresholds
 from discovery.local.checks.periodic import TICK_SECONDS, Periodic, Schedule
 from discovery.local.checks.result import Probe, Publish, Result, Tail, truncate
 from discovery.model.definitions import CheckSpec
-from discovery.model.duration import Duration
-from discovery.model.errors import RequestFailed
+from discovery.syntax.duration import Duration
 from discovery.tasks.ticks import round_up_to_tick
 from tests.local.helpers import now, simulate
 

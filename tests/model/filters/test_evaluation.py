@@ -10,14 +10,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery.model.agent import AgentService
-from discovery.model.filters.evaluation import compile_filter
-from discovery.model.filters.syntax import FilterError, parse_filter
 from discovery.model.records import (
     CheckServiceNode,
     Node,
     NodeService,
     ServiceNode,
 )
+from discovery.syntax.filters.evaluation import compile_filter
+from discovery.syntax.filters.syntax import FilterError, parse_filter
 from discovery.transport.filtering import apply_filter
 from tests.framework.filter_samples import INSTANCE, WEB
 

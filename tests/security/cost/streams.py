@@ -9,10 +9,10 @@ from typing import Any, Final, NamedTuple
 import pytest
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DiscoveryRequest
 
+from discovery.base.limits import MemoryBudget
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES
 from discovery.features.peering.wire import EXCHANGE_SECRET_PATH, STREAM_RESOURCES_PATH
-from discovery.model.limits import MemoryBudget
 from discovery.transport.grpc.calls import Router
 from discovery.wire.consul_forms import TRANSFER_LEADER_PATH
 from discovery.wire.health_events import SUBSCRIBE_PATH

@@ -53,7 +53,7 @@ def test_agent_starts_with_a_stored_registration_above_a_limit(tmp_path: Path) -
         def has_status(status: str) -> bool:
             return [check["Status"] for check in agent.http("GET", "/v1/health/checks/web")] == [status]
 
-        with mock.patch("discovery.model.sizes._describe_excess", return_value=""):
+        with mock.patch("discovery.validation.sizes._describe_excess", return_value=""):
             agent.http("PUT", "/v1/agent/service/register", SERVICE)
             until(lambda: has_status("critical"), "the registration")
         agent.kill()

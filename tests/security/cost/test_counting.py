@@ -1,6 +1,6 @@
 """The counter of work that the tests of cost use."""
 
-from discovery.model.hcl import parse
+from discovery.syntax.hcl import parse
 
 from .counting import count_work
 
@@ -19,5 +19,5 @@ def test_calls_and_memory_grow_with_the_input() -> None:
 def test_work_above_the_budget_is_interrupted() -> None:
     with count_work(max_calls=100) as work:
         parse("a = [" + "1," * 1000 + "]")
-    assert "model/hcl.py" in work.interrupted_at
+    assert "syntax/hcl.py" in work.interrupted_at
     assert work.calls < 200

@@ -10,11 +10,11 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import RequestFailed
 from discovery.model import commands as c
-from discovery.model import requests as r
 from discovery.model.acl import AclPolicy, AclRole, AuthMethod, BindingRule, TokenRow
-from discovery.model.errors import RequestFailed
 from discovery.model.records import Coordinate, HealthCheck, Node, NodeService, PreparedQuery, QueryService, Session
+from discovery.model.rpc import requests as r
 from discovery.state.store import StateStore
 from tests.state.store_helpers import uuid
 from tests.support.schema import SCHEMA

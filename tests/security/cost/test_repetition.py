@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 from discovery.http.response import long_json
-from discovery.model import sizes
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
 from discovery.server.execution import sizes as request_sizes
-from discovery.state import catalog_reads
+from discovery.state.catalog import reads as catalog_reads
+from discovery.validation import sizes
 from tests.cluster.agents import Cluster, running
 from tests.cluster.virtual_agents import run_virtual_agents
 from tests.framework.waiting import until

@@ -8,14 +8,14 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest, TooLarge
 from discovery.features.mesh import schema as mesh
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.acl import PolicyBatchRequest
-from discovery.model.errors import InvalidRequest, TooLarge
 from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, Proxy, QueryService, Session
-from discovery.model.sizes import find_excess
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.validation.sizes import find_excess
 from tests.framework.waiting import wait_until
 from tests.server.access.tokens import start_protected_cluster
 from tests.server.rig import Node, start_cluster

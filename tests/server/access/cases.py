@@ -9,11 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, INTENTION_APPLY, IntentionRequest
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.acl import AccessDecisionsRequest, TokenUseRequest
-from discovery.model.comparison import RepairRequest
-from discovery.model.methods import Method
 from discovery.model.records import (
     AutopilotConfig,
     Coordinate,
@@ -24,6 +20,10 @@ from discovery.model.records import (
     QueryService,
     Session,
 )
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.state_comparison import RepairRequest
 from discovery.server.access.call import Rule
 from tests.features.cases import CLUSTER_ID, INSTANCE, Case, collect_cases
 from tests.features.mesh.cases import INTENTION, register_closed_gateway

@@ -11,14 +11,14 @@ import pytest
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
 from discovery.acl.permissions import KEY, Access
+from discovery.base.errors import DiscoveryError
 from discovery.features.ranges.schema.leader import MOVE_STEP
 from discovery.features.ranges.schema.routing import PART_ENTRIES, RAISE_INDEX
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import Method
 from discovery.model.records import DirEntry
-from discovery.server.replication.replica import Replica
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
+from discovery.replication.replica import Replica
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from tests.framework.waiting import wait_until

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.schema import INTENTION_APPLY, Intention, IntentionRequest
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import RequestFailed
 from discovery.model.records import HealthCheck, NodeService, PreparedQuery, QueryService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 
 from .tokens import ROOT, start_protected_cluster
 

@@ -13,18 +13,18 @@ from discovery.acl.identities import GLOBAL_MANAGEMENT
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, PermissionDenied, TokenUnchecked, TokenUnknown
 from discovery.acl.permissions import KEY, Access
 from discovery.acl.settings import AccessOptions, TokenSlots
+from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.model import acl as a
 from discovery.model import commands as c
-from discovery.model import methods
 from discovery.model.acl import AclLink, AclPolicy, AclRole, AclToken, NodeIdentity, ServiceIdentity, TemplatedPolicy, TokenRow
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.model.rpc import methods
 from discovery.server.access import tokens
 from discovery.server.access.port import PENDING_ID, PortGate, Restriction
 from discovery.server.access.remote_tokens import RemoteTokens
 from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.state.acl import AccessControl
 from discovery.state.store import StateStore
+from discovery.syntax.duration import Duration
 from discovery.transport import connection_types
 from discovery.transport.tls_handshake import HandshakeRefused
 from tests.support.schema import SCHEMA

@@ -16,15 +16,15 @@ from discovery.acl.decision_log import DecisionLog
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, PermissionDenied
 from discovery.acl.permissions import KEY, NODE, Access
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.acl import AclPolicy, TokenRow
-from discovery.model.delegate import WatchedReply
 from discovery.model.deregister_everywhere import build_limited_value, build_marker
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry, Node, Proxy, Upstream
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.delegate import WatchedReply
 from discovery.server.access import catalog_reads, catalog_writes, entries, keys, transactions
 from discovery.server.access.call import (
     OPEN,
@@ -40,7 +40,7 @@ from discovery.server.access.call import (
 from discovery.server.access.guard import Guard
 from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.server.execution.shared_results import MIN_ROWS, SharedQuery, SharedResults
-from discovery.state.chunks import join_result
+from discovery.state.containers.chunks import join_result
 from tests.state.store_helpers import StoreHarness, check, check_op, config_entry, kv_op, node_op, service, service_op, uuid
 
 from .tokens import to_rule

@@ -17,10 +17,10 @@ from discovery.acl.identity import PermissionDenied
 from discovery.features.mesh import schema as mesh
 from discovery.features.status import schema as ui
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.methods import Method
 from discovery.model.records import SERF_CHECK_ID, DirEntry, HealthCheck, Node, NodeService, PreparedQuery, QueryService, Session
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
 from discovery.server.subscriptions.topics import Format
 from tests.features.cases import CLUSTER_ID, Filter, collect_cases
 from tests.features.mesh.cases import register_closed_gateway

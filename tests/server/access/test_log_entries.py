@@ -15,14 +15,14 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import GLOBAL_READ_ONLY
 from discovery.acl.identity import PermissionDenied
+from discovery.base.errors import DiscoveryError
 from discovery.features.history.schema import HISTORY_ERASE, HISTORY_ERASURES, EraseRequest, ErasuresRequest
 from discovery.features.mesh.schema import INTENTION_APPLY, Intention, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import Method
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, PreparedQuery, QueryService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
 from discovery.server.context import ServerContext
 from tests.framework.waiting import wait_until
 from tests.server.rig import client_member

@@ -13,11 +13,11 @@ import pytest
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
 from discovery.acl.permissions import Access
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.records import (
     DirEntry,
 )
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.server.access.call import OPEN, Rule
 from discovery.server.context import answer
 from tests.features.cases import Case, collect_lines

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
 from discovery.acl.settings import AccessOptions
-from discovery.model import methods
-from discovery.model import requests as r
+from discovery.base.errors import InvalidRequest
 from discovery.model.deregister_everywhere import build_marker, build_marker_prefix
-from discovery.model.errors import InvalidRequest
-from discovery.model.methods import Method
 from discovery.model.records import DirEntry, HealthCheck, NodeService, PreparedQuery, Proxy, QueryService, Session
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
 from tests.framework.waiting import wait_until
 from tests.server.rig import Cluster
 

@@ -7,9 +7,9 @@ import pytest
 from discovery.acl.decision_report import merge
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.settings import AccessOptions
-from discovery.model import methods
 from discovery.model.acl import AccessDecisions, AccessDecisionsRequest, NeededPermission
-from discovery.model.requests import KeyRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import KeyRequest
 from tests.server.rig import Node
 
 from .tokens import ROOT, start_protected_cluster

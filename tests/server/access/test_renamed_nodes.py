@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.records import Node as CatalogNode
 from discovery.model.records import NodeService
-from discovery.model.requests import TxnNodeOp, TxnOp
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.requests import TxnNodeOp, TxnOp
 from tests.framework.waiting import wait_until
 from tests.server.rig import FAILED, Node, client_member, node_id
 

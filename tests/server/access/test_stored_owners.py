@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from discovery.acl.identity import PermissionDenied
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.methods import Method
 from discovery.model.records import HealthCheck, NodeService, PreparedQuery, Proxy, QueryService
 from discovery.model.records import Node as CatalogNode
-from discovery.model.requests import TxnCheckOp, TxnNodeOp, TxnOp, TxnServiceOp
-from discovery.state.chunks import join_result
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import TxnCheckOp, TxnNodeOp, TxnOp, TxnServiceOp
+from discovery.state.containers.chunks import join_result
 from tests.server.rig import Cluster
 
 from .tokens import ROOT, start_protected_cluster

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.acl import TokenUseRequest
+from discovery.model.rpc import methods
 from discovery.server.access.token_use import TokenUseLog
 from tests.server.calls import MANAGED, SECRET, create_token
 from tests.server.rig import start_cluster

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from discovery.acl.permissions import UNNAMED
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError
 from discovery.model import commands as c
 from discovery.model.acl import AclPolicy, TokenRow
-from discovery.model.errors import DiscoveryError
 from tests.server.rig import Cluster, start_cluster
 
 ROOT: Final = "root"

@@ -12,13 +12,13 @@ from discovery.acl import syntax
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, TokenUnknown
 from discovery.acl.rules import InvalidRules
 from discovery.acl.settings import AccessOptions
-from discovery.daemon.forwarding.client_identities import ClientIdentityResolver
+from discovery.base.errors import NoLeader, RequestFailed
+from discovery.client.token_cache import ClientIdentityResolver
 from discovery.model import acl as a
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model.errors import NoLeader, RequestFailed
-from discovery.model.hcl import Table
+from discovery.model.rpc import methods
 from discovery.server.leader import access
+from discovery.syntax.hcl import Table
 from tests.framework.waiting import wait_until
 from tests.server.calls import ENABLED, MANAGED, SECRET, bootstrap, create_token
 from tests.server.rig import TIMEOUT, Node, start_cluster

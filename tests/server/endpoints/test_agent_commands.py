@@ -15,7 +15,7 @@ from discovery.features.agent_commands.schema import (
     AgentCommandChange,
 )
 from discovery.features.agent_commands.state import State as CommandState
-from discovery.model.requests import NodeSpecificRequest
+from discovery.model.rpc.requests import NodeSpecificRequest
 from discovery.model.server_members import FAILED
 from discovery.state.store import StateStore
 from tests.server.rig import Node, client_member, start_cluster

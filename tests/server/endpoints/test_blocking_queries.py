@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.server.execution.blocking_queries import BlockingQueries
 from discovery.state.store import StateStore
 from tests.framework.waiting import wait_until

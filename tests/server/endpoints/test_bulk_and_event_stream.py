@@ -5,9 +5,9 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.records import HealthCheck, NodeService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from tests.framework.waiting import wait_until
 from tests.server.rig import Node, start_cluster
 

@@ -10,11 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
-from discovery.model import methods
-from discovery.model import requests as r
+from discovery.base.errors import RequestFailed
 from discovery.model.capabilities import CapabilityUnavailable
-from discovery.model.comparison import DigestRequest, StateComparison
-from discovery.model.errors import RequestFailed
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.state_comparison import DigestRequest, StateComparison
 from discovery.model.server_members import CAPABILITIES_TAG
 from tests.framework.waiting import wait_until
 from tests.server.rig import Cluster, Node, start_cluster

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, NoLeader, NotFound, OutcomeUnknown
-from discovery.model.methods import Method
+from discovery.base.errors import DiscoveryError, NoLeader, NotFound, OutcomeUnknown
 from discovery.model.records import DirEntry
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
 from tests.framework.waiting import wait_until
 from tests.server.rig import Node, start_cluster
 

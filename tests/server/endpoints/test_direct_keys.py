@@ -5,9 +5,9 @@ import time
 from pathlib import Path
 
 from discovery.acl.identity import PermissionDenied
-from discovery.model.errors import OutcomeUnknown
+from discovery.base.errors import OutcomeUnknown
 from discovery.model.records import DirEntry
-from discovery.model.requests import KVSRequest
+from discovery.model.rpc.requests import KVSRequest
 from tests.server.access.tokens import start_protected_cluster
 from tests.server.rig import Node, start_cluster
 

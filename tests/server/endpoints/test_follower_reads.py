@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from discovery.model.errors import NoLeader
+from discovery.base.errors import NoLeader
 from discovery.server.execution import follower_reads
 from discovery.tasks import BackgroundTasks
 from tests.framework.waiting import wait_until

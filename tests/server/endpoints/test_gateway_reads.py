@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.features.mesh import schema
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES
+from discovery.model.mesh.gateway_services import CATALOG_GATEWAY_SERVICES
 from discovery.model.records import HealthCheck, NodeService, Proxy, Upstream
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from tests.framework.waiting import wait_until
 from tests.server.access.tokens import ROOT, Tokens, start_protected_cluster
 from tests.server.rig import Node

@@ -8,10 +8,10 @@ import pytest
 
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.settings import AccessOptions
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError
+from discovery.base.errors import DiscoveryError
 from discovery.model.records import DirEntry, HealthCheck, Session
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.state import store
 from tests.cluster.virtual_time import in_virtual_time
 from tests.server.access.tokens import ROOT, start_protected_cluster

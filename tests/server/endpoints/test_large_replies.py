@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from discovery.model import methods
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, KeyRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest
 from discovery.server.execution import store_reads
 from discovery.state import store as state_store
 from discovery.tasks import response_memory, runtime

@@ -9,12 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.state import store as state_store
-from discovery.state.chunks import Chunks
+from discovery.state.containers.chunks import Chunks
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, join_in_steps, run_in_steps
 from tests.server.rig import start_cluster

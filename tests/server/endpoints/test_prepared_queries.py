@@ -7,11 +7,8 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
+from discovery.base.errors import NoPathToDatacenter
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import NoPathToDatacenter
-from discovery.model.methods import Method
 from discovery.model.records import (
     CheckServiceNode,
     Coordinate,
@@ -24,7 +21,10 @@ from discovery.model.records import (
     QueryFailover,
     QueryService,
 )
-from discovery.model.requests import QuerySource
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QuerySource
 from discovery.server.endpoints.prepared_queries import PreparedQueryExecutor
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA

@@ -7,11 +7,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from discovery.model import sections
-from discovery.model.errors import RequestLimitExceeded
-from discovery.model.methods import KVS_APPLY, KVS_GET
+from discovery.base.errors import RequestLimitExceeded
 from discovery.model.records import DirEntry
-from discovery.model.requests import KeyRequest, KVSRequest
+from discovery.model.rpc.methods import KVS_APPLY, KVS_GET
+from discovery.model.rpc.requests import KeyRequest, KVSRequest
+from discovery.model.settings import sections
 from discovery.transport.rpc.forwarder import Forwarder
 from discovery.transport.rpc.server_selection import ServerList
 from tests.server.rig import TIMEOUT, Node, start_cluster

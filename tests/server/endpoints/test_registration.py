@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, NoLeader
+from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.model.records import HealthCheck, NodeService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from tests.server.rig import Node, start_cluster
 
 

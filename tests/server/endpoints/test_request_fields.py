@@ -9,11 +9,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import PREPARED_QUERY_EXECUTE
 from discovery.model.records import Record
-from discovery.model.requests import ConfigEntryRequest, PingRequest, PreparedQueryExecuteRequest, QuerySource, Request
+from discovery.model.rpc.methods import PREPARED_QUERY_EXECUTE
+from discovery.model.rpc.requests import ConfigEntryRequest, PingRequest, PreparedQueryExecuteRequest, QuerySource, Request
 from tests.framework.consul import OWN_NAMES
 from tests.server.access.cases import CASES, Server
 from tests.server.access.cases import server as server

@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh import schema
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import InvalidRequest
 from discovery.model.records import Coordinate, HealthCheck, NodeService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.transport.connection_types import RPC
 from discovery.wire import consul_forms, msgpack_rpc
 from tests.framework.waiting import wait_until

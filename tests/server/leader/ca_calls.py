@@ -15,7 +15,7 @@ from discovery.features.mesh.schema import (
     CaSignRequest,
     IssuedCertificate,
 )
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.requests import DCSpecificRequest
 from tests.server.rig import Node
 
 

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, NoPathToDatacenter, RequestFailed
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, NoPathToDatacenter, RequestFailed
 from discovery.state.config_entries import without_indexes
 from discovery.state.store import StateStore
 from tests.server.rig import Node

@@ -9,12 +9,12 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from discovery.model import methods
+from discovery.base.errors import DiscoveryError
 from discovery.model import records as m
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError
-from discovery.model.support import find_service_gaps
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.server.leader import admission
+from discovery.validation.unsupported_fields import find_service_gaps
 from tests.framework.waiting import wait_until
 from tests.server.rig import Node, start_cluster
 from tests.state.store_helpers import check, node_op, registration, serf, session, uuid
@@ -80,7 +80,7 @@ async def test_rejected_registration_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str, name: str
 ) -> None:
     """A registration may also replace a failed node, or one that differs in case and that the token may not write."""
-    monkeypatch.setattr("discovery.server.replication.proposals.MAX_PROPOSAL_BYTES", 2500)
+    monkeypatch.setattr("discovery.replication.proposals.MAX_PROPOSAL_BYTES", 2500)
     rng = random.Random(0)
     async with start_cluster(tmp_path, 1) as cluster:
         leader = await cluster.wait_for_reconciliation()

@@ -10,15 +10,15 @@ from unittest import mock
 import msgspec
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import Address, ServerId
 from discovery.model.records import AutopilotConfig, RaftServer
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.raft.messages import Heartbeat, Message
 from discovery.server.leader import autopilot
 from discovery.server.leader.autopilot import DEFAULTS
+from discovery.syntax.duration import Duration
 from discovery.telemetry.statsd import LineEncoder
 from tests.framework.waiting import wait_until
 from tests.server.rig import ALIVE, FAILED, Cluster, Node, node_id, start_cluster
@@ -341,7 +341,7 @@ async def test_removed_leader_returns_results_of_committed_writes(tmp_path: Path
     """The leader steps down before it has applied the writes, because here each pass of apply processes only one entry."""
     async with start_cluster(tmp_path, 3) as cluster:
         old = await cluster.wait_for_reconciliation()
-        monkeypatch.setattr("discovery.server.replication.replica.APPLY_BUDGET", 0.0)
+        monkeypatch.setattr("discovery.replication.replica.APPLY_BUDGET", 0.0)
         cluster.pool.members.pop(old.name)
         cluster.pool.listeners.remove(old.server)
         with contextlib.ExitStack() as isolation:

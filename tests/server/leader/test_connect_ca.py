@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import CertificateRateExceeded, DiscoveryError
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import agent_uri, gateway_uri, service_uri
 from discovery.features.mesh.schema import (
@@ -14,8 +15,7 @@ from discovery.features.mesh.schema import (
     CONNECT_CA_SIGN,
     CaSignRequest,
 )
-from discovery.model.errors import CertificateRateExceeded, DiscoveryError
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.requests import DCSpecificRequest
 from tests.features.mesh.ca.openssl import verify
 from tests.server.access.tokens import start_protected_cluster
 from tests.server.leader.ca_calls import active, configure, read_roots, sign

@@ -5,8 +5,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.server.leader.autopilot import DEFAULTS
 from tests.framework.waiting import wait_until
 from tests.server.rig import ALIVE, FAILED, Node, client_member, keep_working, node_id, start_cluster

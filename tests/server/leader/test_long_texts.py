@@ -7,15 +7,15 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh import schema as mesh
 from discovery.features.mesh.ca.certificates import create_intermediate_request, create_key
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.acl import AuthMethod, TokenRow
-from discovery.model.errors import RequestFailed
 from discovery.model.records import PreparedQuery, QueryDNS, QueryService, QueryTemplate, Session
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from tests.features.cases import CLUSTER_ID
 from tests.framework.waiting import wait_until
 from tests.security.cost.counting import count_work

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from discovery.model.errors import InvalidRequest
-from discovery.server.leader import reconcile
+from discovery.base.errors import InvalidRequest
+from discovery.server.leader import reconcile_members as reconcile
 from tests.framework.waiting import wait_until
 from tests.server.rig import ALIVE, FAILED, LEFT, FakeMember, Node, client_member, node_id, start_cluster, unused_host
 

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
-from discovery.model.errors import RequestFailed
-from discovery.model.replication import Origin
+from discovery.model.rpc.datacenter_replication import Origin
 from discovery.state.store import StateStore
 from tests.state.store_helpers import config_entry, intention
 

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import BUILTIN_POLICIES, GLOBAL_MANAGEMENT
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
+from discovery.base.errors import RequestFailed
 from discovery.model import acl as a
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model.errors import RequestFailed
+from discovery.model.rpc import methods
 from discovery.server.execution.datacenters import Datacenters
 from discovery.state.store import StateStore
 from tests.framework.waiting import wait_until

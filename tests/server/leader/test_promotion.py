@@ -5,7 +5,7 @@ import random
 import msgspec
 import pytest
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.server.leader.promotion import (
     Decision,
     ServerStatus,

@@ -6,12 +6,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.model.records import HealthCheck
-from discovery.server.leader import reconcile
-from discovery.state.chunks import join_result
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.server.leader import reconcile_members as reconcile
+from discovery.state.containers.chunks import join_result
 from tests.framework.waiting import wait_until
 from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, Node, client_member, node_id, start_cluster, unused_host
 

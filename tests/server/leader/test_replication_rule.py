@@ -19,14 +19,14 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import NoLeader, RequestFailed
+from discovery.base.redaction import HIDDEN
 from discovery.features.mesh.chains.checker import ChainChecker
 from discovery.features.mesh.schema import ReplicationStart, needs_space
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import acl as a
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model.errors import NoLeader, RequestFailed
-from discovery.model.redaction import HIDDEN
+from discovery.model.rpc import methods
 from discovery.server import leader
 from discovery.server.access.sources import list_sources
 from discovery.server.endpoints.acl_base import summarize

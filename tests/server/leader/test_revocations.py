@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from discovery.acl.identities import GLOBAL_MANAGEMENT
 from discovery.model import acl as a
 from discovery.model import commands as c
-from discovery.model import methods
+from discovery.model.rpc import methods
 from tests.cluster.virtual_time import in_virtual_time
 from tests.server.calls import MANAGED, SECRET, create_token
 from tests.server.rig import start_cluster

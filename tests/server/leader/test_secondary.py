@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import NoPathToDatacenter, RemoteError, RequestFailed
 from discovery.features.mesh import INTERMEDIATE_OVERDUE, ROOT_EXPIRY, SIGNER_EXPIRY
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_VALIDATE
-from discovery.model.errors import NoPathToDatacenter, RemoteError, RequestFailed
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.server.execution.datacenters import Datacenters
 from discovery.tasks.runtime import Runtime, use_runtime
 from tests.features.mesh.ca.openssl import verify

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import DiscoveryError
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry, Session
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from tests.framework.waiting import wait_until
 from tests.server.calls import count_timers, create_session, destroy_session, exists, renew
 from tests.server.rig import Node, start_cluster

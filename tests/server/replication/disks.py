@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.replication.snapshots import SnapshotPolicy
 from tests.framework.waiting import wait_until
 from tests.server.rig import Cluster, Node, start_cluster
 from tests.storage.rig import small_disk

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from discovery.model import commands as c
-from discovery.server.replication.proposals import MAX_BLOCK_BYTES, MAX_BLOCKS_IN_FLIGHT, MAX_FULL_BLOCKS_IN_FLIGHT, Proposals
+from discovery.replication.proposals import MAX_BLOCK_BYTES, MAX_BLOCKS_IN_FLIGHT, MAX_FULL_BLOCKS_IN_FLIGHT, Proposals
 from discovery.telemetry import Metrics
 from tests.raft.rig import as_leader, raft
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import NoLeader
-from discovery.model.identifiers import ServerId
+from discovery.base.errors import NoLeader
+from discovery.base.identifiers import ServerId
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from tests.framework.waiting import wait_until
 from tests.server.rig import FAILED, LEFT, Cluster, Node, start_cluster
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import NoLeader, OutcomeUnknown, RequestFailed
+from discovery.base.errors import NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model.records import DirEntry, HealthCheck, Session
-from discovery.server.replication.disk_space import SpaceReserve
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.replication.disk_space import SpaceReserve
 from discovery.storage.errors import DataDirectoryLocked, DataDirectoryOwnerMismatch, StorageFailed
 from discovery.storage.log import LogStore
 from tests.framework.waiting import wait_until

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from discovery.model import methods, requests
-from discovery.model.errors import NoLeader, OutcomeUnknown
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.errors import NoLeader, OutcomeUnknown
+from discovery.base.identifiers import Address, ServerId
 from discovery.model.records import DirEntry
+from discovery.model.rpc import methods, requests
 from discovery.raft.messages import Configuration, Entry, EntryKind, Server, SnapshotMeta, encode
-from discovery.server.replication.condition import Condition
+from discovery.replication.condition import Condition
 from discovery.state.store import StateStore
 from discovery.storage.files import LOG_FILE, SNAPSHOTS
 from discovery.storage.log import LogStore

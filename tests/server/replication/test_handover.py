@@ -3,9 +3,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.messages import DiskReport
-from discovery.server.replication.handover import Follower, WriteTimes, choose_connected_successor, choose_successor
+from discovery.replication.leadership_transfer import Follower, WriteTimes, choose_connected_successor, choose_successor
 
 SECONDS = st.sampled_from([0.001, 0.02, 0.09, 0.11, 0.5, 3.0]) | st.floats(0.0001, 5)
 SPACES = st.sampled_from(["low", "sufficient", "ample"])

@@ -9,12 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.model.capabilities import Capability, CapabilityUnavailable
-from discovery.model.duration import Duration
-from discovery.model.requests import BootstrapReply, BootstrapRequest
+from discovery.model.rpc.requests import BootstrapReply, BootstrapRequest
 from discovery.model.server_members import CAPABILITIES_TAG
+from discovery.replication import known_servers
 from discovery.server.leader import autopilot, promotion
-from discovery.server.replication import known_servers
 from discovery.server.server import Server
+from discovery.syntax.duration import Duration
 from tests.framework.waiting import wait_until
 from tests.server.rig import ALIVE, FAILED, LEFT, Cluster, FakeMember, Node, node_id, start_cluster, unused_host
 from tests.support.schema import SCHEMA

@@ -9,11 +9,11 @@ import pytest
 
 from discovery.model import commands as c
 from discovery.raft.options import RECENT_BYTES
-from discovery.server.replication import log_retention
-from discovery.server.replication.condition import Condition
-from discovery.server.replication.log_retention import AppliedEntries, LastSnapshot, StateSize, compute_trailing_limit
-from discovery.server.replication.log_writer import LogWriter
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.replication import log_retention
+from discovery.replication.condition import Condition
+from discovery.replication.log_retention import AppliedEntries, LastSnapshot, StateSize, compute_trailing_limit
+from discovery.replication.log_writer import LogWriter
+from discovery.replication.snapshots import SnapshotPolicy
 from discovery.state.store import StateStore
 from discovery.storage.errors import CorruptLog
 from discovery.storage.log import LogStore

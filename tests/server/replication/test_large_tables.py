@@ -1,7 +1,7 @@
 """Each table, filled with the largest rows, survives a backup, a restore, a restart and the transfer to a new follower.
 
 The rows are generated. The fixed logs have a row of each section (`test_fixed_log.py` enforces that). Each text, list and map of
-that row is enlarged to the limit of `model/sizes.py`, unless the store then refuses the row. Copies of it fill the table.
+that row is enlarged to the limit of `validation/sizes.py`, unless the store then refuses the row. Copies of it fill the table.
 """
 
 import gc
@@ -14,13 +14,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import TooLarge
 from discovery.features.etcd.state import operations as o
-from discovery.model.errors import TooLarge
-from discovery.model.sizes import MAX_JOINED_TEXT, MAX_TEXT, describe_excess
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.replication.snapshots import SnapshotPolicy
 from discovery.state.snapshot import InvalidSnapshot, Snapshot, read_rows
 from discovery.state.store import StateStore, pass_verified, verify_backup, verify_snapshot
 from discovery.transport.raft.frames import MAX_FRAME_BYTES
+from discovery.validation.sizes import MAX_JOINED_TEXT, MAX_TEXT, describe_excess
 from tests.features.etcd.state.helpers import command
 from tests.framework.snapshots import restore_commands, restore_store
 from tests.framework.waiting import wait_until

@@ -6,12 +6,12 @@ from unittest import mock
 
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import NoLeader
+from discovery.base.errors import NoLeader
 from discovery.model.records import HealthCheck, NodeService
-from discovery.server.replication import replica
-from discovery.server.replication.condition import Condition
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.replication import replica
+from discovery.replication.condition import Condition
 from tests.framework.waiting import wait_until
 from tests.server.rig import Cluster, Node, start_cluster
 

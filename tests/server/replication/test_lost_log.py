@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model.errors import NoLeader
-from discovery.model.requests import BootstrapReply, BootstrapRequest
-from discovery.server.replication.bootstrap import Bootstrap
-from discovery.server.replication.condition import Condition
-from discovery.server.replication.recovery import apply_plan, plan_recovery, read_survivor
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.base.errors import NoLeader
+from discovery.model.rpc.requests import BootstrapReply, BootstrapRequest
+from discovery.replication.bootstrap import Bootstrap
+from discovery.replication.condition import Condition
+from discovery.replication.quorum_recovery import apply_plan, plan_recovery, read_survivor
+from discovery.replication.snapshots import SnapshotPolicy
 from tests.framework.waiting import wait_until
 from tests.server.rig import ALIVE, Cluster, Node, start_cluster
 

@@ -7,10 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.model import commands as c
-from discovery.model.requests import TxnRequest
+from discovery.model.rpc.requests import TxnRequest
 from discovery.raft.errors import MalformedMessage
 from discovery.raft.messages import EntryKind
-from discovery.server.replication.received_blocks import ReceivedBlocks
+from discovery.replication.received_blocks import ReceivedBlocks
 from tests.state.store_helpers import config_entry, intention, kv_op, registration, service, service_op
 from tests.support.schema import SCHEMA
 

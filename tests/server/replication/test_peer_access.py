@@ -6,14 +6,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.model.server_members import FAILED, LEFT
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Raft
 from discovery.raft.messages import Configuration
 from discovery.raft.messages import Server as RaftServer
-from discovery.server.replication.peer_access import PeerAccess
-from discovery.server.replication.server_addresses import ServerAddresses
+from discovery.replication.peer_access import PeerAccess
+from discovery.replication.server_addresses import ServerAddresses
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
 from tests.raft.rig import Cluster
 from tests.server.rig import FakeMember, client_member

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from discovery.base.identifiers import Address, ServerId
 from discovery.cli.commands.operator_recover import run
-from discovery.model.identifiers import Address, ServerId
 from discovery.raft.messages import Configuration, Server
-from discovery.server.replication.peers_file import PEERS_FILE, InvalidPeersFile, read_peers_file
-from discovery.server.replication.recovery import (
+from discovery.replication.peers_file import PEERS_FILE, InvalidPeersFile, read_peers_file
+from discovery.replication.quorum_recovery import (
     RecoveryPlan,
     RecoveryRefused,
     Survivor,
@@ -22,7 +22,7 @@ from discovery.server.replication.recovery import (
     plan_recovery,
     read_survivor,
 )
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.replication.snapshots import SnapshotPolicy
 from discovery.storage.files import INFO_FILE
 from tests.framework.waiting import wait_until
 from tests.server.rig import Cluster, Node, start_cluster

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import RequestFailed
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import RequestFailed
 from discovery.model.records import PreparedQuery, QueryService
-from discovery.server.replication.disk_space import SpaceReserve
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.replication.disk_space import SpaceReserve
+from discovery.replication.snapshots import SnapshotPolicy
 from tests.framework.waiting import wait_until
 from tests.server.replication.disks import MIB, VALUE, fill_disk, measure, start_on_small_disks, wait_for_space
 from tests.server.rig import Cluster, Node, start_cluster

@@ -2,9 +2,9 @@
 
 import pytest
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.raft.messages import Configuration, Server
-from discovery.server.replication.server_addresses import ServerAddresses
+from discovery.replication.server_addresses import ServerAddresses
 
 LEADER, OLD, NEW = ServerId("leader"), Address("10.0.0.1:8300"), Address("10.0.0.2:8300")
 

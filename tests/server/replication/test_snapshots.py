@@ -13,14 +13,14 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import ServerId
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import ServerId
-from discovery.model.requests import KeyRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import KeyRequest
 from discovery.raft.messages import InstallSnapshot
-from discovery.server.replication import compaction, log_retention, replica, snapshots
-from discovery.server.replication.snapshots import SnapshotPolicy
+from discovery.replication import compaction, log_retention, replica, snapshots
+from discovery.replication.snapshots import SnapshotPolicy
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import LONG_LIST, StateLost
 from discovery.storage.log import LogStore

@@ -9,11 +9,11 @@ from typing import Any
 
 import grpc
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import RequestFailed
 from discovery.model.records import Connect, HealthCheck, NodeService, Proxy
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.tasks import BackgroundTasks
 from tests.server.rig import PORT, Node
 

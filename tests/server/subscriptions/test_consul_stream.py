@@ -15,12 +15,14 @@ from google.protobuf import duration_pb2, json_format, struct_pb2
 from discovery.acl.settings import AccessOptions
 from discovery.features.peering.schema import PeeringEnd, ServiceImport, TokenCreation
 from discovery.model import commands as c
-from discovery.model import methods, records, sections
-from discovery.model import requests as r
+from discovery.model import records
 from discovery.model.acl import TokenRow
 from discovery.model.records import HealthCheck, NodeService
-from discovery.model.varint import read_varint
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.settings import sections
 from discovery.server.subscriptions import consul_stream, publisher
+from discovery.syntax.varint import read_varint
 from discovery.tasks.runtime import Runtime, use_runtime
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.wire import health_events

@@ -10,9 +10,9 @@ from unittest import mock
 import msgspec
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.records import CheckServiceNode, HealthCheck
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.server.subscriptions import sources, topics
 from discovery.server.subscriptions.publisher import Subscription
 from discovery.server.subscriptions.topics import Format

@@ -11,11 +11,12 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from discovery.model import methods, sections
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, RequestLimitExceeded, ViewInvalid, is_unknown_method
-from discovery.model.identifiers import fold
+from discovery.base.errors import DiscoveryError, RequestLimitExceeded, ViewInvalid, is_unknown_method
+from discovery.base.identifiers import fold
 from discovery.model.records import CheckServiceNode, HealthCheck
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.settings import sections
 from discovery.server.subscriptions import publisher, rpc_stream, topics
 from discovery.transport.rpc import forwarder, subscriptions
 from discovery.transport.rpc.client import RpcPool

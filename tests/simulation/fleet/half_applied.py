@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Any, ClassVar, Final
 from unittest import mock
 
-from discovery.server.replication import replica
+from discovery.replication import replica
 from discovery.state.store import StateStore
 
 from .fleet import Fleet, Part

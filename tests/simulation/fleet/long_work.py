@@ -11,7 +11,7 @@ import random
 from typing import Final
 from unittest import mock
 
-from discovery.server.replication.replica import Replica
+from discovery.replication.replica import Replica
 from discovery.server.subscriptions import sources
 from discovery.tasks import Pauses, WorkScheduler
 

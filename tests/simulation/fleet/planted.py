@@ -8,6 +8,7 @@ from unittest import mock
 
 from msgspec.structs import replace
 
+from discovery.base.errors import RequestFailed
 from discovery.daemon.agent import Agent
 from discovery.dns import cache as dns_cache
 from discovery.dns.cluster_tracker import ClusterTracker
@@ -20,32 +21,31 @@ from discovery.features.ranges.logic.freshness import Freshness
 from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.request import read_cache
 from discovery.local import services
+from discovery.local.anti_entropy import Syncer
 from discovery.local.checks.ttl import TtlCheck
 from discovery.local.entries import Change
-from discovery.local.sync import Syncer
 from discovery.local.tag_overrides import TagOverrides
 from discovery.model.acl import TokenBatchReadRequest
-from discovery.model.errors import RequestFailed
-from discovery.model.filters import evaluation
-from discovery.model.methods import ACL_TOKEN_BATCH_READ
 from discovery.model.records import CRITICAL
+from discovery.model.rpc.methods import ACL_TOKEN_BATCH_READ
 from discovery.model.server_members import Member
 from discovery.raft.core import Raft
+from discovery.replication.leadership_transfer import Handover, WriteTimes
+from discovery.replication.replica import Replica
 from discovery.server.execution import lock_delays
 from discovery.server.leader.access import AccessDuty
 from discovery.server.leader.acl_replication import AclReplicator
 from discovery.server.leader.primary import Primary
-from discovery.server.leader.reconcile import Reconciler
+from discovery.server.leader.reconcile_members import Reconciler
 from discovery.server.leader.session_timers import SessionTimers
-from discovery.server.replication.handover import Handover, WriteTimes
-from discovery.server.replication.replica import Replica
 from discovery.server.subscriptions.publisher import Subscription
-from discovery.state.graveyard import Graveyard
+from discovery.state.containers.tables import Changes, KeyChange
 from discovery.state.key_versions import KeyVersions
+from discovery.state.kv_tombstones import Graveyard
 from discovery.state.snapshot import Snapshot
-from discovery.state.tables import Changes, KeyChange
 from discovery.storage.files import LargeFile
 from discovery.storage.log import LogStore
+from discovery.syntax.filters import evaluation
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 

@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from discovery.server.replication.replica import Replica
+from discovery.replication.replica import Replica
 
 from .history import (
     CI_SEEDS,

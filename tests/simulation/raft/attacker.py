@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.raft.messages import Configuration, InstallSnapshot, Server, SnapshotMeta, encode
 from discovery.transport.raft.hello import FORMAT, Hello
 from tests.raft.forged_messages import forge, number

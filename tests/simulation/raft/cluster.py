@@ -16,8 +16,8 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from pathlib import Path
 
+from discovery.base.identifiers import ServerId
 from discovery.model import commands as c
-from discovery.model.identifiers import ServerId
 from discovery.raft.core import Role
 from discovery.raft.messages import Configuration, EntryKind, Server, decode_configuration
 from discovery.raft.quorum import majority

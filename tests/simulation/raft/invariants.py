@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft.core import Role
 from discovery.raft.messages import (
     AppendReply,

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.raft import leader as leader_module
 from discovery.raft.configuration import ChangeKind, ConfigurationChange, change_configuration
 from discovery.raft.core import Raft

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from discovery.base.identifiers import Address, ServerId
 from discovery.model import commands as c
-from discovery.model.identifiers import Address, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange
 from discovery.raft.core import Role
 

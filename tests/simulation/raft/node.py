@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from discovery.base.identifiers import Address, ServerId
 from discovery.model import commands as c
-from discovery.model.identifiers import Address, ServerId
 from discovery.raft.configuration import ChangeKind, ConfigurationChange, change_configuration
 from discovery.raft.core import Raft, Ready, Role
 from discovery.raft.errors import ConfigurationRefused, MalformedMessage, NotLeader, ProposalRefused, TransferRefused
@@ -31,9 +31,9 @@ from discovery.raft.messages import (
     decode_configuration,
 )
 from discovery.raft.ready import LogRead
-from discovery.server.replication.peer_access import PeerAccess
-from discovery.server.replication.received_blocks import ReceivedBlocks
-from discovery.server.replication.server_addresses import ServerAddresses
+from discovery.replication.peer_access import PeerAccess
+from discovery.replication.received_blocks import ReceivedBlocks
+from discovery.replication.server_addresses import ServerAddresses
 from discovery.storage.recovery import recover
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
 from tests.simulation.raft.client import REFUSED

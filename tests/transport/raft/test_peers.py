@@ -11,7 +11,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from discovery.model.identifiers import Address, ServerId
+from discovery.base.identifiers import Address, ServerId
 from discovery.transport.connection_types import RAFT
 from discovery.transport.listener import Listener
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused

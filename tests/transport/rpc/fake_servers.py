@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any
 
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError
+from discovery.base.errors import DiscoveryError
 from discovery.model.records import DirEntry
+from discovery.model.rpc import requests as r
 from discovery.transport import connection_types
 from discovery.transport.dialer import Dialer
 from discovery.transport.listener import Listener

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import NoLeader
-from discovery.model.methods import Method
-from discovery.model.requests import QueryMeta
+from discovery.base.errors import NoLeader
+from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta
 from discovery.transport import connection_types
 from discovery.transport.connection_types import RAFT, RPC, RPC_MULTIPLEXED
 from discovery.transport.listener import Listener

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from discovery.model.errors import RequestFailed
-from discovery.model.methods import KVS_APPLY, KVS_GET, KVS_LIST, Method
+from discovery.base.errors import RequestFailed
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, KeyRequest, KVSRequest
+from discovery.model.rpc.methods import KVS_APPLY, KVS_GET, KVS_LIST, Method
+from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest, KVSRequest
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.batches import BATCH, MAX_BYTES, MAX_VALUE_BYTES, MAX_WRITES, BatchClient, BatchRequest, BatchServer

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from discovery.model.errors import InvalidRequest, RemoteError
+from discovery.base.errors import InvalidRequest, RemoteError
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import RPC, RPC_MULTIPLEXED
 from discovery.transport.listener import Listener

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model import methods
-from discovery.model.requests import ServiceSpecificRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import ServiceSpecificRequest
 from discovery.transport.connection_types import RPC
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool

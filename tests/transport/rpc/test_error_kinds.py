@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from discovery.model import methods
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.model.methods import Method
-from discovery.model.requests import DCSpecificRequest, KVSRequest
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, RequestFailed
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import DCSpecificRequest, KVSRequest
 from discovery.transport.rpc.batches import BATCH, BatchClient, BatchServer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from discovery.transport.rpc.forwarder import convert_error

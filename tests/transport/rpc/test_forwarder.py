@@ -8,17 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import (
-    NoLeader,
-    NoPathToDatacenter,
-    NoServers,
-    NotFound,
-    OutcomeUnknown,
-    RemoteError,
-    RequestFailed,
-)
+from discovery.base.errors import NoLeader, NoPathToDatacenter, NoServers, NotFound, OutcomeUnknown, RemoteError, RequestFailed
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.forwarder import LeaderForwarder
 from discovery.transport.rpc.server_selection import ServerList

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from discovery.model.errors import NoLeader, OutcomeUnknown
-from discovery.model.methods import KVS_APPLY, STATUS_LEADER
-from discovery.model.requests import KVSRequest
+from discovery.base.errors import NoLeader, OutcomeUnknown
+from discovery.model.rpc.methods import KVS_APPLY, STATUS_LEADER
+from discovery.model.rpc.requests import KVSRequest
 from discovery.tasks import LARGE_GROUP
 from discovery.transport.rpc import server_selection
 from discovery.transport.rpc.forwarder import Forwarder

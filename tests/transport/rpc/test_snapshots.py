@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import NoLeader, RequestFailed
-from discovery.model.requests import QueryMeta
+from discovery.base.errors import NoLeader, RequestFailed
+from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.requests import QueryMeta
 from discovery.transport.connection_types import SNAPSHOT
 from discovery.transport.dialer import Dialer
 from discovery.transport.listener import Listener

@@ -41,7 +41,7 @@ metadata:
 spec:
   groups:
     {{- range $path := list "monitoring/agent-alerts.yml" "monitoring/raft-alerts.yml" }}
-    {{- $missing := printf "The chart lacks %s. Its folder monitoring must link to src/discovery/cli/monitoring." $path }}
+    {{- $missing := printf "The chart lacks %s. Its folder monitoring must link to src/discovery/cli/init/monitoring." $path }}
     {{- ($.Files.Get $path | required $missing | fromYaml).groups | toYaml | nindent 4 }}
     {{- end }}
 {{- end }}

@@ -26,10 +26,10 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.revocations import describe_copies, describe_remains, has_management_policy
 from discovery.cli.values import read_file, read_value
-from discovery.config.read import SourceText, parse
-from discovery.config.tree import ConfigError, to_python
-from discovery.model.duration import Duration
-from discovery.model.timestamp import Timestamp
+from discovery.config.sources.read import SourceText, parse
+from discovery.config.sources.tree import ConfigError, to_python
+from discovery.syntax.duration import Duration
+from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import runtime
 
 _UUID_LENGTH: Final = 36

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from discovery.acl.identities import INITIAL_POLICIES
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.base.error_texts import find_reset_index
 from discovery.cli.acl_output import format_token
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
@@ -15,7 +16,6 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.revocations import describe_copies, describe_remains, has_management_policy
 from discovery.cli.values import read_value, require_arguments
-from discovery.model.error_texts import find_reset_index
 from discovery.storage.files import atomic_write
 
 _BOOTSTRAP_PATH: Final = "/v1/acl/bootstrap"

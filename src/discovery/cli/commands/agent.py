@@ -9,11 +9,11 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
 from discovery.config.schema import known_keys
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.daemon.run import run_agent
-from discovery.model.duration import Duration
 from discovery.model.feature import Schema
-from discovery.model.value_types import LISTS, MAPS, ValueType
+from discovery.model.settings.value_types import LISTS, MAPS, ValueType
+from discovery.syntax.duration import Duration
 
 
 class _ConfigFlag(NamedTuple):

@@ -28,9 +28,9 @@ from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, JSON_FORMAT, is_json, print_json, print_result, write_bytes
 from discovery.cli.terminal import Progress
 from discovery.cli.values import parse_json, read_value, require_arguments
-from discovery.model import base64_text
-from discovery.model.go_text import format_fields
-from discovery.model.url_paths import clean_path
+from discovery.syntax import base64_text
+from discovery.syntax.go_text import format_fields
+from discovery.syntax.url_paths import clean_path
 
 _QUERY_FAILED: Final = "Error querying Consul agent"
 _MISSING_KEY: Final = "Error! Missing KEY argument"

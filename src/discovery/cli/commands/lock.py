@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.base.error_kinds import ErrorKind
 from discovery.cli import subprocesses
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
@@ -19,7 +20,6 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.lock_guard import LOCK_DELAY_SECONDS, TERMINATE_AFTER_SECONDS, Guard, Program, Report, read_clock
 from discovery.cli.locking import REQUEST_TIMEOUT_SECONDS, Deadline, DistributedLock, KeyLock, LockError, Semaphore, Session
-from discovery.model.error_kinds import ErrorKind
 
 _PROGRAM_FAILED_EXIT_CODE: Final = 2
 _RETRY_SECONDS: Final = 2.0

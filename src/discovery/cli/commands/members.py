@@ -5,6 +5,8 @@ from typing import Any, Final
 
 from discovery.api_client.client import RequestError
 from discovery.api_client.members import get_status, get_type
+from discovery.base.identifiers import join_host_port
+from discovery.base.release import RELEASE_TAG
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, PARTITION
@@ -12,8 +14,6 @@ from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json, print_result
 from discovery.cli.values import compile_pattern
-from discovery.model.identifiers import join_host_port
-from discovery.model.release import RELEASE_TAG
 
 _NO_MEMBERS_EXIT_CODE: Final = 2
 

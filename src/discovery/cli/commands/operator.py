@@ -10,7 +10,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType, unavailable_flags
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, print_result
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 
 from .members import get_build
 

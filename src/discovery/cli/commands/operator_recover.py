@@ -8,15 +8,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from discovery.base.identifiers import Address, ServerId
 from discovery.cli.action import Action
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json
 from discovery.cli.terminal import Progress
 from discovery.model.feature import Schema
-from discovery.model.identifiers import Address, ServerId
-from discovery.server.external_files import load_local_files
-from discovery.server.replication.recovery import (
+from discovery.replication.quorum_recovery import (
     RAFT_DIRECTORY,
     Damage,
     QuorumSurvives,
@@ -29,6 +28,7 @@ from discovery.server.replication.recovery import (
     plan_salvage,
     read_survivor,
 )
+from discovery.server.external_files import load_local_files
 
 _CONNECT_TIMEOUT: Final = 2.0
 _CONFIRMATION: Final = "yes"

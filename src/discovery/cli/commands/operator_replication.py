@@ -8,7 +8,7 @@ from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.flags import Arguments
 from discovery.cli.output import FORMAT, format_table, print_result
-from discovery.model.replication import MAX_LAG_SECONDS
+from discovery.model.rpc.datacenter_replication import MAX_LAG_SECONDS
 
 REPLICATION_PATH: Final = "/v1/operator/replication"
 

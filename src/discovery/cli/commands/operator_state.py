@@ -12,7 +12,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, print_result
 from discovery.cli.values import require_arguments
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 
 _COMPARISON_PATH: Final = "/v1/operator/state/comparison"
 _POLL_SECONDS: Final = 2.0

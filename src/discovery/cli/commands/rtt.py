@@ -11,8 +11,8 @@ from discovery.cli.endpoint import AGENT_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
-from discovery.model.distance import distance
 from discovery.model.records import Coordinate
+from discovery.model.selection.distance import distance
 
 
 def _show_rtt(args: Arguments) -> None:

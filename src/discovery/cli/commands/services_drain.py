@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery.api_client.client import Client
+from discovery.base.identifiers import fold
 from discovery.cli.action import ArgumentFirstAction
 from discovery.cli.callers import warn_of_last_instances
 from discovery.cli.client import error_context
@@ -14,8 +15,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.other_node import NODE_FLAGS, create_node_client, read_node, send_command
 from discovery.cli.output import FORMAT, is_json, print_json
 from discovery.cli.values import require_arguments
-from discovery.model.duration import Duration
-from discovery.model.identifiers import fold
+from discovery.syntax.duration import Duration
 
 _POLL_SECONDS: Final = 0.25
 

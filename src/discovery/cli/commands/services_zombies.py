@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from discovery.api_client.client import Client
+from discovery.base.identifiers import join_host_port
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json
-from discovery.model.identifiers import join_host_port
 from discovery.storage.files import atomic_write
 from discovery.tasks import runtime
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 from discovery.api_client.client import Client
 from discovery.api_client.keys import decode_value, read_exact_key, read_pairs, widen_prefix
+from discovery.base.errors import RequestFailed
 from discovery.cli.action import Action, Group
 from discovery.cli.bulk_keys import KeyChange, write_changes
 from discovery.cli.client import create_client, error_context
@@ -27,13 +28,12 @@ from discovery.cli.flags import Arguments, Flag, FlagType, program_name
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
 from discovery.cli.terminal import Progress, confirm
 from discovery.cli.values import require_arguments
-from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema, SnapshotFormat
-from discovery.model.go_text import format_fields
 from discovery.model.records import DirEntry
 from discovery.state.snapshot import InvalidSnapshot, NewerSnapshot, read_capabilities, read_rows
 from discovery.state.store import verify_backup
 from discovery.storage.files import LargeFile, fsync_dir
+from discovery.syntax.go_text import format_fields
 from discovery.wire.archive import ArchiveMeta, read_start, read_state, verify
 
 if TYPE_CHECKING:

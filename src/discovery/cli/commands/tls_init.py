@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Final
 
 from discovery.cli.action import Action
-from discovery.cli.cluster_files import (
+from discovery.cli.errors import CommandError
+from discovery.cli.flags import Arguments, Flag, FlagType, program_name
+from discovery.cli.init.cluster_files import (
     GOSSIP_KEY_FILE,
     RECORD_FILE,
     SHARED_CLIENT,
@@ -24,10 +26,8 @@ from discovery.cli.cluster_files import (
     open_authority,
     write_new_files,
 )
-from discovery.cli.errors import CommandError
-from discovery.cli.flags import Arguments, Flag, FlagType, program_name
+from discovery.cli.init.recommended_config import Cluster, format_tls
 from discovery.cli.output import FORMAT, print_result
-from discovery.cli.recommended import Cluster, format_tls
 from discovery.cli.values import read_file
 
 # Less strict than in `init`, because the folders of earlier runs have these names.

@@ -10,7 +10,7 @@ from discovery.cli.action import Action
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.load import Sources, load
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.daemon.certificates import check_installed_certificates, read_certificates
 from discovery.daemon.preflight import check_data_dir, check_definitions, find_unusable_paths
 

@@ -3,10 +3,10 @@
 from typing import Final
 
 from discovery import __version__
+from discovery.base.release import COMPATIBLE_VERSION
 from discovery.cli.action import Action
 from discovery.cli.flags import Arguments, program_name
 from discovery.cli.output import FORMAT, format_json, is_json
-from discovery.model.release import COMPATIBLE_VERSION
 
 _PROTOCOL: Final = {"Default": 2, "Min": 2, "Max": 3}
 _JSON_INDENT: Final = 3

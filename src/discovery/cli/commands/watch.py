@@ -17,9 +17,9 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.output import JSON_FORMAT, print_json
-from discovery.model import purposes
-from discovery.model.go_text import parse_bool
+from discovery.model import read_purposes as purposes
 from discovery.model.watches import INDEX_VARIABLE, WATCH_TYPES, WatchProgress, WatchQuery, build_query
+from discovery.syntax.go_text import parse_bool
 
 _TEXT_FLAGS: Final = ("filter", "key", "name", "prefix", "service", "service-id", "state")
 

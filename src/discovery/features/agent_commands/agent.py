@@ -6,14 +6,14 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from discovery.acl.identity import is_lasting_refusal
+from discovery.base.errors import DiscoveryError
 from discovery.daemon.features import AgentContext
 from discovery.daemon.settings import find_remote_refusal
 from discovery.features.agent_commands.schema import AGENT_COMMAND_REPORT, AGENT_COMMAND_TAKE, AGENT_COMMAND_WAIT, AGENT_COMMANDS
 from discovery.model.agent import CheckRun, parse_drain_seconds
 from discovery.model.authors import COMMAND_PREFIX
-from discovery.model.errors import DiscoveryError
 from discovery.model.records import NODE_MAINTENANCE
-from discovery.model.requests import NodeSpecificRequest
+from discovery.model.rpc.requests import NodeSpecificRequest
 from discovery.model.server_members import ALIVE, find_servers
 from discovery.tasks import Pacing, follow, runtime
 from discovery.telemetry import fields

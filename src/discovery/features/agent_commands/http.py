@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from discovery.base.errors import DiscoveryError, RemoteError, RequestFailed, is_unknown_method
 from discovery.features.agent_commands.schema import (
     AGENT_COMMAND_SEND,
     AgentCommand,
@@ -16,7 +17,6 @@ from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.agent import CheckRun
-from discovery.model.errors import DiscoveryError, RemoteError, RequestFailed, is_unknown_method
 
 _ERROR_STATUSES: Final = (400, 403, 404, 409, 429, 503, 504)
 _command_body: Final = Decoder(AgentCommand)

@@ -7,11 +7,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound
+from discovery.base.identifiers import fold
 from discovery.model.agentless import has_controller
 from discovery.model.authors import COMMAND_PREFIX
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
-from discovery.model.identifiers import fold
-from discovery.model.requests import Empty, NodeSpecificRequest, QueryMeta
+from discovery.model.rpc.requests import Empty, NodeSpecificRequest, QueryMeta
 from discovery.model.server_members import ALIVE, STATUS_NAMES, parse_capabilities
 from discovery.server.access.call import OPEN, Call, Rule
 from discovery.server.access.catalog_writes import require_on_node

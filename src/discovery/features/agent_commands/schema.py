@@ -13,18 +13,13 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest
 from discovery.model.agent import CheckRun, parse_drain_seconds
 from discovery.model.capabilities import Capability
-from discovery.model.errors import InvalidRequest
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
 from discovery.model.records import Record
-from discovery.model.requests import (
-    Empty,
-    NodeSpecificRequest,
-    QueryMeta,
-    Request,
-)
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty, NodeSpecificRequest, QueryMeta, Request
+from discovery.syntax.field_names import always, new_list
 
 RUN_CHECK: Final = "run-check"
 ENABLE_MAINTENANCE: Final = "enable-maintenance"

@@ -4,11 +4,11 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.features.agent_commands.schema import AgentCommandChange
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult, Topic
+from discovery.model.query_results import QueryResult, Topic
+from discovery.state.containers.tables import Index, Table
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
-from discovery.state.tables import Index, Table
 
 from .schema import NO_COMMANDS_INDEX, StoredCommand
 

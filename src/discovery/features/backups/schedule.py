@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
+from discovery.base.errors import DiscoveryError
 from discovery.config.options import Backup
 from discovery.local.checks.program import ProgramTimeout, run_program
-from discovery.model.delegate import ArchiveSink
-from discovery.model.errors import DiscoveryError
 from discovery.model.feature import Schema
-from discovery.model.requests import QueryMeta
+from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.requests import QueryMeta
 from discovery.storage.archive_file import ArchiveFile
 from discovery.tasks import ThreadPool, runtime
 from discovery.telemetry import Metrics, fields

@@ -14,12 +14,12 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from discovery.config.interfaces import list_interfaces
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import fold
+from discovery.config.address_templates.interfaces import list_interfaces
 from discovery.daemon.features import AgentContext
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import fold
-from discovery.model.methods import CATALOG_LIST_SERVICES
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.methods import CATALOG_LIST_SERVICES
+from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.model.server_members import ALIVE, parse_server
 from discovery.storage.files import atomic_write
 from discovery.storage.pending_files import CLOSE_SECONDS

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, NODE, QUERY, SERVICE, Access
-from discovery.model.config_entries import WILDCARD
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
+from discovery.model.mesh.config_entries import WILDCARD
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, Member
-from discovery.model.timestamp import Timestamp
 from discovery.state.lookup import is_uuid
+from discovery.syntax.timestamp import Timestamp
 
 from . import schema as s
 from .record import ANY, CLOCK_TOLERANCE_SECONDS, RETENTION_SECONDS, SILENT_SECONDS, TAG, Entry, Record, find_earlier, shorten

@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
-from discovery.model.identifiers import Address, fold
+from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
+from discovery.base.identifiers import Address, fold
 from discovery.model.server_members import ALIVE, Member, parse_server
 from discovery.server.access.call import SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext

@@ -3,15 +3,15 @@
 from contextlib import suppress
 from typing import Final
 
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
 from discovery.http.routes import CATALOG_READS, Route, without_namespaces
 from discovery.model.capabilities import is_unavailable
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.go_text import go_quote
+from discovery.syntax.duration import Duration
+from discovery.syntax.go_text import go_quote
 
 from .schema import CALLERS_READ, UNUSED_SECONDS, Answer, ReadRequest
 

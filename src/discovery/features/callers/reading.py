@@ -10,9 +10,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
-from discovery.model.errors import DiscoveryError, get_client_status
-from discovery.model.identifiers import fold
-from discovery.model.mesh_peers import EXPORTED_SERVICES
+from discovery.base.errors import DiscoveryError, get_client_status
+from discovery.base.identifiers import fold
+from discovery.model.mesh.peers import EXPORTED_SERVICES
 from discovery.model.records import CONSUL_SERVICE, SERF_CHECK_ID
 from discovery.model.server_members import ALIVE, FAILED, ServerMember, is_current
 from discovery.server.access.call import SELF_CHECKED

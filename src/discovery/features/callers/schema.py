@@ -5,10 +5,10 @@ Times in an answer are RFC 3339 texts in UTC with whole seconds, so they can be 
 
 from typing import Final
 
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
 from discovery.model.records import Record
-from discovery.model.requests import QueryMeta, QueryOptions, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta, QueryOptions, Request
+from discovery.syntax.field_names import always, new_list
 
 MAX_ROWS: Final = 25_000
 """Maximum number of callers in one answer."""

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from discovery.model.errors import NewerFormat, RequestFailed
-from discovery.model.identifiers import fold
+from discovery.base.errors import NewerFormat, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.storage.sqlite_file import SqliteFile
 from discovery.tasks import DATA_THREADS, runtime
 from discovery.telemetry import fields

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from typing import Final
 
+from discovery.base.errors import RequestFailed
 from discovery.daemon.features import AgentContext
-from discovery.model.errors import RequestFailed
 from discovery.tasks import load_module
 
 from . import FEATURE

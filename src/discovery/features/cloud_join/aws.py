@@ -15,7 +15,7 @@ from botocore.loaders import Loader
 from botocore.session import Session
 from botocore.utils import ContainerMetadataFetcher, IMDSRegionProvider
 
-from discovery.model.errors import RequestFailed
+from discovery.base.errors import RequestFailed
 from discovery.tasks import ThreadPool
 
 _ADDRESS_PATHS: Final = {

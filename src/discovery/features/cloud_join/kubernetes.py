@@ -19,10 +19,10 @@ import yaml
 from kubernetes_asyncio.client import ApiClient, Configuration, CoreV1Api
 from kubernetes_asyncio.config import ConfigException, incluster_config, kube_config
 
-from discovery.model.errors import RequestFailed
-from discovery.model.go_text import parse_bool
-from discovery.model.identifiers import join_host_port
-from discovery.model.limits import MAX_PORT
+from discovery.base.errors import RequestFailed
+from discovery.base.identifiers import join_host_port
+from discovery.base.limits import MAX_PORT
+from discovery.syntax.go_text import parse_bool
 from discovery.tasks import ThreadPool
 from discovery.telemetry import fields
 

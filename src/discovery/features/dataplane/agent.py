@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final
 
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError
 from discovery.daemon.features import AgentContext
 from discovery.features.login.schema import ACL_LOGIN, ACL_LOGOUT, LoginParams, LoginRequest, LogoutRequest
 from discovery.http.audit import describe_token
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError
 from discovery.server.context import ServerContext
 from discovery.server.request_limits import PortLimits, RequestLimits
 from discovery.transport.grpc.calls import Call

@@ -7,13 +7,13 @@ import msgspec
 
 from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import SERVICE, Access
+from discovery.base.errors import NoLeader
+from discovery.base.identifiers import fold
 from discovery.features.mesh import FEATURE as MESH
-from discovery.model.errors import NoLeader
-from discovery.model.identifiers import fold
+from discovery.model.mesh.service_kinds import API_GATEWAY, CONNECT_PROXY, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.model.records import AccessLogs, Node, NodeService
-from discovery.model.service_kinds import API_GATEWAY, CONNECT_PROXY, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from discovery.server.context import ServerContext
-from discovery.state.central_settings import CentralSettings
+from discovery.state.catalog.central_settings import CentralSettings
 from discovery.tasks import load_module
 from discovery.transport.grpc.calls import Call
 from discovery.wire.grpc import GrpcError, Status

@@ -6,11 +6,11 @@ from functools import partial
 from typing import Final
 
 from discovery.acl.identity import Identity, TokenUnknown
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.http.audit import AuditLog
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, NoLeader
-from discovery.model.methods import Method
-from discovery.model.requests import Empty
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty
 from discovery.server.context import ServerContext
 from discovery.server.request_limits import PortLimits
 from discovery.tasks import client_address

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.endpoints.access import OPERATOR_READ
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import RequestContext
@@ -9,7 +10,6 @@ from discovery.http.request.query_string import parse_uint
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import Reply, header
 from discovery.http.routes import Route
-from discovery.model.errors import InvalidRequest
 
 from .profiling.profiles import describe_profiles, record_profile
 

@@ -9,14 +9,14 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from discovery.base.identifiers import expand_wildcard
 from discovery.config.options import Options
 from discovery.daemon import open_files, settings
 from discovery.daemon.certificates import rpc_options
 from discovery.daemon.errors import StartFailed, opening
 from discovery.daemon.features import AgentContext
-from discovery.model.identifiers import expand_wildcard
-from discovery.model.urls import Url, parse_socket_url, parse_url
-from discovery.server.replication.recovery import RecoveryRefused
+from discovery.features.etcd.urls import Url, parse_socket_url, parse_url
+from discovery.replication.quorum_recovery import RecoveryRefused
 from discovery.storage.files import LOG_FILE, atomic_write, fsync_dir, has_had_log
 from discovery.storage.log import LogStore
 from discovery.tasks import DATA_THREADS, keep_running

@@ -16,7 +16,7 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType, read_flags
 from discovery.config.load import Sources
 from discovery.config.merge import COMMAND_LINE
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 
 from .api.version import SERVER_VERSION
 from .settings.table import EXPERIMENTAL, EXPERIMENTAL_PREFIX, SETTINGS, EtcdSetting, Kind

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from discovery.raft.messages import Server
-from discovery.server.replication.recovery import RAFT_DIRECTORY, apply_plan, plan_recovery, read_survivor
+from discovery.replication.quorum_recovery import RAFT_DIRECTORY, apply_plan, plan_recovery, read_survivor
 from discovery.storage.files import LOG_FILE, atomic_write, fsync_dir
 from discovery.tasks import runtime
 from discovery.telemetry import fields

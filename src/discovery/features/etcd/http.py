@@ -3,13 +3,13 @@
 import re
 from typing import Final
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
-from discovery.model.errors import InvalidRequest
 
 from . import schema
 

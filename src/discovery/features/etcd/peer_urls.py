@@ -5,10 +5,10 @@ import socket
 from collections.abc import Sequence
 from typing import Final
 
+from discovery.base.identifiers import join_host_port
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.model.identifiers import join_host_port
-from discovery.model.urls import parse_url
+from discovery.features.etcd.urls import parse_url
 
 _MAX_PEER_URLS: Final = 16
 _MAX_URL_LENGTH: Final = 512

@@ -6,10 +6,10 @@ from typing import Final, Literal
 import msgspec
 
 from discovery.model.capabilities import Capability
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
 from discovery.model.records import Record
-from discovery.model.requests import QueryOptions, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryOptions, Request
+from discovery.syntax.field_names import always, new_list
 
 MAGIC: Final = 0xED0CDAED
 """Number after the first page header, by which every agent recognizes a database file of etcd."""

@@ -8,16 +8,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.extras import format_install_command
+from discovery.base.identifiers import join_host_port
+from discovery.base.limits import MAX_PORT
 from discovery.config.addresses import is_ip, is_unspecified
 from discovery.config.decode import Settings
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Derived, Etcd, FeatureTls, Options
-from discovery.model.duration import Duration
-from discovery.model.extras import format_install_command
-from discovery.model.identifiers import join_host_port
-from discovery.model.limits import MAX_PORT
+from discovery.features.etcd.urls import Url, parse_socket_url, parse_url, uses_tls
 from discovery.model.server_members import CLUSTER_NAME_TAG, RESTORED_FOLDER_TAG
-from discovery.model.urls import Url, parse_socket_url, parse_url, uses_tls
+from discovery.syntax.duration import Duration
 
 from .settings.peers import parse_members
 from .settings.restored_folder import read_restored_folder

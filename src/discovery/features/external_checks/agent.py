@@ -11,19 +11,16 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery.config.interfaces import list_interfaces
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.error_texts import find_kind
+from discovery.base.errors import DiscoveryError
+from discovery.config.address_templates.interfaces import list_interfaces
 from discovery.daemon.features import AgentContext
 from discovery.local.checks.open_connection import address_rule
 from discovery.local.checks.periodic import FirstRuns, Periodic, Schedule
 from discovery.local.checks.result import Probe, Result, Spawn
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.agentless import has_network_target
 from discovery.model.definitions import CheckSpec
-from discovery.model.duration import Duration
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.error_texts import find_kind
-from discovery.model.errors import DiscoveryError
 from discovery.model.records import (
     ANY,
     CRITICAL,
@@ -36,7 +33,10 @@ from discovery.model.records import (
     Node,
     NodeService,
 )
-from discovery.model.requests import TxnCheckOp, TxnOp, TxnServiceOp
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.requests import TxnCheckOp, TxnOp, TxnServiceOp
+from discovery.syntax.duration import Duration
 from discovery.tasks import BackgroundTasks, Pacing, Pauses, follow, in_batches, keep_running, running_time, runtime
 from discovery.telemetry import fields
 

@@ -5,9 +5,9 @@ import socket
 import struct
 from typing import Final
 
+from discovery.base.identifiers import join_host_port
 from discovery.local.checks.open_connection import DialError, resolve
 from discovery.local.checks.result import Result, critical, is_exhaustion, passing, raise_if_exhausted
-from discovery.model.identifiers import join_host_port
 from discovery.tasks import runtime
 
 _ATTEMPTS: Final = 3

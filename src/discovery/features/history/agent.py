@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from discovery.config.options import History
 from discovery.daemon.features import AgentContext
 from discovery.daemon.kept_limits import keep_limit
-from discovery.model.requests import QueryOptions
+from discovery.model.rpc.requests import QueryOptions
 
 from . import records as r
 from .http import OwnHistory

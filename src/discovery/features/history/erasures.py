@@ -19,10 +19,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import KEY, NODE, OPERATOR
-from discovery.model.errors import InvalidRequest, NotFound
-from discovery.model.go_text import go_quote
+from discovery.base.errors import InvalidRequest, NotFound
 from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
+from discovery.syntax.go_text import go_quote
 from discovery.tasks import runtime
 
 from . import schema as s

@@ -6,6 +6,8 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
+from discovery.base.errors import DiscoveryError, InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import ApiServices, RequestContext
@@ -13,12 +15,10 @@ from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
 from discovery.http.routes import CATALOG_READS, Route, without_namespaces
 from discovery.model.capabilities import is_unavailable
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.go_text import go_quote
-from discovery.model.identifiers import fold
 from discovery.model.records import Record
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.duration import Duration
+from discovery.syntax.go_text import go_quote
+from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import runtime
 
 from . import schema

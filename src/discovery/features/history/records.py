@@ -19,11 +19,11 @@ from typing import Final, Self
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.model.authors import Author
-from discovery.model.identifiers import fold
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
-from discovery.model.requests import QueryMeta, QueryOptions
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta, QueryOptions
+from discovery.syntax.field_names import always, new_list
 
 SECOND: Final = 1_000_000
 

@@ -7,10 +7,10 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
 from discovery.model.records import Record
-from discovery.model.requests import QueryMeta, QueryOptions, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta, QueryOptions, Request
+from discovery.syntax.field_names import always, new_list
 
 GAPS: Final = "gaps"
 HEALTH: Final = "health"

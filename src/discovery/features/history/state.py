@@ -4,10 +4,10 @@ import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Self
 
-from discovery.model.identifiers import fold
-from discovery.model.query import Topic
+from discovery.base.identifiers import fold
+from discovery.model.query_results import Topic
+from discovery.state.containers.tables import Table
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
-from discovery.state.tables import Table
 
 from .schema import Erasure, ErasureChange, KeyRecorder
 

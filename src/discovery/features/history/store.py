@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, TypeVar
 
-from discovery.model.errors import NewerFormat, RequestFailed
+from discovery.base.errors import NewerFormat, RequestFailed
 from discovery.storage.sqlite_file import SqliteFile
 
 from . import tables

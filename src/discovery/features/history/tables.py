@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 
 from .records import CATALOG, CHECKS, DELETED, KV, OBJECTS, CatalogRow, CheckRow, KeyRow, ObjectRow, Row
 

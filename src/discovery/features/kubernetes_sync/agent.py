@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
+from discovery.base.errors import RequestFailed
 from discovery.daemon.features import AgentContext
-from discovery.model.errors import RequestFailed
 from discovery.tasks import CONFIG_THREADS
 
 from .api import connect

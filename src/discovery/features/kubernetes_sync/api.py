@@ -12,8 +12,8 @@ import aiohttp
 import msgspec
 from kubernetes_asyncio.client import ApiClient, CoreV1Api, DiscoveryV1Api
 
+from discovery.base.errors import RequestFailed
 from discovery.features.cloud_join.kubernetes import create_client, describe_client_error
-from discovery.model.errors import RequestFailed
 
 from .mirror import WATCH_SECONDS, Expired, OnEvent
 from .objects import EndpointSlice, Node, Object, Service

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final, Protocol
 
-from discovery.model.errors import DiscoveryError, RequestFailed
+from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.tasks import Pauses, runtime
 from discovery.telemetry import fields
 

@@ -8,11 +8,10 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
+from discovery.base.identifiers import fold
+from discovery.base.limits import MAX_PORT
 from discovery.config.options import KubernetesSync
 from discovery.model.agentless import KUBERNETES_SOURCE
-from discovery.model.go_text import parse_bool
-from discovery.model.identifiers import fold
-from discovery.model.limits import MAX_PORT
 from discovery.model.records import (
     CONSUL_SERVICE,
     DEFAULT_WEIGHTS,
@@ -22,7 +21,8 @@ from discovery.model.records import (
     ServicePort,
     Weights,
 )
-from discovery.model.service_rules import MAX_META_PAIRS, find_default_port, validate_metadata
+from discovery.syntax.go_text import parse_bool
+from discovery.validation.services import MAX_META_PAIRS, find_default_port, validate_metadata
 
 from .objects import ANNOTATION_PREFIX, Endpoint, EndpointSlice, Key, Node, Service
 

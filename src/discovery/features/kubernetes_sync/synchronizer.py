@@ -39,16 +39,16 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.error_texts import find_kind
+from discovery.base.errors import DiscoveryError, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.config.options import KubernetesSync
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.agentless import KUBERNETES_SOURCE
-from discovery.model.delegate import Delegate
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.error_texts import find_kind
-from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.model.identifiers import fold
 from discovery.model.records import EXTERNAL_SOURCE, Node, NodeService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.delegate import Delegate
 from discovery.tasks import Pauses, in_batches, runtime
 from discovery.telemetry import Metrics, fields
 

@@ -10,19 +10,19 @@ from msgspec.structs import replace
 from discovery.acl.identity import Identity, PermissionDenied, TokenUnknown
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.rules import quote
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.model import acl as a
 from discovery.model.acl import AuthMethod, BindingRule
 from discovery.model.commands import AclDelete, AclSet
-from discovery.model.duration import Duration
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.server.access.tokens import MAX_LIFETIME, MIN_LIFETIME, create_token
 from discovery.server.context import ServerContext
 from discovery.server.endpoints.acl_base import AclService, summarize
 from discovery.state.acl import AUTH_METHODS, BINDING_RULES, AccessControl
 from discovery.state.lookup import require_uuid
+from discovery.syntax.duration import Duration
 from discovery.tasks import authors, load_module, runtime
 from discovery.telemetry import fields
 from discovery.transport.filtering import load_parser

@@ -4,11 +4,11 @@ from typing import Final
 
 from discovery.model.acl import AclToken, AuthMethod, BindingRule
 from discovery.model.capabilities import Capability
-from discovery.model.duration import Duration
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list, null
 from discovery.model.records import Record
-from discovery.model.requests import QueryMeta, QueryOptions, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta, QueryOptions, Request
+from discovery.syntax.duration import Duration
+from discovery.syntax.field_names import always, new_list, null
 
 
 class AuthMethodStub(Record, frozen=True, kw_only=True):

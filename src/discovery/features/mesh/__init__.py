@@ -17,8 +17,8 @@ Where to find what:
 from typing import Final
 
 from discovery.model.feature import Feature, Metric
-from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES
-from discovery.model.mesh_peers import INTERNAL_MESH_PEERS
+from discovery.model.mesh.gateway_services import CATALOG_GATEWAY_SERVICES
+from discovery.model.mesh.peers import INTERNAL_MESH_PEERS
 
 from . import schema
 

@@ -6,9 +6,9 @@ from typing import Any, Final, get_args
 import msgspec
 
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, find_unknown_fields, parse_json
-from discovery.model.go_text import go_quote
-from discovery.model.naming import match_names
-from discovery.model.service_rules import format_errors
+from discovery.syntax.field_names import match_names
+from discovery.syntax.go_text import go_quote
+from discovery.validation.services import format_errors
 
 from .entries.kinds import KINDS
 from .loose_types import coerce

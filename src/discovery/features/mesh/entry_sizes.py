@@ -8,18 +8,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, ParamSpec
 
-from discovery.model.config_entries import (
-    CHAIN_KINDS,
-    MALFORMED_ERRORS,
-    SERVICE_INTENTIONS,
-    WILDCARD,
-    ConfigEntry,
-)
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.problems import Problems
-from discovery.model.service_kinds import INGRESS_GATEWAY
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
+from discovery.model.mesh.config_entries import CHAIN_KINDS, MALFORMED_ERRORS, SERVICE_INTENTIONS, WILDCARD, ConfigEntry
+from discovery.model.mesh.service_kinds import INGRESS_GATEWAY
 from discovery.state.config_entries import SERVICE_DEFAULTS
+from discovery.validation.problems import Problems
 
 from .chains.checker import (
     FAILOVER,

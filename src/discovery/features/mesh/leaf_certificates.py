@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from discovery.acl.identity import is_lasting_refusal
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError
 from discovery.http.request.context import ApiServices
 from discovery.http.request.read_cache import CachedReply, ReadCache
-from discovery.model.delegate import Delegate
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.delegate import Delegate
+from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.tasks import cancel_task, keep_running, load_module, report_failure, runtime, start_task
 from discovery.telemetry import fields
 

@@ -12,8 +12,8 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 
 from discovery.http.request.json_body import DecodeError, FieldRules, find_field_types, unwrap_optional
-from discovery.model.duration import Duration
-from discovery.model.go_text import parse_bool, parse_int
+from discovery.syntax.duration import Duration
+from discovery.syntax.go_text import parse_bool, parse_int
 
 _ALIASES: Final = {"peer_name": "peer", "tls_min_version": "min_version", "tls_max_version": "max_version"}
 """Other names that Consul accepts for a field."""

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, TypeAlias
 
-from discovery.model.patterns import compile_pattern
+from discovery.syntax.regular_expressions import compile_pattern
 
 _Fields: TypeAlias = Mapping[str, Any]
 

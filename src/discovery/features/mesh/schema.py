@@ -13,10 +13,9 @@ import msgspec
 from discovery.features.mesh.chains.records import Chain
 from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
-from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, Named
-from discovery.model.mesh_peers import INTERNAL_MESH_PEERS, MeshPeer
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_dict, new_list, null
+from discovery.model.mesh.gateway_services import CATALOG_GATEWAY_SERVICES, Named
+from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, MeshPeer
+from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP, IndexedVirtualIps, VirtualIp
 from discovery.model.records import (
     PASSING,
     AccessLogs,
@@ -27,7 +26,8 @@ from discovery.model.records import (
     Record,
     TransparentProxy,
 )
-from discovery.model.requests import (
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import (
     ConfigEntryQuery,
     ConfigEntryRequest,
     DCSpecificRequest,
@@ -37,8 +37,8 @@ from discovery.model.requests import (
     QueryOptions,
     Request,
 )
-from discovery.model.timestamp import Timestamp
-from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP, IndexedVirtualIps, VirtualIp
+from discovery.syntax.field_names import always, new_dict, new_list, null
+from discovery.syntax.timestamp import Timestamp
 
 
 class CaRoot(Record, frozen=True, kw_only=True):

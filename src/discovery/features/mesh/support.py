@@ -1,4 +1,4 @@
-"""Consequences for one proxy of the settings that are accepted but not implemented. `model/support.py` lists these settings.
+"""Consequences for one proxy of the settings that are accepted but not implemented. `validation/unsupported_fields.py` lists these settings.
 
 If such a setting would protect the service, the proxy is *closed*: it passes no traffic. Any other setting causes a warning.
 """
@@ -8,11 +8,11 @@ from typing import Any
 
 import msgspec
 
-from discovery.model.naming import get_key
+from discovery.model.mesh.service_kinds import CONNECT_PROXY, GATEWAYS
 from discovery.model.records import Proxy
-from discovery.model.service_kinds import CONNECT_PROXY, GATEWAYS
-from discovery.model.support import PROXY_WITHOUT_KIND, RAW_OVERRIDES, SERVICE, Effect, Finding, find_gaps
 from discovery.state.config_entries import SERVICE_DEFAULTS
+from discovery.syntax.field_names import get_key
+from discovery.validation.unsupported_fields import PROXY_WITHOUT_KIND, RAW_OVERRIDES, SERVICE, Effect, Finding, find_gaps
 
 
 def find_kind_refusal(kind: str) -> str:

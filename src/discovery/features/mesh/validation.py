@@ -5,14 +5,14 @@ from importlib.util import find_spec
 
 import msgspec
 
+from discovery.base.errors import RequestFailed
 from discovery.config.decode import Settings
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Connect, Options
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.http.request.json_body import DecodeError
-from discovery.model.errors import RequestFailed
-from discovery.model.requests import ConfigEntryRequest
-from discovery.model.support import find_gaps
+from discovery.model.rpc.requests import ConfigEntryRequest
+from discovery.validation.unsupported_fields import find_gaps
 
 from .ca.settings import (
     PROVIDERS,

@@ -6,6 +6,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
+from discovery.base.errors import RequestFailed
+from discovery.base.limits import MAX_PORT
 from discovery.cli.action import Action, Group
 from discovery.cli.commands.snapshot import open_archive, write_verified
 from discovery.cli.endpoint import AGENT_FLAGS
@@ -14,10 +16,8 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import escape_unprintable
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.features.etcd import FEATURE as ETCD_FEATURE
-from discovery.model.errors import RequestFailed
-from discovery.model.limits import MAX_PORT
 
 from .snapshot.export import Export
 from .snapshot.releases import parse_release

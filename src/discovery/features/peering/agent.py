@@ -12,10 +12,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
+from discovery.base.limits import ClientQuota
+from discovery.base.rate_limit import ClientRateLimit
 from discovery.daemon import open_files
 from discovery.daemon.features import AgentContext
-from discovery.model.limits import ClientQuota
-from discovery.model.rate_limit import ClientRateLimit
 from discovery.server.context import ServerContext
 from discovery.server.request_limits import wait_for_client
 from discovery.tasks import load_module

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError
 from discovery.config.options import Options
 from discovery.daemon.certificates import grpc_options
 from discovery.features.mesh.ca.identity import agent_uri, trust_domain
@@ -20,8 +21,7 @@ from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.leader.connect_ca import load_certificates
 from discovery.features.mesh.schema import CaSignRequest
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.errors import DiscoveryError
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.server.context import ServerContext
 from discovery.tasks import runtime
 from discovery.telemetry import fields

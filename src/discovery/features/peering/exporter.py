@@ -13,19 +13,19 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.mesh.ca import identity
 from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import records
-from discovery.model.config_entries import HTTP_PROTOCOLS
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import Topic
+from discovery.model.mesh.config_entries import HTTP_PROTOCOLS
+from discovery.model.mesh.service_kinds import CONNECT_PROXY
+from discovery.model.mesh.virtual_ips import VIRTUAL_TAG
+from discovery.model.query_results import Topic
 from discovery.model.records import CheckServiceNode
-from discovery.model.service_kinds import CONNECT_PROXY
-from discovery.model.virtual_ips import VIRTUAL_TAG
 from discovery.server.context import ServerContext
-from discovery.state.catalog import service_topic
+from discovery.state.catalog.writes import service_topic
 from discovery.state.config_entries import CONFIG_ENTRIES, entry_topic
 from discovery.state.watches import Watch
 from discovery.tasks import Pauses, join_in_steps, runtime

@@ -2,15 +2,15 @@
 
 from typing import ClassVar, Final
 
+from discovery.base.errors import InvalidRequest, NotFound
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import CATALOG_READS, Route, without_namespaces
-from discovery.model.errors import InvalidRequest, NotFound
-from discovery.model.naming import always
 from discovery.model.records import Record
+from discovery.syntax.field_names import always
 
 from . import schema as s
 from .token import require_addresses

@@ -12,20 +12,20 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest, NoLeader
+from discovery.base.identifiers import fold
 from discovery.features.mesh.ca import identity
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import records
-from discovery.model.config_entries import HTTP_PROTOCOLS, WILDCARD
-from discovery.model.errors import InvalidRequest, NoLeader
-from discovery.model.identifiers import fold
-from discovery.model.mesh_peers import NEW_TOKEN_ADVICE
+from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, WILDCARD
+from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
+from discovery.model.mesh.service_kinds import CONNECT_PROXY
 from discovery.model.records import CheckServiceNode
-from discovery.model.service_kinds import CONNECT_PROXY
-from discovery.model.service_rules import validate_address
-from discovery.model.sizes import MAX_TEXT, describe_excess, measure_bytes
 from discovery.server.context import ServerContext
 from discovery.state.lookup import is_uuid
 from discovery.tasks import Pauses, load_module, run_in_steps
+from discovery.validation.services import validate_address
+from discovery.validation.sizes import MAX_TEXT, describe_excess, measure_bytes
 from discovery.wire.grpc import Status
 from discovery.wire.protobuf import InvalidMessage
 

@@ -8,10 +8,10 @@ import logging
 from dataclasses import dataclass, field
 from typing import Final
 
-from discovery.model.errors import DiscoveryError
-from discovery.model.mesh_peers import NEW_TOKEN_ADVICE
-from discovery.model.timestamp import Timestamp
+from discovery.base.errors import DiscoveryError
+from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 from discovery.server.context import ServerContext
+from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields

@@ -7,7 +7,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from discovery.model.errors import InvalidRequest
+from discovery.base.errors import InvalidRequest
 
 MAX_ROOTS: Final = 32
 

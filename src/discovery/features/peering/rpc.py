@@ -9,17 +9,17 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import MESH, PEERING, SERVICE
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.features.mesh.ca.identity import ServerIdentity
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS, CaRoots, CaSignRequest, IssuedCertificate
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.methods import Method
-from discovery.model.requests import DCSpecificRequest, Empty
-from discovery.model.service_rules import validate_metadata
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule, keep, requires
 from discovery.server.context import ServerContext
 from discovery.tasks import runtime
+from discovery.validation.services import validate_metadata
 from discovery.wire.grpc import GrpcError, Status
 from discovery.wire.protobuf import InvalidMessage
 

@@ -13,12 +13,12 @@ from discovery.features.mesh.schema import CaSignRequest, IssuedCertificate
 from discovery.model.authors import Author
 from discovery.model.capabilities import Capability
 from discovery.model.commands import Command
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list, null
 from discovery.model.records import CheckServiceNode, HealthCheck, Locality, Node, Record
-from discovery.model.requests import Empty, QueryMeta, QueryOptions, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty, QueryMeta, QueryOptions, Request
 from discovery.model.snapshot_rows import ServiceRow
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.field_names import always, new_list, null
+from discovery.syntax.timestamp import Timestamp
 
 PENDING: Final = "PENDING"
 ESTABLISHING: Final = "ESTABLISHING"

@@ -4,7 +4,7 @@ import asyncio
 import math
 from typing import Final
 
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import runtime
 
 MESSAGES_PER_SECOND: Final = 1000

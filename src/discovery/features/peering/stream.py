@@ -10,9 +10,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Protocol
 
-from discovery.model.errors import DiscoveryError
-from discovery.model.timestamp import Timestamp
+from discovery.base.errors import DiscoveryError
 from discovery.server.context import ServerContext
+from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import BackgroundTasks, Pauses, runtime
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.wire.grpc import GrpcError, Status

@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.errors import InvalidRequest
-from discovery.model.naming import always, null
+from discovery.base.errors import InvalidRequest
 from discovery.model.records import Record
+from discovery.syntax.field_names import always, null
 
 from .schema import Remote
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from discovery.model import records
-from discovery.model.varint import read_varint
+from discovery.syntax.varint import read_varint
 from discovery.wire.protobuf import InvalidMessage, Message, encode_message
 
 EXCHANGE_SECRET_PATH: Final = "/hashicorp.consul.internal.peerstream.PeerStreamService/ExchangeSecret"

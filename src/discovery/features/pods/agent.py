@@ -7,15 +7,15 @@ from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import Final, cast
 
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import join_host_port
 from discovery.daemon.errors import opening
 from discovery.daemon.features import AgentContext
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import join_host_port
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.model.server_members import FAILED, find_servers
 from discovery.server.context import ServerContext
-from discovery.server.leader.reconcile import has_ttl_session
+from discovery.server.leader.reconcile_members import has_ttl_session
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 

@@ -8,9 +8,9 @@ and tries again. Of two servers that try at once, at least one sees the mark of 
 import asyncio
 from typing import Final
 
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import ServerId
-from discovery.model.requests import Request
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import ServerId
+from discovery.model.rpc.requests import Request
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import ServerContext, answer
 from discovery.telemetry import fields

@@ -6,8 +6,8 @@ from typing import Final
 import msgspec
 
 from discovery.model.capabilities import Capability
-from discovery.model.methods import Method
-from discovery.model.requests import Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Request
 
 _SMALLEST_REPLICATED: Final = 3
 

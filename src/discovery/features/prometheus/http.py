@@ -13,6 +13,8 @@ import msgspec
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.instances import authorize_imports
 from discovery.acl.permissions import NODE, SERVICE, Access, Permission
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import join_host_port
 from discovery.http.endpoints.access import server_decides
 from discovery.http.endpoints.agent_health import find_status, find_worst_status
 from discovery.http.endpoints.health import read_services
@@ -21,8 +23,6 @@ from discovery.http.openapi.operation import CATALOG, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import join_host_port
 from discovery.model.records import CheckServiceNode
 from discovery.tasks import Pauses
 

@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from discovery.model.capabilities import Capability
 from discovery.model.feature import Feature, Metric
-from discovery.model.methods import Method
+from discovery.model.rpc.methods import Method
 
 from . import schema
 from .schema import backups as backup_schema

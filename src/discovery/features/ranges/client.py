@@ -13,10 +13,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_lasting_refusal
-from discovery.daemon.forwarding.client_features import ClientContext
-from discovery.model.errors import DiscoveryError, NoLeader
-from discovery.model.methods import Method
-from discovery.model.requests import QueryOptions
+from discovery.base.errors import DiscoveryError, NoLeader
+from discovery.client.features import ClientContext
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryOptions
 from discovery.tasks import BackgroundTasks, Pacing, follow
 from discovery.telemetry import fields
 

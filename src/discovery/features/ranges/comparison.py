@@ -1,4 +1,4 @@
-"""Comparison and repair of the replicas of each range, with the code of the main group (`server/endpoints/comparison.py`)."""
+"""Comparison and repair of the replicas of each range, with the code of the main group (`server/endpoints/state_comparison.py`)."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -6,15 +6,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.model import methods
-from discovery.model.comparison import DIFFERS, UNKNOWN, ComparedServer, DigestRequest, RepairRequest, StateComparison
-from discovery.model.errors import DiscoveryError, NoLeader
-from discovery.model.identifiers import ServerId, join_child_address
-from discovery.model.methods import Method, Reply
-from discovery.model.requests import Request
+from discovery.base.errors import DiscoveryError, NoLeader
+from discovery.base.identifiers import ServerId, join_child_address
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import Request
+from discovery.model.rpc.state_comparison import DIFFERS, UNKNOWN, ComparedServer, DigestRequest, RepairRequest, StateComparison
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import OtherComparison, ServerContext
-from discovery.server.endpoints.comparison import GroupComparer, select_for_repair
+from discovery.server.endpoints.state_comparison import GroupComparer, select_for_repair
 
 from .process.addresses import raft_id
 from .process.calls import bind_method

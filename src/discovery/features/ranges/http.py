@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import DONE, RequestContext
@@ -9,9 +10,8 @@ from discovery.http.request.json_body import Decoder
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model.errors import InvalidRequest
 from discovery.model.records import Record
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.requests import DCSpecificRequest
 
 from .schema import control
 

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from discovery.base.identifiers import ServerId
 from discovery.config.options import Options
-from discovery.model.identifiers import ServerId
 from discovery.storage.errors import StorageFailed
 from discovery.storage.files import fsync_dir
 

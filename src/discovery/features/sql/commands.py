@@ -4,12 +4,12 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Final
 
+from discovery.base.extras import format_install_command
 from discovery.cli.action import Action
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag
 from discovery.cli.values import read_value
-from discovery.model.extras import format_install_command
 
 
 def _query(args: Arguments) -> None:

@@ -7,8 +7,8 @@ from typing import Final
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, TokenUnknown
 from discovery.acl.permissions import OPERATOR, Access
 from discovery.acl.resolver import Identities
+from discovery.base.errors import DiscoveryError
 from discovery.daemon.children.channel import Channel
-from discovery.model.errors import DiscoveryError
 from discovery.tasks import BackgroundTasks, cancel_task, keep_running
 
 from .control import Changed, Login, LoginResult, Revoked

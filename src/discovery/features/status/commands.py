@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn, TypeAlias
 from discovery.api_client import callers
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.wording import format_names, format_seconds
+from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.cli.action import Action
 from discovery.cli.client import create_client
 from discovery.cli.commands.operator import describe_problems
@@ -22,7 +23,6 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, is_json, print_result
 from discovery.cli.terminal import Colour, colourize
-from discovery.model.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.model.records import PING_CHECK_ID, SERF_CHECK_ID
 
 from .schema import DEGRADED, DOWN

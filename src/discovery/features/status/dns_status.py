@@ -22,6 +22,9 @@ from discovery.acl.authorizer import Authorizer
 from discovery.acl.identity import is_lasting_refusal, is_refusal
 from discovery.acl.instances import authorize_imports, may_hide_instances
 from discovery.acl.permissions import ACL, NODE, SERVICE, Access
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, lacks_path
+from discovery.base.identifiers import fold
 from discovery.daemon.control import Control
 from discovery.dns.addresses import format_address, select_named_port
 from discovery.dns.answers import DatacenterView, Endpoint, filter_healthy, find_endpoints
@@ -40,12 +43,7 @@ from discovery.dns.server import DnsServer
 from discovery.dns.wire import AAAA, CNAME, NOERROR, PTR, RD, A, Query, format_name, get_target
 from discovery.http.endpoints.access import readable
 from discovery.http.request.context import RequestContext
-from discovery.model import methods
 from discovery.model.agentless import HealthWriter, find_health_writer
-from discovery.model.dns_name import Name, explain_dotted_name, explain_service_name, parse_name
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, lacks_path
-from discovery.model.identifiers import fold
 from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
@@ -58,9 +56,11 @@ from discovery.model.records import (
     PreparedQuery,
     Record,
 )
-from discovery.model.requests import PreparedQueryExecuteRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import PreparedQueryExecuteRequest
 from discovery.state import query_selection
 from discovery.tasks import in_batches
+from discovery.validation.dns_names import Name, explain_dotted_name, explain_service_name, parse_name
 
 from .reads.checks import find_state, shorten_output
 

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.endpoints.access import handler_decides, server_decides
 from discovery.http.endpoints.event_stream import parse_change_filters
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
@@ -9,9 +10,8 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
 from discovery.http.routes import CATALOG_READS, Route, without_namespaces
-from discovery.model.errors import InvalidRequest
 from discovery.model.records import Record
-from discovery.model.requests import QueryOptions
+from discovery.model.rpc.requests import QueryOptions
 
 from . import schema
 from .dns_status import DnsStatus, examine

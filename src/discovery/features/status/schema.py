@@ -6,12 +6,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.model.capabilities import Capability
-from discovery.model.comparison import StateComparison
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
 from discovery.model.records import PASSING, Record
-from discovery.model.replication import ReplicationReport
-from discovery.model.requests import ChangesRequest, Empty, QueryMeta, QueryOptions
+from discovery.model.rpc.datacenter_replication import ReplicationReport
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import ChangesRequest, Empty, QueryMeta, QueryOptions
+from discovery.model.rpc.state_comparison import StateComparison
+from discovery.syntax.field_names import always, new_list
 
 MAX_RESULTS = 1000
 """Highest `limit` of a request."""

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
+from discovery.base.errors import DiscoveryError
 from discovery.daemon.features import AgentContext
 from discovery.features.status.schema import INTERNAL_START_RECORDING, UI, StartRecordingRequest
-from discovery.model.errors import DiscoveryError
 from discovery.model.server_members import ALIVE, find_servers
 from discovery.telemetry import fields
 

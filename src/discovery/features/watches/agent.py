@@ -9,13 +9,13 @@ from typing import Final
 from urllib.parse import urlencode
 from zlib import crc32
 
+from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.daemon.features import AgentContext
 from discovery.local.checks.http import HttpProbe
 from discovery.local.checks.program import run_program
 from discovery.local.checks.result import NotStarted
 from discovery.local.checks.tls import TlsContexts
 from discovery.model.definitions import CheckSpec
-from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.model.records import PASSING
 from discovery.model.watches import FIRST_RETRY_SECONDS, INDEX_VARIABLE, MAX_RETRY_SECONDS, WatchProgress, WatchQuery
 from discovery.tasks import BackgroundTasks, Pacing, cancel_task, follow, keep_running

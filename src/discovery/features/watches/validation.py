@@ -12,9 +12,9 @@ import msgspec
 
 from discovery.config.error_collector import ErrorCollector
 from discovery.config.options import Options
-from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.naming import match_fields
 from discovery.model.watches import WatchQuery, build_query
+from discovery.syntax.duration import Duration, InvalidDuration
+from discovery.syntax.field_names import match_fields
 
 _COMMON_KEYS: Final = frozenset({"type", "datacenter", "token", "handler_type", "handler", "args", "http_handler_config"})
 

@@ -7,8 +7,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Final, cast
 
+from discovery.base.limits import MemoryBudget
 from discovery.http.request.parser import RequestParser
-from discovery.model.limits import MemoryBudget
 from discovery.tasks import Pauses
 from discovery.tasks.response_memory import LARGE_BYTES
 from discovery.telemetry import fields

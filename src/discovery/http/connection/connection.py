@@ -38,6 +38,8 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
+from discovery.base.limits import ClientQuota, MemoryBudget
+from discovery.base.rate_limit import ClientRateLimit
 from discovery.http.audit import AuditEvent, AuditLog, PendingRecord
 from discovery.http.fastpath.cached_queries import BlockingQuery, FastPath, parse_query
 from discovery.http.fastpath.key_requests import KeyRequests
@@ -49,8 +51,6 @@ from discovery.http.request_log import RequestLog, read_status
 from discovery.http.response.errors import text_reply
 from discovery.http.response.reply import LazyParts, date_header, encode_response
 from discovery.http.routes import Route
-from discovery.model.limits import ClientQuota, MemoryBudget
-from discovery.model.rate_limit import ClientRateLimit
 from discovery.tasks import (
     BackgroundTasks,
     OrderedSet,

@@ -10,13 +10,13 @@ from typing import Final, TypeVar
 
 from discovery.acl.permissions import ACL, AGENT, NODE, OPERATOR, SERVICE, Access
 from discovery.acl.registrations import RegistrationRules
+from discovery.base.errors import NotFound
+from discovery.base.identifiers import fold
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import RESULTS_FILTERED
 from discovery.http.routes import Rule
 from discovery.model.agent import LocalServices, Permit, permit_all, unknown_id_error
 from discovery.model.definitions import CheckSpec
-from discovery.model.errors import NotFound
-from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
 
 T = TypeVar("T")

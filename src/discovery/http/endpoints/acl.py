@@ -9,15 +9,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from discovery.acl.rules import InvalidRules, parse
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import ERROR_TEXT, Reply
 from discovery.model.acl import AclPolicy
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound
-from discovery.model.methods import Method
-from discovery.model.requests import QueryMeta
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta
 
 AclHandler = Callable[[RequestContext], Awaitable[Reply]]
 

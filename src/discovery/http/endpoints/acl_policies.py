@@ -3,16 +3,16 @@
 from typing import Final
 
 from discovery.acl.identities import TEMPLATES, check_templated_policy, create_synthetic_policy
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
-from discovery.model import methods
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.naming import always
 from discovery.model.records import Record
+from discovery.model.rpc import methods
+from discovery.syntax.field_names import always
 
 from .access import ACL_READ, server_decides
 from .acl import AclObjects, require_name, requires_acl

@@ -10,18 +10,18 @@ from discovery.acl.decision_report import merge, report
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, PermissionDenied
 from discovery.acl.legacy import translate
 from discovery.acl.rules import InvalidRules, check_length
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder
 from discovery.http.response.reply import NO_TYPE, Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.acl import AccessDecisions, AccessDecisionsRequest, TokenUse, TokenUseRequest
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.naming import always
 from discovery.model.records import Record
+from discovery.model.rpc import methods
+from discovery.syntax.field_names import always
 
 from .access import server_decides
 from .acl import require_name, requires_acl, unknown_token_reply

@@ -12,7 +12,7 @@ from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model import acl as a
-from discovery.model import methods
+from discovery.model.rpc import methods
 from discovery.tasks import in_batches
 
 from .access import server_decides

@@ -14,6 +14,7 @@ import msgspec
 
 from discovery import __version__
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
 from discovery.http.lookups import services_in_filter
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
@@ -24,12 +25,11 @@ from discovery.http.routes import ANY_NAME, Route, without_namespaces
 from discovery.model.agent import AgentService, CheckRun, MemberInfo, parse_drain_seconds, unknown_id_error
 from discovery.model.authors import WITHOUT_TOKEN
 from discovery.model.definitions import CheckSpec, ServiceSpec
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
-from discovery.model.filters.evaluation import compile_filter
-from discovery.model.go_text import parse_bool
-from discovery.model.naming import always
-from discovery.model.purposes import COUNTING_HEADER
+from discovery.model.read_purposes import COUNTING_HEADER
 from discovery.model.records import CRITICAL, NODE_MAINTENANCE, PASSING, WARNING, Coordinate, HealthCheck, Record
+from discovery.syntax.field_names import always
+from discovery.syntax.filters.evaluation import compile_filter
+from discovery.syntax.go_text import parse_bool
 from discovery.tasks import ThreadPool, load_module, runtime
 from discovery.telemetry import parse_level
 from discovery.telemetry.prometheus import PROMETHEUS_MODULE

@@ -3,15 +3,14 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.http.lookups import service_in_path
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import JSON, Reply, header, to_json
 from discovery.http.routes import ANY_NAME, Route
 from discovery.model.agent import AgentService
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.naming import always, null
 from discovery.model.records import (
     CRITICAL,
     MAINTENANCE,
@@ -22,6 +21,7 @@ from discovery.model.records import (
     HealthCheck,
     Record,
 )
+from discovery.syntax.field_names import always, null
 from discovery.tasks import in_batches
 
 from .access import READ_SERVICE, on_service_name

@@ -4,6 +4,8 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.http.lookups import service_in_path, services_in_filter
 from discovery.http.openapi.operation import CATALOG, COMMON, CONSISTENCY, INSTANCES, READ, documented
 from discovery.http.request.cached_reads import read_cached
@@ -12,15 +14,11 @@ from discovery.http.request.json_body import CATALOG_RULES, Decoder
 from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
-from discovery.model import methods
-from discovery.model.check_fields import find_catalog_warnings
 from discovery.model.deregister_everywhere import build_marker
-from discovery.model.errors import InvalidRequest
-from discovery.model.gateway_services import CATALOG_GATEWAY_SERVICES, GatewayService, IndexedGatewayServices
-from discovery.model.identifiers import fold
-from discovery.model.naming import always
+from discovery.model.mesh.gateway_services import CATALOG_GATEWAY_SERVICES, GatewayService, IndexedGatewayServices
 from discovery.model.records import Node, Record, ServiceNode
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     DCSpecificRequest,
     DeregisterRequest,
     IndexedNodes,
@@ -36,9 +34,11 @@ from discovery.model.requests import (
     ServiceDumpRequest,
     ServiceSpecificRequest,
 )
-from discovery.model.support import find_service_gaps
+from discovery.syntax.field_names import always
 from discovery.tasks import runtime
 from discovery.transport.filtering import apply_filter, filter_node_service_list, filter_node_services, list_matching_services
+from discovery.validation.check_fields import find_catalog_warnings
+from discovery.validation.unsupported_fields import find_service_gaps
 
 from .access import server_decides
 from .results import sort_by_distance

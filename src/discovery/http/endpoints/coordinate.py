@@ -3,15 +3,15 @@
 import math
 from typing import Final
 
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.records import NodeCoordinate
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     CoordinateUpdateRequest,
     DatacenterMap,
     DCSpecificRequest,

@@ -4,15 +4,15 @@ import asyncio
 from typing import Final
 
 from discovery.acl.permissions import EVENT
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import compute_event_index
 from discovery.http.openapi.operation import BLOCKING, COMMON, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import blocking_options
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
 from discovery.model.agent import UserEvent
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import compute_event_index
-from discovery.model.patterns import InvalidPattern, compile_pattern
+from discovery.syntax.regular_expressions import InvalidPattern, compile_pattern
 
 from .access import handler_decides, readable, server_decides
 from .agent import wait_seconds

@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from discovery.acl.identity import is_refusal
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.http.lookups import services_in_parameters
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.query_string import consistency_options, parse_uint
 from discovery.http.response.reply import to_json
 from discovery.http.routes import CATALOG_READS, Route
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.requests import Change, ChangesReply, ChangesRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import Change, ChangesReply, ChangesRequest
 
 from .access import server_decides
 

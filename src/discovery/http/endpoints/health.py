@@ -5,6 +5,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.http.lookups import service_in_path, services_in_filter
 from discovery.http.openapi.operation import CATALOG, CHECKS, INSTANCES, documented
 from discovery.http.request.cached_reads import ReadResult, read_cached
@@ -12,20 +14,18 @@ from discovery.http.request.context import QueryT, RequestContext
 from discovery.http.request.query_string import parse_key_value_pairs
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
-from discovery.model import methods
-from discovery.model.delegate import ROW_BYTES
-from discovery.model.errors import InvalidRequest
-from discovery.model.filters.syntax import FilterError
-from discovery.model.identifiers import fold
-from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import PASSING, CheckServiceNode, HealthCheck
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import ROW_BYTES
+from discovery.model.rpc.requests import (
     ChecksInStateRequest,
     IndexedCheckServiceNodes,
     IndexedHealthChecks,
     NodeSpecificRequest,
     ServiceDumpRequest,
 )
+from discovery.model.selection.panic_threshold import Selection, apply_panic_threshold
+from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import Pauses, in_batches
 from discovery.transport.filtering import apply_filter
 

@@ -5,16 +5,16 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import RemoteError, is_unknown_method
 from discovery.http.openapi.operation import CATALOG, READ, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
-from discovery.model import methods
-from discovery.model.errors import RemoteError, is_unknown_method
-from discovery.model.gateway_services import INGRESS, GatewayService
+from discovery.model.mesh.gateway_services import INGRESS, GatewayService
 from discovery.model.records import CheckServiceNode, GatewayConfig, ServiceSummary
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     DCSpecificRequest,
     IndexedCheckServiceNodes,
     IndexedNodeDump,

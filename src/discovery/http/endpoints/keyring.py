@@ -3,17 +3,17 @@
 import base64
 from typing import Final
 
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model import methods
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.naming import always
 from discovery.model.records import Record
-from discovery.model.requests import KeyringRequest, KeyringResponse
-from discovery.model.service_rules import format_errors
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import KeyringRequest, KeyringResponse
+from discovery.syntax.field_names import always
+from discovery.validation.services import format_errors
 
 from .access import server_decides
 

@@ -8,7 +8,7 @@ Example: `PUT /v1/kv/a?cas=7` with the body `hello`.
 1. `ROUTES`, at the end of this file, leads to the handler `write`. The rest of the path, `a`, is the key.
 2. The parameters select the operation, here `cas` (check-and-set): write only if the key was last changed at index 7.
 3. `write` puts the operation, the key and the value into a `KVSRequest`, and calls the RPC method `KVS.Apply`. The call goes
-   through the delegate (`model/delegate.py`) to the leader, and returns when the write is committed and applied.
+   through the delegate (`model/rpc/delegate.py`) to the leader, and returns when the write is committed and applied.
 4. The body of the reply is `true`, or `false` if the condition was not met.
 
 Most plain requests for a single key skip these handlers: `http/fastpath/` sends the same responses at a lower cost.
@@ -17,17 +17,17 @@ Most plain requests for a single key skip these handlers: `http/fastpath/` sends
 import re
 from typing import Any, Final
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import RequestContext, raw_query_reply
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.cache_policy import CachePolicy
 from discovery.http.response.reply import JSON, NO_TYPE, Reply, to_json
 from discovery.http.routes import Route
-from discovery.model import methods
-from discovery.model.errors import InvalidRequest
-from discovery.model.go_text import go_quote
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest, QueryMeta
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedDirEntries, IndexedKeyList, KeyListRequest, KeyRequest, KVSRequest, QueryMeta
+from discovery.syntax.go_text import go_quote
 
 from .access import server_decides
 

@@ -4,19 +4,17 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model import methods
-from discovery.model.comparison import ComparedServer, RepairRequest, StateComparison
-from discovery.model.errors import InvalidRequest
-from discovery.model.naming import always
 from discovery.model.records import AutopilotConfig, Record
-from discovery.model.replication import ReplicationReport
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.datacenter_replication import ReplicationReport
+from discovery.model.rpc.requests import (
     AutopilotSetRequest,
     AutopilotState,
     DCSpecificRequest,
@@ -29,6 +27,8 @@ from discovery.model.requests import (
     TransferLeaderRequest,
     TransferLeaderResponse,
 )
+from discovery.model.rpc.state_comparison import ComparedServer, RepairRequest, StateComparison
+from discovery.syntax.field_names import always
 
 from .access import server_decides
 

@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest
 from discovery.http.lookups import services_of_query
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, READ, documented
 from discovery.http.request.context import DONE, RequestContext
@@ -11,11 +12,9 @@ from discovery.http.request.json_body import DecodeError, Decoder
 from discovery.http.response.cache_policy import PANIC, meta_headers
 from discovery.http.response.reply import JSON, Reply
 from discovery.http.routes import Route
-from discovery.model import methods
-from discovery.model.dns_name import find_name_warnings
-from discovery.model.errors import InvalidRequest
 from discovery.model.records import PreparedQuery, QueryDNS
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     DCSpecificRequest,
     IndexedPreparedQueries,
     PreparedQueryExecuteRequest,
@@ -23,6 +22,7 @@ from discovery.model.requests import (
     PreparedQuerySpecificRequest,
     QuerySource,
 )
+from discovery.validation.dns_names import find_name_warnings
 
 from .access import server_decides
 from .results import InstanceWithNullLists, MetaInBody, list_meta_fields, nullify_instance_lists

@@ -5,20 +5,20 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest, TooLarge
+from discovery.base.limits import MAX_ELEMENTS
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, find_dropped_fields, parse_json
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model import methods
-from discovery.model.check_fields import find_catalog_warnings
-from discovery.model.errors import InvalidRequest, TooLarge
-from discovery.model.limits import MAX_ELEMENTS
-from discovery.model.naming import always
 from discovery.model.records import Record
-from discovery.model.requests import RegisterManyRequest, RegisterRequest, TxnError
-from discovery.model.support import find_service_gaps
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import RegisterManyRequest, RegisterRequest, TxnError
+from discovery.syntax.field_names import always
 from discovery.tasks import Pauses
+from discovery.validation.check_fields import find_catalog_warnings
+from discovery.validation.unsupported_fields import find_service_gaps
 
 from .access import server_decides
 from .catalog import warn_of_owning_agent

@@ -8,13 +8,13 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.http.request.context import RequestContext
-from discovery.model import methods
-from discovery.model.distance import measure_from
-from discovery.model.identifiers import fold
-from discovery.model.naming import always
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService, Record
-from discovery.model.requests import DCSpecificRequest, QueryMeta, QuerySource
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import DCSpecificRequest, QueryMeta, QuerySource
+from discovery.model.selection.distance import measure_from
+from discovery.syntax.field_names import always
 from discovery.tasks import in_batches, sort_in_steps
 
 T = TypeVar("T")

@@ -4,23 +4,23 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest, NotFound
 from discovery.http.openapi.operation import COMMON, READ, documented
 from discovery.http.request.context import QueryT, RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, decode_duration
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
-from discovery.model import methods
-from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest, NotFound
-from discovery.model.naming import always, null
 from discovery.model.records import SERF_CHECK_ID, Record, ServiceCheckRef, Session
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     DCSpecificRequest,
     IndexedSessions,
     NodeSpecificRequest,
     SessionRequest,
     SessionSpecificRequest,
 )
+from discovery.syntax.duration import Duration
+from discovery.syntax.field_names import always, null
 
 from .access import server_decides
 

@@ -9,14 +9,14 @@ import zlib
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Final
 
+from discovery.base.errors import DiscoveryError
 from discovery.http.openapi.operation import documented
 from discovery.http.request.context import DONE, RequestContext
 from discovery.http.response.cache_policy import meta_headers
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model.errors import DiscoveryError
 from discovery.model.feature import START_BYTES, Schema
-from discovery.model.requests import QueryMeta
+from discovery.model.rpc.requests import QueryMeta
 from discovery.telemetry import fields
 
 from .access import server_decides

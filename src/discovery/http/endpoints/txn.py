@@ -3,19 +3,15 @@
 from itertools import pairwise
 from typing import ClassVar, Final
 
+from discovery.base.errors import InvalidRequest, TooLarge
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import CATALOG_RULES, DecodeError, Decoder, find_dropped_fields, parse_json, run_decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model import methods
-from discovery.model.check_fields import find_catalog_check_warnings, find_catalog_service_warnings
-from discovery.model.dns_name import find_address_warnings, find_name_warnings
-from discovery.model.errors import InvalidRequest, TooLarge
-from discovery.model.go_text import go_quote
-from discovery.model.naming import always, null
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, Record
-from discovery.model.requests import (
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     RegisterRequest,
     TxnCheckOp,
     TxnError,
@@ -29,8 +25,12 @@ from discovery.model.requests import (
     TxnResult,
     TxnServiceOp,
 )
-from discovery.model.support import find_service_gaps
+from discovery.syntax.field_names import always, null
+from discovery.syntax.go_text import go_quote
 from discovery.tasks import find_long_lists, in_batches
+from discovery.validation.check_fields import find_catalog_check_warnings, find_catalog_service_warnings
+from discovery.validation.dns_names import find_address_warnings, find_name_warnings
+from discovery.validation.unsupported_fields import find_service_gaps
 
 from .access import server_decides
 from .catalog import warn_of_owning_agent

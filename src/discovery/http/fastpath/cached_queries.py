@@ -23,15 +23,15 @@ from msgspec.structs import replace
 from discovery.acl.identity import EVERYONE
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import TokenSlots
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.http.lookups import hold_uses
 from discovery.http.request.http_request import HttpRequest
 from discovery.http.request.query_string import parse_wait
 from discovery.http.response.cache_policy import CachePolicy, leader_headers
 from discovery.http.response.reply import encode_date_header
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.delegate import LeaderContact
-from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.lookups import LookupCounter, Use
+from discovery.model.rpc.delegate import LeaderContact
 from discovery.tasks import runtime
 
 from .response_cache import CachedResponse, ResponseCache, Subscribers
@@ -81,7 +81,7 @@ class RequestPermissions:
 class FastPath(msgspec.Struct):
     """State that all connections share, and the functions that the fast path calls.
 
-    `holds_lease`, `confirm_consistency` and `leader_contact` are methods of `model.delegate.Delegate`. `wait_seconds` converts a
+    `holds_lease`, `confirm_consistency` and `leader_contact` are methods of `model.rpc.delegate.Delegate`. `wait_seconds` converts a
     blocking query's `?wait`, in nanoseconds, to the seconds that it really waits. `permissions` is None while ACLs are disabled.
     """
 

@@ -17,6 +17,7 @@ from typing import Final, Protocol
 
 import msgspec
 
+from discovery.base.errors import DiscoveryError
 from discovery.http.endpoints.kv import RAW_HEADERS, RAW_TYPE, ROUTES, key_reply
 from discovery.http.request.context import ApiServices, RequestContext
 from discovery.http.request.http_request import HttpRequest
@@ -37,11 +38,10 @@ from discovery.http.response.reply import (
     to_json,
 )
 from discovery.http.routes import Route
-from discovery.model.delegate import DirectKeys, ForwardedKeys, KeyOutcome, LeaderContact
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import KVS_GET
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedDirEntries, KeyRequest, KVSRequest
+from discovery.model.rpc.delegate import DirectKeys, ForwardedKeys, KeyOutcome, LeaderContact
+from discovery.model.rpc.methods import KVS_GET
+from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest, KVSRequest
 from discovery.tasks import MAX_GROUP, BackgroundTasks, GroupCommit, get_scheduler, runtime
 from discovery.telemetry import Sample
 from discovery.telemetry.delays import SLOW_SECONDS

@@ -7,10 +7,10 @@ from typing import Final, Protocol
 
 import msgspec
 
+from discovery.base.bounded_map import BoundedMap
 from discovery.http.response.cache_policy import CachePolicy
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.delegate import NotifyingWatch
 from discovery.model.lookups import Use
+from discovery.model.rpc.delegate import NotifyingWatch
 from discovery.telemetry import Sample
 
 _NOTIFIED_AT_ONCE: Final = 64

@@ -9,8 +9,8 @@ import msgspec
 from discovery import __version__
 from discovery.http.response.views import ADDED_FIELDS
 from discovery.http.routes import Route
-from discovery.model.duration import Duration
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.duration import Duration
+from discovery.syntax.timestamp import Timestamp
 
 from .operation import Operation, find_operation
 from .parameters import PARAMETERS

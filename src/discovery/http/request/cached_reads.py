@@ -7,8 +7,8 @@ import msgspec
 
 from discovery.http.response.cache_policy import PANIC, CachePolicy
 from discovery.http.response.reply import Reply
-from discovery.model.methods import Method
-from discovery.model.requests import QueryMeta, QueryOptions
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryMeta, QueryOptions
 
 from .context import RequestContext
 

@@ -16,6 +16,7 @@ from discovery.acl.permissions import Access
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.acl.sharing import is_decided_locally
+from discovery.base.errors import DiscoveryError, InvalidRequest, TooLarge
 from discovery.http.options import DEFAULT_BODY_SIZE, HttpOptions
 from discovery.http.request_metrics import Metrics
 from discovery.http.response.cache_policy import CachePolicy, index_headers, is_too_old, leader_headers
@@ -26,14 +27,13 @@ from discovery.http.response.translation import translate_addresses
 from discovery.http.response.watched_lists import WatchedLists
 from discovery.model.agent import AgentControl, LocalServices
 from discovery.model.authors import name_receiver
-from discovery.model.delegate import Delegate, SharedResult, WatchedReply
-from discovery.model.errors import DiscoveryError, InvalidRequest, TooLarge
 from discovery.model.feature import Schema
-from discovery.model.filters.syntax import FilterError
-from discovery.model.go_text import clean_text, go_quote
-from discovery.model.methods import Method, Request
-from discovery.model.methods import Reply as ReplyT
-from discovery.model.requests import PreparedQueryExecuteResponse, QueryMeta, QueryOptions, QuerySource
+from discovery.model.rpc.delegate import Delegate, SharedResult, WatchedReply
+from discovery.model.rpc.methods import Method, Request
+from discovery.model.rpc.methods import Reply as ReplyT
+from discovery.model.rpc.requests import PreparedQueryExecuteResponse, QueryMeta, QueryOptions, QuerySource
+from discovery.syntax.filters.syntax import FilterError
+from discovery.syntax.go_text import clean_text, go_quote
 from discovery.tasks import Pauses, find_long_lists, runtime
 from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.transport.filtering import apply_filter

@@ -16,10 +16,7 @@ from typing import Any, Final, Generic, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
-from discovery.model import base64_text
-from discovery.model.duration import Duration, DurationTooLong, InvalidDuration, Nanoseconds
-from discovery.model.go_text import clean_text, go_quote
-from discovery.model.limits import MAX_ELEMENTS, MAX_NESTING
+from discovery.base.limits import MAX_ELEMENTS, MAX_NESTING
 from discovery.model.records import (
     AccessLogs,
     CheckDefinition,
@@ -32,7 +29,10 @@ from discovery.model.records import (
     Upstream,
     is_default_scope,
 )
-from discovery.model.timestamp import Timestamp
+from discovery.syntax import base64_text
+from discovery.syntax.duration import Duration, DurationTooLong, InvalidDuration, Nanoseconds
+from discovery.syntax.go_text import clean_text, go_quote
+from discovery.syntax.timestamp import Timestamp
 
 T = TypeVar("T")
 Converter = Callable[[Any, str], Any]

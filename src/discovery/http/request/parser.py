@@ -19,7 +19,7 @@ from httptools import HttpParserError, HttpParserInvalidMethodError, HttpParserU
 from multidict import CIMultiDict, CIMultiDictProxy
 
 from discovery.http.response.reply import accepts_gzip
-from discovery.model.go_text import clean_text
+from discovery.syntax.go_text import clean_text
 
 from .http_request import Headers, HttpRequest
 

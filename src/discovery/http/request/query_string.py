@@ -4,9 +4,9 @@ import re
 from typing import Any, Final
 from urllib.parse import quote_plus, unquote_to_bytes
 
-from discovery.model.duration import MAX_DURATION_LENGTH, Duration, DurationTooLong, InvalidDuration
-from discovery.model.errors import InvalidRequest
-from discovery.model.go_text import go_quote, parse_bool
+from discovery.base.errors import InvalidRequest
+from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, DurationTooLong, InvalidDuration
+from discovery.syntax.go_text import go_quote, parse_bool
 
 BAD_ESCAPE: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 _SEMICOLON_SEPARATOR: Final = re.compile(";[a-z_-]+=")

@@ -21,12 +21,12 @@ import msgspec
 from discovery.acl.identity import is_refusal
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.sharing import is_decided_locally
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.delegate import Delegate
-from discovery.model.errors import DiscoveryError, NotFound
-from discovery.model.methods import Method
-from discovery.model.query import DEFAULT_WAIT_SECONDS, RECOVERY_WAIT_NS, ask_leader_at_once, reduce_wait
-from discovery.model.requests import PreparedQueryExecuteResponse, QueryOptions
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.errors import DiscoveryError, NotFound
+from discovery.model.query_results import DEFAULT_WAIT_SECONDS, RECOVERY_WAIT_NS, ask_leader_at_once, reduce_wait
+from discovery.model.rpc.delegate import Delegate
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import PreparedQueryExecuteResponse, QueryOptions
 from discovery.tasks import Pacing, cancel_task, follow, interrupted_by, keep_running, runtime, start_task
 from discovery.telemetry import fields
 

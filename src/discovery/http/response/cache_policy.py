@@ -5,8 +5,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.delegate import NotifyingWatch
-from discovery.model.requests import QueryMeta, QueryOptions
+from discovery.model.rpc.delegate import NotifyingWatch
+from discovery.model.rpc.requests import QueryMeta, QueryOptions
 from discovery.telemetry import Counter
 
 RESULTS_FILTERED: Final = b"X-Consul-Results-Filtered-By-ACLs: true\r\n"

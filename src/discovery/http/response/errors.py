@@ -3,8 +3,8 @@
 import logging
 
 from discovery.acl.identity import add_token_source
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, NoLeader, is_moved
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, NoLeader, is_moved
 from discovery.telemetry import fields
 
 from .cache_policy import EMPTY_META_HEADERS

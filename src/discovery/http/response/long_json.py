@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.model.records import CheckServiceNode, Record
-from discovery.model.requests import NodeInfo
+from discovery.model.rpc.requests import NodeInfo
 from discovery.tasks import Pauses
 from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model.duration import Duration
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.duration import Duration
+from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import runtime
 from discovery.telemetry import Sample
 

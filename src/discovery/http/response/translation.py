@@ -5,9 +5,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from discovery.model import wan_addresses
 from discovery.model.records import CheckServiceNode, Node, NodeService, ServiceNode
-from discovery.model.requests import NodeInfo, NodeServiceList, NodeServices
+from discovery.model.rpc.requests import NodeInfo, NodeServiceList, NodeServices
+from discovery.model.selection import wan_addresses
 from discovery.tasks import Pauses
 
 _TRANSLATORS: Final[dict[type, Callable[[Any], Any]]] = {

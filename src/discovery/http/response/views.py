@@ -10,7 +10,6 @@ from typing import Any, Final, get_args
 
 from msgspec.structs import asdict, astuple, fields, replace
 
-from discovery.model.naming import always, new_list, null
 from discovery.model.records import (
     NO_DEFINITION,
     NO_PROXY,
@@ -38,6 +37,7 @@ from discovery.model.records import (
     Upstream,
     Weights,
 )
+from discovery.syntax.field_names import always, new_list, null
 
 
 class UpstreamView(Upstream, frozen=True):

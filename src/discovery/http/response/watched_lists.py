@@ -14,10 +14,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final
 
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.delegate import ROW_BYTES
-from discovery.model.panic_threshold import Selection
+from discovery.base.bounded_map import BoundedMap
 from discovery.model.records import CheckServiceNode
+from discovery.model.rpc.delegate import ROW_BYTES
+from discovery.model.selection.panic_threshold import Selection
 from discovery.tasks import Pauses
 
 from .long_json import is_long

@@ -16,12 +16,12 @@ from functools import partial
 from heapq import nlargest
 from typing import Final, NamedTuple, Protocol
 
-from discovery.model import methods
-from discovery.model.delegate import Delegate
-from discovery.model.identifiers import fold
-from discovery.model.methods import Method, Reply
+from discovery.base.identifiers import fold
 from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck
-from discovery.model.requests import NodeSpecificRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import Delegate
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import NodeSpecificRequest
 from discovery.tasks import RESTART_SECONDS, Pacing, cancel_task, follow
 
 from .result import Publish, Result, Spawn, critical, critical_on_failure, passing

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.base.identifiers import fold
 from discovery.model.definitions import CheckSpec, get_check_type
-from discovery.model.duration import Duration
-from discovery.model.identifiers import fold
 from discovery.model.records import CRITICAL
+from discovery.syntax.duration import Duration
 from discovery.tasks import is_loaded, load_module
 
 from ..definitions import is_script

@@ -9,7 +9,7 @@ import ssl as tls
 from typing import Final
 from urllib.parse import unquote
 
-from discovery.model.varint import encode_varint, read_varint
+from discovery.syntax.varint import encode_varint, read_varint
 from discovery.telemetry.logs import describe_error
 
 from .http2 import Connection, ProtocolError, Response

@@ -5,10 +5,10 @@ import ssl as tls
 from functools import partial
 from typing import Final
 
-from discovery.model.check_targets import HttpError, Url
+from discovery.base.limits import MAX_PORT
+from discovery.base.redaction import hide_credentials
 from discovery.model.definitions import CheckSpec
-from discovery.model.limits import MAX_PORT
-from discovery.model.redaction import hide_credentials
+from discovery.validation.check_targets import HttpError, Url
 
 from .http_connection import HttpConnection
 from .http_proxy import find_proxy

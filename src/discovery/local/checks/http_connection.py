@@ -29,8 +29,8 @@ from typing import Final, cast
 
 from aiohappyeyeballs import AddrInfoType, start_connection
 
-from discovery.model.check_targets import HttpError, Url
-from discovery.model.identifiers import join_host_port
+from discovery.base.identifiers import join_host_port
+from discovery.validation.check_targets import HttpError, Url
 
 from .http_response import BodyReader, Head, HeadReader
 from .open_connection import DialError, dial_error, resolve

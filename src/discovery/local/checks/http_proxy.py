@@ -3,7 +3,7 @@
 import ipaddress
 import os
 
-from discovery.model.check_targets import HttpError, Url, parse_url
+from discovery.validation.check_targets import HttpError, Url, parse_url
 
 from .open_connection import DialError, split_address
 

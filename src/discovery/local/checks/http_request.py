@@ -7,9 +7,9 @@ from typing import Final
 import msgspec
 from multidict import CIMultiDict
 
-from discovery.model.check_targets import DEFAULT_PORTS, Url, encode_name, parse_url, require_valid_head
+from discovery.base.identifiers import join_host_port
 from discovery.model.definitions import CheckSpec
-from discovery.model.identifiers import join_host_port
+from discovery.validation.check_targets import DEFAULT_PORTS, Url, encode_name, parse_url, require_valid_head
 
 _DEFAULT_HEADERS: Final = {"User-Agent": "Consul Health Check", "Accept": "text/plain, text/*, */*"}
 _SECRET_HEADERS: Final = ("Authorization", "Proxy-Authorization", "WWW-Authenticate", "Cookie", "Cookie2")

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from httptools import HttpParserError, HttpResponseParser
 
-from discovery.model.check_targets import HttpError
+from discovery.validation.check_targets import HttpError
 
 MAX_HEAD_BYTES: Final = 10 << 20
 """Maximum total size of a response's status lines and headers. Consul has the same limit."""

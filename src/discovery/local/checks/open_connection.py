@@ -11,11 +11,11 @@ from contextlib import nullcontext
 from contextvars import ContextVar
 from typing import Final
 
-from discovery.model.check_targets import ADDRESS, is_valid_host
-from discovery.model.identifiers import join_host_port
-from discovery.model.limits import MAX_PORT
+from discovery.base.identifiers import join_host_port
+from discovery.base.limits import MAX_PORT
 from discovery.tasks import ThreadPool
 from discovery.tasks.resolver import require_free_descriptor, resolve_host
+from discovery.validation.check_targets import ADDRESS, is_valid_host
 
 from .result import NotStarted, raise_if_exhausted
 

@@ -23,8 +23,8 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import RequestFailed
 from discovery.model.definitions import MIN_INTERVAL_SECONDS
-from discovery.model.errors import RequestFailed
 from discovery.model.records import CRITICAL, PASSING
 from discovery.tasks import Guard, cancel_task, running_time
 from discovery.tasks.ticks import round_up_to_tick

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import RequestFailed
 from discovery.model.definitions import CheckSpec
-from discovery.model.errors import RequestFailed
 from discovery.tasks import ThreadPool
 from discovery.tasks.resolver import require_free_descriptor
 

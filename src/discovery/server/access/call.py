@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import Identity
 from discovery.acl.instances import authorize_imports
 from discovery.acl.permissions import OPERATOR, Access, Permission
-from discovery.model.requests import QueryMeta, QueryOptions, QuerySource
+from discovery.model.rpc.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.model.server_members import Member
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from discovery.acl import instances
 from discovery.acl.permissions import NODE, SERVICE
-from discovery.model import requests as r
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode, ServiceSummary
+from discovery.model.rpc import requests as r
 from discovery.model.service_summaries import SummaryBuilder
 from discovery.tasks import Pauses, run_in_steps
 

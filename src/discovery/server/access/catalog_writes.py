@@ -6,14 +6,14 @@ from typing import Any
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.registrations import RegistrationRules
-from discovery.model import requests as r
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, SERF_CHECK_ID, HealthCheck, Node
+from discovery.model.rpc import requests as r
 from discovery.model.server_members import ALIVE, id_of
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps
 from discovery.tasks import Pauses
 
 from .call import WRITE, Call

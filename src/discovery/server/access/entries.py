@@ -3,8 +3,8 @@
 from typing import Final
 
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access
-from discovery.model import requests as r
-from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
+from discovery.model.rpc import requests as r
 
 from .call import READ, Call
 

@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from discovery.acl.identity import UNKNOWN_ACCESSOR, Identity, PermissionDenied
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import Identities
-from discovery.model.delegate import ROW_BYTES, SharedResult, WatchedReply
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.methods import PEER_READS, Method
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.model.records import CheckServiceNode, DirEntry
-from discovery.model.requests import IndexedCheckServiceNodes, QueryOptions, ServiceSpecificRequest
+from discovery.model.rpc.delegate import ROW_BYTES, SharedResult, WatchedReply
+from discovery.model.rpc.methods import PEER_READS, Method
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions, ServiceSpecificRequest
 from discovery.model.server_members import Member
 from discovery.state.store import StateStore
 from discovery.tasks import authors, interrupted_by, release_in_steps

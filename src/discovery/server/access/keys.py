@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import KEY, NODE, Access
-from discovery.model import requests as r
 from discovery.model.deregister_everywhere import build_limited_value, build_marker_prefix, has_marker_value, parse_marker_key
 from discovery.model.records import DirEntry
+from discovery.model.rpc import requests as r
 from discovery.tasks import in_batches, runtime
 
 from .call import READ, WRITE, Call, select

@@ -22,11 +22,11 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 from discovery.acl.identity import is_refusal
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.errors import DiscoveryError
 from discovery.model import acl as a
-from discovery.model import methods
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import Method, Reply, Request
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.state.store import StateStore
 
 from .sources import NO_ORIGINALS, Originals

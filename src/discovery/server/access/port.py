@@ -28,7 +28,7 @@ from typing import Final
 import msgspec
 
 from discovery.acl.identity import PermissionDenied
-from discovery.model.errors import NoLeader
+from discovery.base.errors import NoLeader
 from discovery.tasks import client_address
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport import connection_types

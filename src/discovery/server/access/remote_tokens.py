@@ -28,12 +28,12 @@ import msgspec
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, PermissionDenied, TokenUnchecked, is_refusal
 from discovery.acl.settings import AccessOptions
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.errors import DiscoveryError
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.acl import TokenRow
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import Method, Reply, Request
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID, AccessControl
 from discovery.tasks import runtime, start_task
 

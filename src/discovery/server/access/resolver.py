@@ -18,9 +18,9 @@ from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
 from discovery.acl.explain import Source
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, UNKNOWN_ACCESSOR, Identity, TokenUnchecked, TokenUnknown
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.model.acl import Permissions, TokenRow
-from discovery.model.errors import DiscoveryError, NoLeader
-from discovery.server.replication import condition
+from discovery.replication import condition
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.state.store import StateStore
 from discovery.tasks import runtime

@@ -8,7 +8,7 @@ from discovery.acl.identities import GLOBAL_MANAGEMENT, identity_rules
 from discovery.acl.legacy import translate
 from discovery.model.acl import AclPolicy, AclRole, TokenRow
 from discovery.state.acl import AccessControl, Linked
-from discovery.state.tables import Table
+from discovery.state.containers.tables import Table
 
 
 class Originals(NamedTuple):

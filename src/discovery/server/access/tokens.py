@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT, check_identities
 from discovery.acl.rules import quote
+from discovery.base.errors import InvalidRequest, NameTaken, RequestFailed
 from discovery.model.acl import REVOCATION_PREFIX, AclLink, AclPolicy, AclRole, AclToken, ServiceIdentity, TokenRow
-from discovery.model.duration import Duration
-from discovery.model.errors import InvalidRequest, NameTaken, RequestFailed
 from discovery.state.acl import AccessControl
 from discovery.state.lookup import is_uuid, require_uuid
+from discovery.syntax.duration import Duration
 from discovery.tasks import runtime
 
 MIN_LIFETIME: Final = Duration.from_seconds(60)

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.registrations import RegistrationRules
-from discovery.model import requests as r
+from discovery.model.rpc import requests as r
 from discovery.tasks import Pauses
 
 from .call import Call, select

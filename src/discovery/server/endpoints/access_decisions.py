@@ -11,10 +11,10 @@ import msgspec
 
 from discovery.acl.decision_report import merge, report
 from discovery.acl.permissions import ACL
-from discovery.model import methods
+from discovery.base.errors import DiscoveryError
 from discovery.model.acl import AccessDecisions, AccessDecisionsRequest, TokenUse, TokenUseRequest
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import Method, Reply, Request
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import ServerMember
 from discovery.server.access.call import READ, Rule, requires
 from discovery.server.context import ServerContext

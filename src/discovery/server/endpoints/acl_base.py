@@ -11,14 +11,14 @@ import msgspec
 
 from discovery.acl.identity import Identity, TokenUnknown
 from discovery.acl.permissions import ACL, Access
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import fold
 from discovery.model.acl import TokenRow
 from discovery.model.commands import AclDelete, AclSet
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import fold
-from discovery.model.methods import Method, Reply
-from discovery.model.query import QueryResult
-from discovery.model.requests import QueryOptions, Request
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import QueryOptions, Request
 from discovery.server.access.call import READ, SELF_CHECKED, WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.server.context import ServerContext

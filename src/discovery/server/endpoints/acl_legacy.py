@@ -6,12 +6,12 @@ from typing import Final
 from discovery.acl.identities import GLOBAL_MANAGEMENT
 from discovery.acl.legacy import translate
 from discovery.acl.rules import check_length
+from discovery.base.errors import InvalidRequest
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.acl import LegacyToken, TokenRow
 from discovery.model.commands import AclDelete, AclSet
-from discovery.model.errors import InvalidRequest
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc import methods
 from discovery.server.access.call import WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.state.acl import TOKENS, AccessControl

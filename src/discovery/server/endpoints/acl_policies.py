@@ -7,10 +7,10 @@ from functools import partial
 from discovery.acl.permissions import ACL
 from discovery.acl.rules import parse
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.acl import AclPolicy, AclRole, TokenRow
 from discovery.model.commands import AclDelete, AclSet
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc import methods
 from discovery.server.access.call import READ
 from discovery.server.access.tokens import check_policy_deletion, check_role_change, complete_policy, complete_role
 from discovery.state.acl import POLICIES, ROLES, AccessControl, with_hash

@@ -10,10 +10,10 @@ from discovery.acl.explain import explain
 from discovery.acl.identities import GLOBAL_MANAGEMENT
 from discovery.acl.identity import TokenUnknown
 from discovery.acl.permissions import KEY, Access, Permission
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.commands import AclBootstrap
-from discovery.model.errors import InvalidRequest, RequestFailed
+from discovery.model.rpc import methods
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.tokens import create_token
 from discovery.state.acl import ANONYMOUS_SECRET

@@ -7,19 +7,19 @@ from msgspec.structs import replace
 from discovery.acl.identities import has_service_identity
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity
 from discovery.acl.permissions import ACL
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.acl import TokenRow
 from discovery.model.commands import AclDelete, AclSet
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc import methods
 from discovery.server.access.call import READ, WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.tokens import create_token, update_token
 from discovery.state.acl import ANONYMOUS_SECRET, TOKENS
-from discovery.state.chunks import Chunks
+from discovery.state.containers.chunks import Chunks
 from discovery.state.lookup import is_uuid, require_uuid
 from discovery.tasks import join_in_steps, runtime
 

@@ -10,14 +10,14 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.permissions import NODE, SERVICE
+from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.base.identifiers import fold, normalize_host
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.authors import COMMAND_PREFIX
 from discovery.model.commands import RegisterMany, encode_registration
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
-from discovery.model.identifiers import fold, normalize_host
-from discovery.model.query import QueryResult
+from discovery.model.mesh.service_kinds import GATEWAYS
+from discovery.model.mesh.virtual_ips import without_virtual_ips
+from discovery.model.query_results import QueryResult
 from discovery.model.records import (
     ANY,
     CRITICAL,
@@ -35,25 +35,25 @@ from discovery.model.records import (
     refuse_imported,
     without_peer_meta,
 )
-from discovery.model.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
 from discovery.model.retired_nodes import name_retirement_policy
-from discovery.model.service_kinds import GATEWAYS
-from discovery.model.virtual_ips import without_virtual_ips
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.requests import RegisterManyRequest, RegisterManyResponse, RegisterRequest, TxnError
+from discovery.replication.timestamps import current_time
 from discovery.server.access import catalog_reads, catalog_writes, entries
 from discovery.server.access.call import OPERATOR_READ, WRITE, Rule, keep, when_selecting
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.execution.selection import Selection, filter_instances, filter_rows
 from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.leader.admission import judge_registration
-from discovery.server.timestamps import current_time
-from discovery.state.catalog import CHECKS, NODES, SERVICES
-from discovery.state.catalog_reads import CatalogReads, read_usage
-from discovery.state.central_settings import CentralSettings
-from discovery.state.chunks import Chunks
+from discovery.state.catalog.central_settings import CentralSettings
+from discovery.state.catalog.reads import CatalogReads, read_usage
+from discovery.state.catalog.services import connect_name, with_defaults
+from discovery.state.catalog.writes import CHECKS, NODES, SERVICES
+from discovery.state.containers.chunks import Chunks
+from discovery.state.containers.tables import Steps
 from discovery.state.lookup import validate_node_id
-from discovery.state.services import connect_name, with_defaults
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps
 from discovery.tasks import Pauses, authors, run_in_steps
 from discovery.transport.filtering import filter_node_service_list, filter_node_services, list_matching_services
 

@@ -4,19 +4,19 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from discovery.acl.identity import EVERYONE
-from discovery.model import methods
+from discovery.base.errors import DiscoveryError, Moved, NoLeader
+from discovery.base.identifiers import Address
 from discovery.model.authors import build_author
 from discovery.model.commands import KV
-from discovery.model.delegate import KeyRouter
-from discovery.model.errors import DiscoveryError, Moved, NoLeader
-from discovery.model.identifiers import Address
-from discovery.model.methods import Method
 from discovery.model.records import DirEntry
-from discovery.model.requests import KeyRequest, KVSRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import KeyRouter
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import KeyRequest, KVSRequest
+from discovery.replication.condition import Condition
 from discovery.server.access.guard import Guard
 from discovery.server.context import GroupContext
 from discovery.server.execution.dispatch import Consistency
-from discovery.server.replication.condition import Condition
 from discovery.tasks import replace_outcomes, runtime
 from discovery.transport.rpc.batches import SendAlone
 
@@ -46,7 +46,7 @@ class BatchLink(Protocol):
 
 
 class ServerKeys:
-    """Implementation of `model.delegate.DirectKeys` on a server."""
+    """Implementation of `model.rpc.delegate.DirectKeys` on a server."""
 
     def __init__(self, server: GroupContext, guard: Guard | None, leader_link: BatchLink) -> None:
         self._server = server

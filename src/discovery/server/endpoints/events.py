@@ -7,11 +7,11 @@ from typing import Final
 import msgspec
 
 from discovery.acl.permissions import EVENT, KEY, KEYRING, NODE, SERVICE
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoPathToDatacenter, RequestFailed
-from discovery.model.identifiers import fold
-from discovery.model.requests import (
+from discovery.base.errors import DiscoveryError, InvalidRequest, NoPathToDatacenter, RequestFailed
+from discovery.base.identifiers import fold
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.requests import (
     ChangesReply,
     ChangesRequest,
     EventFireRequest,
@@ -20,12 +20,12 @@ from discovery.model.requests import (
     KeyringResponses,
     QueryMeta,
 )
-from discovery.model.service_rules import format_errors
 from discovery.server.access import keys
 from discovery.server.access.call import READ, WRITE, Call, Rule, requires, select, when_selecting
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.options import Gossip
 from discovery.tasks import in_batches
+from discovery.validation.services import format_errors
 
 _KEYRING_OPERATIONS: Final = ("list", "install", "use", "remove")
 

@@ -19,22 +19,22 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest, TooLarge
+from discovery.base.identifiers import fold
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.authors import Author
-from discovery.model.errors import InvalidRequest, TooLarge
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.model.mesh.virtual_ips import without_virtual_ips
+from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry, refuse_imported, without_peer_meta
-from discovery.model.virtual_ips import without_virtual_ips
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.replication.timestamps import current_time
 from discovery.server.access import keys, transactions
 from discovery.server.access.call import Rule
 from discovery.server.context import GroupContext
 from discovery.server.execution.sizes import check_repeated_reads
 from discovery.server.execution.store_reads import LongRead
 from discovery.server.leader.admission import judge_operation
-from discovery.server.timestamps import current_time
 from discovery.state.store import StateStore
 from discovery.state.txn import TxnOutcome, is_read
 from discovery.tasks import join_in_steps

@@ -7,12 +7,12 @@ from functools import partial
 from typing import Final
 
 from discovery.acl.permissions import NODE
+from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.base.identifiers import ServerId
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
-from discovery.model.identifiers import ServerId
 from discovery.model.records import AutopilotConfig, Coordinate, RaftServer
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
 from discovery.server.access import catalog_reads
 from discovery.server.access.call import OPEN, OPERATOR_READ, OPERATOR_WRITE, READ, WRITE, Call, Rule, keep, requires
 from discovery.server.access.catalog_writes import require_on_node

@@ -14,25 +14,25 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import ACL, QUERY, Access
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.distance import sort_by_distance
-from discovery.model.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest, NotFound, RequestFailed
-from discovery.model.identifiers import fold
-from discovery.model.panic_threshold import Selection, apply_panic_threshold
 from discovery.model.records import CheckServiceNode, FailoverTarget, PreparedQuery, QueryService
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.selection.distance import sort_by_distance
+from discovery.model.selection.panic_threshold import Selection, apply_panic_threshold
 from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
 from discovery.server.context import ServerContext
 from discovery.server.execution.datacenters import ForwardToDatacenter
-from discovery.state.chunks import join_result
+from discovery.state.containers.chunks import join_result
 from discovery.state.lookup import require_uuid
 from discovery.state.query_selection import filter_healthy, filter_matching
+from discovery.state.query_templates import is_template, require_render_limits, validate_template_syntax
 from discovery.state.store import StateStore
-from discovery.state.templates import is_template, require_render_limits, validate_template_syntax
+from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 from discovery.tasks import runtime
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 

@@ -10,11 +10,11 @@ from hashlib import sha256
 from typing import Final
 
 from discovery.acl.permissions import ACL, OPERATOR
-from discovery.model import methods
+from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.model.commands import OriginChange
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
-from discovery.model.replication import Origin, ReplicationReport
-from discovery.model.requests import Empty, Request
+from discovery.model.rpc import methods
+from discovery.model.rpc.datacenter_replication import Origin, ReplicationReport
+from discovery.model.rpc.requests import Empty, Request
 from discovery.server.access.call import OPEN, OPERATOR_READ, SELF_CHECKED, WRITE
 from discovery.server.context import ServerContext, answer
 from discovery.server.leader.primary import NotPrimary, list_token_marks

@@ -6,21 +6,21 @@ from functools import partial
 from msgspec.structs import replace
 
 from discovery.acl.permissions import SESSION
+from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.identifiers import fold
 from discovery.model.records import Session
-from discovery.model.requests import IndexedSessions, SessionSpecificRequest
-from discovery.model.session_ttl import SESSION_TTL_MAX
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.requests import IndexedSessions, SessionSpecificRequest
 from discovery.server.access.call import READ, WRITE, Call, Rule, keep, when_selecting
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
 from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.leader.session_timers import SessionTimers
+from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 from discovery.tasks import runtime
+from discovery.validation.session_ttl import SESSION_TTL_MAX
 
 
 def install(server: ServerContext, timers: SessionTimers) -> None:

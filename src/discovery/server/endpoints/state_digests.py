@@ -1,4 +1,4 @@
-"""Digests (hashes) of this replica's state after one log entry, which the leader compares (`comparison.py`).
+"""Digests (hashes) of this replica's state after one log entry, which the leader compares (`state_comparison.py`).
 
 The leader names an entry that the replicas have not applied yet, or their last entry. So a comparison writes nothing to the log.
 The state is copied as for a snapshot, and a thread computes the digests while later entries are applied.
@@ -13,10 +13,10 @@ import msgspec
 
 from discovery import __version__
 from discovery.acl.identity import PermissionDenied
-from discovery.model.comparison import CaptureReply, DigestReply, DigestRequest
-from discovery.model.errors import RequestFailed
+from discovery.base.errors import RequestFailed
+from discovery.model.rpc.state_comparison import CaptureReply, DigestReply, DigestRequest
+from discovery.replication.condition import Condition
 from discovery.server.context import GroupContext
-from discovery.server.replication.condition import Condition
 from discovery.state.digest import compute_digests
 from discovery.state.snapshot import Snapshot
 from discovery.tasks import run_in_steps, runtime

@@ -3,10 +3,10 @@
 import hashlib
 from functools import partial
 
-from discovery.model import methods
-from discovery.model.errors import NoLeader
-from discovery.model.identifiers import ServerId
-from discovery.model.requests import (
+from discovery.base.errors import NoLeader
+from discovery.base.identifiers import ServerId
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import (
     DCSpecificRequest,
     DelaysReply,
     Empty,

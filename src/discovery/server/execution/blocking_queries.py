@@ -18,8 +18,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from discovery.model.query import QueryResult, draw_wait
-from discovery.model.requests import QueryOptions
+from discovery.model.query_results import QueryResult, draw_wait
+from discovery.model.rpc.requests import QueryOptions
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
 from discovery.tasks import get_scheduler

@@ -14,14 +14,14 @@ import msgspec
 
 from discovery.acl.expanded_token import expand_token
 from discovery.acl.settings import AccessOptions
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import InvalidRequest, NotFound, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.model import acl as a
-from discovery.model import methods
-from discovery.model.config_entries import with_protocol
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
-from discovery.model.identifiers import fold
-from discovery.model.methods import Method
-from discovery.model.requests import Empty, QueryMeta
+from discovery.model.mesh.config_entries import with_protocol
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty, QueryMeta
 from discovery.model.server_members import ENTRY_INTENTIONS_TAG, Member, find_consul_release
 from discovery.tasks import run_in_steps
 from discovery.transport.rpc.backlog import caller_backlog

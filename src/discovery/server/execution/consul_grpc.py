@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from discovery.base.errors import DiscoveryError
 from discovery.model.capabilities import is_unavailable
-from discovery.model.duration import Duration, InvalidDuration
-from discovery.model.errors import DiscoveryError
-from discovery.model.mesh_peers import IndexedMeshPeers, MeshPeersRequest
-from discovery.model.requests import TransferLeaderRequest, TransferLeaderResponse
+from discovery.model.mesh.peers import IndexedMeshPeers, MeshPeersRequest
+from discovery.model.rpc.requests import TransferLeaderRequest, TransferLeaderResponse
+from discovery.syntax.duration import Duration, InvalidDuration
 from discovery.transport.grpc.calls import Call, Router
 from discovery.transport.grpc.server_port import report_errors
 from discovery.wire.consul_forms import TRANSFER_LEADER_PATH

@@ -10,10 +10,10 @@ from typing import Protocol
 
 import msgspec
 
-from discovery.model.distance import distance
-from discovery.model.methods import Method, Reply, Request
 from discovery.model.records import Coordinate, NodeCoordinate
-from discovery.model.requests import DatacenterMap
+from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.requests import DatacenterMap
+from discovery.model.selection.distance import distance
 from discovery.model.server_members import ALIVE, LEFT, Member, ServerMember, parse_server
 from discovery.transport.rpc.datacenters import MAX_SILENCE_SECONDS, DatacenterForwarder
 

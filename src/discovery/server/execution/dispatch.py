@@ -46,24 +46,24 @@ from typing import Any, Literal, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model import methods
-from discovery.model.delegate import KeyRouter, LeaderContact, WatchedReply
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
-from discovery.model.identifiers import Address
-from discovery.model.methods import Method, Reply, Request
-from discovery.model.query import QueryResult, is_blocking, reduce_wait, resume_query
-from discovery.model.sizes import is_small
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
+from discovery.base.identifiers import Address
+from discovery.model.query_results import QueryResult, is_blocking, reduce_wait, resume_query
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import KeyRouter, LeaderContact, WatchedReply
+from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.replication.condition import Condition
+from discovery.replication.replica import Replica
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
-from discovery.server.replication.condition import Condition
-from discovery.server.replication.replica import Replica
-from discovery.state.chunks import Chunks
+from discovery.state.containers.chunks import Chunks
 from discovery.state.store import StateStore
 from discovery.tasks import interrupted_by, run_in_steps, runtime
 from discovery.tasks.authors import track_author
 from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.telemetry import Metrics
+from discovery.validation.sizes import is_small
 
 from .blocking_queries import BlockingQueries
 from .datacenters import ForwardToDatacenter
@@ -175,7 +175,7 @@ class Dispatcher:
         if not self.may_read("leader"):
             await self._replica.read_barrier()
 
-    # --- Delegate (`model.delegate.Delegate`) ---
+    # --- Delegate (`model.rpc.delegate.Delegate`) ---
 
     async def call(self, method: Method[Request, Reply], request: Request) -> Reply:
         return (await self.call_watched(method, request)).reply
@@ -299,7 +299,7 @@ class Dispatcher:
         return await self._execute_on_next_leader(method, request)
 
     def read_now(self, method: Method[Request, Reply], request: Any, *, watched: bool) -> WatchedReply[Reply] | None:
-        """Execute a read of the store if this server may do so at once, else return None. See `model.delegate.Delegate`."""
+        """Execute a read of the store if this server may do so at once, else return None. See `model.rpc.delegate.Delegate`."""
         replica, endpoint = self._replica, self.endpoints.get(method)
         read = None if endpoint is None else endpoint.read
         if read is None or self._guard is not None or request.datacenter not in ("", self.datacenter):

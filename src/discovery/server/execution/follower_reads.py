@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import Address
-from discovery.model.requests import ReadIndexRequest
-from discovery.server.replication.condition import Condition
-from discovery.server.replication.replica import Replica
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import Address
+from discovery.model.rpc.requests import ReadIndexRequest
+from discovery.replication.condition import Condition
+from discovery.replication.replica import Replica
 from discovery.tasks import BackgroundTasks, get_scheduler, runtime
 
 _TIMEOUT_SECONDS: Final = 0.5

@@ -14,12 +14,12 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.delegate import WatchedReply
-from discovery.model.distance import measure_from
-from discovery.model.errors import InvalidRequest
-from discovery.model.methods import Method
+from discovery.base.errors import InvalidRequest
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, CheckServiceNode
-from discovery.model.requests import IndexedCheckServiceNodes, QueryOptions, QuerySource, SourcedQuery
+from discovery.model.rpc.delegate import WatchedReply
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions, QuerySource, SourcedQuery
+from discovery.model.selection.distance import measure_from
 from discovery.state.coordinate import Coordinates
 from discovery.tasks import in_batches, release_in_steps, sort_in_steps
 from discovery.transport.filtering import apply_filter

@@ -1,4 +1,4 @@
-"""Size limits of requests that depend on what the catalog contains. `model.sizes` has the limits of single fields.
+"""Size limits of requests that depend on what the catalog contains. `validation.sizes` has the limits of single fields.
 
 A request may contain a value above a limit if the catalog already has that value. Otherwise an agent could no longer report the
 status of a check that an earlier release has stored, and an operator could not deregister the check.
@@ -19,12 +19,16 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from discovery.model import requests as r
-from discovery.model.errors import TooLarge
-from discovery.model.identifiers import fold
-from discovery.model.problems import Problem, Problems, refuse_added_in_steps
+from discovery.base.errors import TooLarge
+from discovery.base.identifiers import fold
 from discovery.model.records import SERVICE_MAINTENANCE_PREFIX, HealthCheck, NodeService
-from discovery.model.sizes import (
+from discovery.model.rpc import requests as r
+from discovery.state.catalog.tables import Key, measure_tags
+from discovery.state.catalog.writes import Catalog
+from discovery.state.store import StateStore
+from discovery.tasks import run_in_steps
+from discovery.validation.problems import Problem, Problems, refuse_added_in_steps
+from discovery.validation.sizes import (
     FREE_COPIES,
     FREE_NODE_BYTES,
     MAX_COPIED_BYTES,
@@ -36,10 +40,6 @@ from discovery.model.sizes import (
     is_small,
     measure_bytes,
 )
-from discovery.state.catalog import Catalog
-from discovery.state.catalog_tables import Key, measure_tags
-from discovery.state.store import StateStore
-from discovery.tasks import run_in_steps
 
 _MIN_ROW_BYTES: Final = 256
 """Minimum size that is counted for a change of a node or its checks. Even a tiny change touches all instances of the node."""

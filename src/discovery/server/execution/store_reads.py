@@ -8,10 +8,10 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from discovery.model.query import QueryResult
-from discovery.state.chunks import Chunks
+from discovery.model.query_results import QueryResult
+from discovery.state.containers.chunks import Chunks
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps
 from discovery.tasks import Pauses, client_address
 from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.transport.rpc.backlog import caller_backlog

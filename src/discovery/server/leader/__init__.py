@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.model.commands import Command, encode_block
-from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.server.replication.proposals import MAX_BLOCK_BYTES
-from discovery.server.replication.replica import Replica
+from discovery.replication.proposals import MAX_BLOCK_BYTES
+from discovery.replication.replica import Replica
 
 _MIN_COPY_WAIT_SECONDS: Final = 5.0
 _MAX_COPY_WAIT_SECONDS: Final = 60.0

@@ -11,12 +11,12 @@ from discovery.acl.identities import BUILTIN_POLICIES, GLOBAL_MANAGEMENT, INITIA
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.acl.rules import InvalidRules, parse
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import RequestFailed
 from discovery.model import commands as c
 from discovery.model.acl import AclPolicy, TokenRow
-from discovery.model.errors import RequestFailed
 from discovery.model.server_members import ServerMember, is_current
+from discovery.replication.replica import Replica
 from discovery.server.access.tokens import create_management_token
-from discovery.server.replication.replica import Replica
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl, with_hash
 from discovery.state.store import StateStore
 from discovery.tasks import runtime

@@ -20,16 +20,16 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import NoLeader, RequestFailed
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.commands import AclDelete, AclSet, Command
-from discovery.model.errors import NoLeader, RequestFailed
-from discovery.model.timestamp import Timestamp
+from discovery.model.rpc import methods
+from discovery.replication.replica import Replica
 from discovery.server.leader.primary import Primary
-from discovery.server.replication.replica import Replica
 from discovery.state.acl import AccessControl, Linked, content_hash
+from discovery.state.containers.tables import with_indexes
 from discovery.state.store import StateStore
-from discovery.state.tables import with_indexes
+from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import BackgroundTasks, Pacing, in_batches
 from discovery.telemetry import fields
 

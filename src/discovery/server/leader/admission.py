@@ -9,11 +9,12 @@ rows count the writes in progress (`server.execution.sizes.RepeatedData`).
 
 from collections.abc import Callable, Iterator
 
-from discovery.model.errors import InvalidRequest
-from discovery.model.problems import Problem, refuse_added
+from discovery.base.errors import InvalidRequest
 from discovery.model.records import NodeService
-from discovery.model.requests import TxnServiceOp
-from discovery.model.service_rules import (
+from discovery.model.rpc.requests import TxnServiceOp
+from discovery.state.store import StateStore
+from discovery.validation.problems import Problem, refuse_added
+from discovery.validation.services import (
     find_default_port,
     find_service_mistakes,
     format_errors,
@@ -22,8 +23,7 @@ from discovery.model.service_rules import (
     validate_metadata,
     validate_ports,
 )
-from discovery.model.support import find_service_gaps, list_protections
-from discovery.state.store import StateStore
+from discovery.validation.unsupported_fields import find_service_gaps, list_protections
 
 
 def judge_registration(store: StateStore, node: str, service: NodeService | None, *, is_synced: bool = False) -> str:

@@ -14,17 +14,17 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import RaftIndex, ServerId
 from discovery.model import commands as c
-from discovery.model import requests as r
-from discovery.model.duration import Duration
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import RaftIndex, ServerId
 from discovery.model.records import AutopilotConfig
+from discovery.model.rpc import requests as r
 from discovery.model.server_members import ALIVE, STATUS_NAMES, ServerMember
 from discovery.raft.messages import Server
-from discovery.server.replication.handover import Problem
-from discovery.server.replication.replica import Replica
+from discovery.replication.leadership_transfer import Problem
+from discovery.replication.replica import Replica
 from discovery.state.store import StateStore
+from discovery.syntax.duration import Duration
 from discovery.tasks import running_time, runtime
 from discovery.telemetry import Metrics, fields
 

@@ -5,10 +5,10 @@ import logging
 from collections.abc import Callable, Collection
 from typing import Final
 
-from discovery.model.errors import NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.identifiers import ServerId
+from discovery.base.errors import NoLeader, OutcomeUnknown, RequestFailed
+from discovery.base.identifiers import ServerId
 from discovery.model.server_members import is_placeholder
-from discovery.server.replication.replica import Replica
+from discovery.replication.replica import Replica
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from discovery.model.errors import DiscoveryError, NoLeader
-from discovery.model.replication import ReplicationState
+from discovery.base.errors import DiscoveryError, NoLeader
+from discovery.model.rpc.datacenter_replication import ReplicationState
 from discovery.tasks import BackgroundTasks, Pacing, follow, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.instruments import Gauge

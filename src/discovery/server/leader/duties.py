@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from discovery.base.errors import NoLeader, OutcomeUnknown
 from discovery.model import commands as c
-from discovery.model import requests as r
-from discovery.model.errors import NoLeader, OutcomeUnknown
 from discovery.model.records import Session
+from discovery.model.rpc import requests as r
 from discovery.model.server_members import Member
-from discovery.server.replication.replica import Replica
+from discovery.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 from discovery.telemetry import Metrics
@@ -21,7 +21,7 @@ from . import propose
 from .autopilot import Autopilot
 from .cluster_id import ClusterIdCreator
 from .long_texts import report_long_texts
-from .reconcile import Reconciler
+from .reconcile_members import Reconciler
 from .session_timers import SessionTimers
 
 RECONCILE_INTERVAL: Final = 60.0

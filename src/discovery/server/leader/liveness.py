@@ -1,6 +1,6 @@
 """Liveness reports, with which client agents show a server that they are alive although its gossip says otherwise.
 
-`daemon/forwarding/server_contact.py` explains when a client sends them. Followers record them too, so that a new leader already
+`client/server_contact.py` explains when a client sends them. Followers record them too, so that a new leader already
 has them when it first reconciles the members.
 """
 
@@ -10,9 +10,9 @@ from typing import Final
 from discovery.acl.permissions import NODE, Access
 from discovery.acl.resolver import Identities
 from discovery.model.records import CRITICAL, SERF_CHECK_ID, Node
-from discovery.model.requests import LivenessReport, PingReply
+from discovery.model.rpc.requests import LivenessReport, PingReply
 from discovery.model.server_members import ALIVE, Member
-from discovery.server.replication.replica import Replica
+from discovery.replication.replica import Replica
 from discovery.state.store import StateStore
 from discovery.tasks import running_time
 

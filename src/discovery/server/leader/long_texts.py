@@ -6,14 +6,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from discovery.model.duration import MAX_DURATION_LENGTH
-from discovery.model.session_ttl import read_session_ttl
-from discovery.model.sizes import MAX_TEXT, describe_excess, is_small
+from discovery.state.containers.tables import Table
+from discovery.state.query_templates import describe_template_excess, is_template
 from discovery.state.store import StateStore
-from discovery.state.tables import Table
-from discovery.state.templates import describe_template_excess, is_template
+from discovery.syntax.duration import MAX_DURATION_LENGTH
 from discovery.tasks import Pauses, in_batches
 from discovery.telemetry import fields
+from discovery.validation.session_ttl import read_session_ttl
+from discovery.validation.sizes import MAX_TEXT, describe_excess, is_small
 
 
 async def report_long_texts(store: StateStore, log: logging.Logger) -> None:

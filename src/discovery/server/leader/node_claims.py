@@ -27,8 +27,8 @@ It would not be enough to protect only the nodes of live members, because a fals
 
 from collections.abc import Callable, Iterable
 
+from discovery.base.identifiers import Address, ServerId, fold, normalize_host
 from discovery.model.agentless import has_agent
-from discovery.model.identifiers import Address, ServerId, fold, normalize_host
 from discovery.model.records import SERF_CHECK_ID, Node, is_registered_by_agent
 from discovery.model.server_members import ALIVE, Member, id_of, parse_server
 from discovery.state.store import StateStore

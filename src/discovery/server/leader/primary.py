@@ -41,17 +41,17 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, is_refusal
 from discovery.acl.settings import AccessOptions
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.model import acl as a
-from discovery.model import methods
 from discovery.model.capabilities import is_unavailable
 from discovery.model.commands import AclDelete, OriginChange
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.model.methods import Method, Reply
-from discovery.model.replication import Origin, ReplicationReport
-from discovery.model.requests import Request
+from discovery.model.rpc import methods
+from discovery.model.rpc.datacenter_replication import Origin, ReplicationReport
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import Request
+from discovery.replication.replica import Replica
 from discovery.server.access.remote_tokens import CallDatacenter
-from discovery.server.replication.replica import Replica
 from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID
 from discovery.state.store import StateStore
 from discovery.tasks import runtime

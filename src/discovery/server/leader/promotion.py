@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 from discovery.model.server_members import ALIVE
 
 

@@ -12,10 +12,10 @@ from contextlib import nullcontext
 from functools import partial
 from typing import BinaryIO, Final
 
+from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.model import commands as c
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.replication.replica import Replica
 from discovery.server.external_data import FindExternalData
-from discovery.server.replication.replica import Replica
 from discovery.state.snapshot import InvalidSnapshot, split_snapshots
 from discovery.state.store import Result, StateStore, verify_backup
 from discovery.tasks import RAFT_THREADS, load_module, runtime

@@ -33,8 +33,8 @@ from discovery.acl.permissions import ACL, Access
 from discovery.acl.rules import InvalidRules, parse
 from discovery.model import commands as c
 from discovery.model.acl import REVOCATION_PREFIX, AclPolicy, AclRole, TokenRow
+from discovery.replication.replica import Replica
 from discovery.server.access.sources import NO_ORIGINALS, Originals, list_sources
-from discovery.server.replication.replica import Replica
 from discovery.state.acl import with_hash
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches

@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from discovery.model.records import Session
-from discovery.model.session_ttl import read_session_ttl
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, running_time
 from discovery.telemetry import fields
+from discovery.validation.session_ttl import read_session_ttl
 
 _TTL_MULTIPLIER = 2
 

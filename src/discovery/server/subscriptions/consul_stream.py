@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from discovery.model.errors import ViewInvalid
-from discovery.model.requests import ServiceSpecificRequest
+from discovery.base.errors import ViewInvalid
+from discovery.model.rpc.requests import ServiceSpecificRequest
 from discovery.tasks import get_scheduler
 from discovery.transport.grpc.calls import Call, Router
 from discovery.transport.grpc.server_port import report_errors

@@ -20,9 +20,9 @@ from hashlib import blake2b
 from typing import Final
 
 from discovery.acl.permissions import NODE, SERVICE
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, RequestFailed, ViewInvalid
-from discovery.model.identifiers import fold
-from discovery.model.requests import ServiceSpecificRequest
+from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, RequestFailed, ViewInvalid
+from discovery.base.identifiers import fold
+from discovery.model.rpc.requests import ServiceSpecificRequest
 from discovery.server.access.call import Call
 from discovery.server.access.catalog_reads import may_hide_instances, sees_instance, sees_service
 from discovery.server.context import ServerContext

@@ -8,11 +8,11 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.model.records import CheckServiceNode
-from discovery.model.requests import Empty, QueryMeta, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
-from discovery.server.replication.replica import Replica
+from discovery.model.rpc.requests import Empty, QueryMeta, ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
+from discovery.replication.replica import Replica
 from discovery.tasks import get_scheduler, interrupted_by
 from discovery.transport.rpc import subscriptions
 from discovery.transport.rpc.backlog import Backlog

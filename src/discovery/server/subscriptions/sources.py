@@ -7,17 +7,17 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_refusal
-from discovery.model import methods
-from discovery.model.errors import DiscoveryError, ViewInvalid
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.base.errors import DiscoveryError, ViewInvalid
+from discovery.base.identifiers import fold
+from discovery.model.query_results import QueryResult
 from discovery.model.records import CheckServiceNode, Node, NodeService
-from discovery.model.requests import ServiceSpecificRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import ServiceSpecificRequest
 from discovery.server.context import ServerContext
-from discovery.state.catalog_tables import Key
+from discovery.state.catalog.tables import Key
+from discovery.state.catalog.virtual_ips import may_have_virtual_ips
 from discovery.state.change_feed import CHECK, NODE, SERVICE
 from discovery.state.store import StateStore
-from discovery.state.virtual_ips import may_have_virtual_ips
 from discovery.tasks import Pacing, follow, get_scheduler, in_batches
 
 from .topics import Entry, Topic, Update, create_entry

@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.errors import DiscoveryError, ViewInvalid
+from discovery.base.errors import DiscoveryError, ViewInvalid
 from discovery.model.records import CheckServiceNode
-from discovery.state.catalog_tables import Key
+from discovery.state.catalog.tables import Key
 from discovery.tasks import OrderedSet, Pauses, in_batches, runtime
 from discovery.wire import go_msgpack
 

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, cast
 
-from discovery.model.limits import MemoryBudget
+from discovery.base.limits import MemoryBudget
 from discovery.wire.grpc import GrpcError, Status
 from discovery.wire.http2.frames import ACK, PING, ErrorCode, Http2Error
 from discovery.wire.http2.headers import HeaderDecoder

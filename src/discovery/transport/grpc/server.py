@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol, cast, runtime_checkable
 
-from discovery.model.limits import ClientQuota, MemoryBudget
+from discovery.base.limits import ClientQuota, MemoryBudget
 from discovery.tasks import OrderedSet
 from discovery.transport.listeners.listener_set import ListenerSet
 from discovery.transport.listeners.options import Listener

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from discovery.model.errors import DiscoveryError, NoLeader, RequestLimitExceeded, ViewInvalid
-from discovery.model.limits import MemoryBudget
+from discovery.base.errors import DiscoveryError, NoLeader, RequestLimitExceeded, ViewInvalid
+from discovery.base.limits import MemoryBudget
 from discovery.tasks import OrderedSet, client_address
 from discovery.transport.connection import Connection
 from discovery.wire.grpc import GrpcError, Status

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from discovery.model.limits import ClientQuota
+from discovery.base.limits import ClientQuota
 from discovery.tasks import OrderedSet, charge, get_scheduler, keep_running, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.tls_handshake import HandshakeRefused, accept_tls

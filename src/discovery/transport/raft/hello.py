@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.identifiers import ServerId
+from discovery.base.identifiers import ServerId
 
 FORMAT: Final = 1
 """Version of the message encoding."""

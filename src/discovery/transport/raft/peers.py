@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.identifiers import Address, ServerId, split_child_address
-from discovery.model.release import UPGRADE_ADVICE
+from discovery.base.identifiers import Address, ServerId, split_child_address
+from discovery.base.release import UPGRADE_ADVICE
 from discovery.tasks import OrderedSet, keep_running, start_task
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog

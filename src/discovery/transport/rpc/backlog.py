@@ -24,8 +24,8 @@ from contextvars import ContextVar
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from discovery.model.delegate import SharedResult
-from discovery.model.requests import QueryMeta
+from discovery.model.rpc.delegate import SharedResult
+from discovery.model.rpc.requests import QueryMeta
 from discovery.tasks import get_scheduler, release_in_steps, response_memory, runtime
 from discovery.tasks.response_memory import LARGE_BYTES, response_share
 from discovery.telemetry.rate_limited_log import RateLimitedLog

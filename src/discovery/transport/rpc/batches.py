@@ -29,12 +29,12 @@ from itertools import chain, repeat
 from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, RequestFailed, get_client_status, get_kind
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, RequestFailed, get_client_status, get_kind
 from discovery.model.records import Record
-from discovery.model.requests import IndexedDirEntries
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import IndexedDirEntries
+from discovery.syntax.field_names import always, new_list
 from discovery.tasks import BackgroundTasks, client_address, run_in_steps, wait_while_growing
 from discovery.telemetry import fields
 from discovery.wire import bounded_decode, go_msgpack

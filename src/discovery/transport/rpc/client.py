@@ -19,10 +19,11 @@ from typing import Any, Final, Generic, cast
 
 import msgspec
 
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.error_texts import is_from_consul, read_kind
-from discovery.model.errors import RequestFailed, is_client_status
-from discovery.model.methods import (
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.error_texts import is_from_consul, read_kind
+from discovery.base.errors import RequestFailed, is_client_status
+from discovery.model.query_results import is_blocking
+from discovery.model.rpc.methods import (
     INTERNAL_SERVICE_DUMP,
     OPERATOR_TRANSFER_LEADER,
     PEER_READS,
@@ -31,8 +32,7 @@ from discovery.model.methods import (
     Reply,
     Request,
 )
-from discovery.model.query import is_blocking
-from discovery.model.requests import PreparedQueryRequest, QueryMeta, QueryOptions
+from discovery.model.rpc.requests import PreparedQueryRequest, QueryMeta, QueryOptions
 from discovery.tasks import BackgroundTasks, cancel_task, load_module, start_task
 from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, response_share
 from discovery.telemetry import fields

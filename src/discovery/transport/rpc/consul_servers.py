@@ -9,15 +9,15 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
-from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.error_texts import find_kind
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.methods import INTERNAL_SERVICE_DUMP, Method
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.error_texts import find_kind
+from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
 from discovery.model.records import CheckServiceNode
-from discovery.model.requests import IndexedCheckServiceNodes, QueryMeta, QueryOptions, ServiceDumpRequest
-from discovery.model.service_rules import format_errors
+from discovery.model.rpc.methods import INTERNAL_SERVICE_DUMP, Method
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryMeta, QueryOptions, ServiceDumpRequest
 from discovery.tasks import start_task
+from discovery.validation.services import format_errors
 from discovery.wire import consul_forms as forms
 from discovery.wire import consul_intentions, go_msgpack
 from discovery.wire.consul_forms import Document

@@ -21,12 +21,12 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Coroutine, Mappi
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from discovery.model.delegate import ArchiveSink
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import NoLeader, NoPathToDatacenter, OutcomeUnknown, RemoteError, RequestFailed
-from discovery.model.methods import STATUS_LEADER, Method, Reply, Request
-from discovery.model.query import is_blocking
-from discovery.model.requests import DCSpecificRequest
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import NoLeader, NoPathToDatacenter, OutcomeUnknown, RemoteError, RequestFailed
+from discovery.model.query_results import is_blocking
+from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.methods import STATUS_LEADER, Method, Reply, Request
+from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.tasks import cancel_task, runtime, start_task
 from discovery.transport.dialer import Dialer
 
@@ -90,7 +90,7 @@ class DatacenterForwarder:
         return await self._try_servers(route, call, repeatable=not method.write)
 
     async def save_snapshot(self, sink: ArchiveSink, datacenter: str, *, token: str, stale: bool) -> None:
-        """Write a snapshot archive to `sink`, like `model.delegate.Delegate.save_snapshot`."""
+        """Write a snapshot archive to `sink`, like `model.rpc.delegate.Delegate.save_snapshot`."""
         route = self._get_route(datacenter)
 
         def save(address: str) -> Awaitable[None]:

@@ -36,8 +36,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import (
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import (
     CertificateRateExceeded,
     DiscoveryError,
     InvalidRequest,
@@ -50,10 +50,10 @@ from discovery.model.errors import (
     RequestLimitExceeded,
     ViewInvalid,
 )
-from discovery.model.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
-from discovery.model.query import RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
+from discovery.model.query_results import RECOVERY_WAIT_NS, get_wait_seconds, is_blocking, reduce_wait
 from discovery.model.records import Record
-from discovery.model.requests import ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
+from discovery.model.rpc.methods import OPERATOR_TRANSFER_LEADER, Method, Reply, Request
+from discovery.model.rpc.requests import ServiceSpecificRequest, ServiceUpdate, SubscribeRequest
 from discovery.tasks import (
     LARGE_GROUP,
     BackgroundTasks,

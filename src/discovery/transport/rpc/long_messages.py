@@ -5,7 +5,7 @@ from typing import Final, TypeVar, cast
 
 import msgspec
 
-from discovery.model.delegate import SharedResult
+from discovery.model.rpc.delegate import SharedResult
 from discovery.tasks import Pauses, run_in_steps
 from discovery.wire import go_msgpack
 

@@ -13,9 +13,9 @@ from contextlib import aclosing, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, NamedTuple, Protocol
 
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, RequestFailed, get_client_status, get_kind
-from discovery.model.methods import PEER_READS, Method
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, RequestFailed, get_client_status, get_kind
+from discovery.model.rpc.methods import PEER_READS, Method
 from discovery.tasks import OrderedSet, ThreadPool, cancel_task, charge, client_address, get_scheduler, run_in_steps, start_task
 from discovery.tasks.response_memory import Share, response_share
 from discovery.telemetry import fields

@@ -7,8 +7,8 @@ from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from typing import Final
 
-from discovery.model.methods import STATUS_LEADER
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.methods import STATUS_LEADER
+from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.tasks import (
     BackgroundTasks,
     runtime,

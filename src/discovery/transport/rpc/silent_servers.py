@@ -23,8 +23,8 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from typing import Final
 
-from discovery.model.methods import STATUS_PING
-from discovery.model.requests import PingRequest
+from discovery.model.rpc.methods import STATUS_PING
+from discovery.model.rpc.requests import PingRequest
 from discovery.tasks import cancel_task, start_task
 from discovery.telemetry import fields
 

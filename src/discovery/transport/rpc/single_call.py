@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from discovery.model.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.transport.connection import Connection
 from discovery.transport.dialer import Dialer
 from discovery.wire import go_msgpack, msgpack_rpc

@@ -15,12 +15,12 @@ import ssl
 from collections.abc import AsyncIterable, AsyncIterator
 from typing import Final, Protocol
 
-from discovery.model.delegate import ArchiveSink
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status, get_kind
-from discovery.model.naming import always
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status, get_kind
 from discovery.model.records import Record
-from discovery.model.requests import QueryMeta
+from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.requests import QueryMeta
+from discovery.syntax.field_names import always
 from discovery.tasks import start_task
 from discovery.telemetry import fields
 from discovery.telemetry.logs import describe_error
@@ -80,7 +80,7 @@ class SnapshotReply(QueryMeta, frozen=True, kw_only=True):
 
 
 class SnapshotDelegate(Protocol):
-    """Functions of `model.delegate.Delegate` that save and restore the state."""
+    """Functions of `model.rpc.delegate.Delegate` that save and restore the state."""
 
     async def save_snapshot(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None: ...
 

@@ -24,10 +24,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.methods import Method
+from discovery.base.error_kinds import ErrorKind
 from discovery.model.records import CheckServiceNode
-from discovery.model.requests import Empty, QueryMeta, ServiceUpdate, SubscribeRequest
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty, QueryMeta, ServiceUpdate, SubscribeRequest
 from discovery.tasks import OrderedSet, cancel_task, get_scheduler, start_task
 
 from .client import NoReply, ReplyReader, RpcError, RpcPool, ServerConnection

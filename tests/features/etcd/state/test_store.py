@@ -13,8 +13,8 @@ from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.model import commands as c
 from discovery.model.snapshot_rows import ScopeRow
-from discovery.model.varint import encode_varint
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
+from discovery.syntax.varint import encode_varint
 from tests.support.schema import SCHEMA
 
 from .helpers import Store, command, count_keys, etcd_of, finish

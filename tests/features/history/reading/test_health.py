@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.identity import EVERYONE, Identity
+from discovery.base.errors import InvalidRequest
 from discovery.features.history.reading import health
 from discovery.features.history.records import CATALOG, CHECKS, SECOND, CatalogRow, CheckRow
 from discovery.features.history.schema import HEALTH
-from discovery.model.errors import InvalidRequest
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 
 from .rig import ALL_NODES, WEB, Rig, check, identify
 

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.acl.identity import PermissionDenied
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.features.history.reading import reader, selection
 from discovery.features.history.records import CATALOG, CHECKS, KV, CatalogRow, Gap, KeyRow, Reason
 from discovery.features.history.schema import GAPS, HistoryRequest
-from discovery.model.errors import InvalidRequest, RequestFailed
 from tests.features.history.reading.rig import ALL_NODES, WEB, Rig, check, identify
 
 

@@ -7,12 +7,12 @@ import msgspec
 import pytest
 from cryptography import x509
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import agent_uri, service_uri, trust_domain
 from discovery.features.mesh.ca.renewal import choose_renewal_time
 from discovery.features.mesh.ca.settings import InvalidSettings
 from discovery.features.mesh.schema import CaRoot, IssuedCertificate
-from discovery.model.errors import RequestFailed
 from tests.features.mesh.ca.openssl import NOW, verify
 
 CLUSTER = "11111111-2222-3333-4444-555555555555"

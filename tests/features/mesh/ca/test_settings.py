@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from discovery.features.mesh.ca.settings import InvalidSettings, find_unknown, hide_private_key, parse_settings, to_api_names
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 
 KEY = "-----BEGIN EC PRIVATE KEY-----\nsecret\n-----END EC PRIVATE KEY-----\n"
 

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_LIST
-from discovery.model import methods
-from discovery.model.requests import IndexedConfigEntries
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import IndexedConfigEntries
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META
 

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import RemoteError
 from discovery.features.mesh.schema import (
     INTENTION_APPLY,
     INTENTION_CHECK,
@@ -15,7 +16,6 @@ from discovery.features.mesh.schema import (
     Intention,
     IntentionCheckResponse,
 )
-from discovery.model.errors import RemoteError
 from tests.http.conftest import ApiHarness
 from tests.http.fakes import META
 

@@ -8,15 +8,15 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError
 from discovery.features.mesh import schema
 from discovery.features.mesh.entries import admission
 from discovery.features.mesh.entries.limits import Rule
 from discovery.features.mesh.state import State as MeshState
 from discovery.model.commands import RestoreChunk
-from discovery.model.errors import DiscoveryError
-from discovery.model.problems import Problem, Problems
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.tasks import Pauses
+from discovery.validation.problems import Problem, Problems
 from tests.server.rig import Node, start_cluster
 from tests.state.store_helpers import StoreHarness, config_entry
 

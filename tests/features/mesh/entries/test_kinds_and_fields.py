@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.entries.rules import normalize_config_entry
 from discovery.features.mesh.entry_body import decode_entry
 from discovery.http.request.json_body import DecodeError
-from discovery.model.errors import RequestFailed
 
 
 def read(kind: str, fields: dict[str, Any]) -> dict[str, Any]:

@@ -7,11 +7,11 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh import schema
 from discovery.features.mesh.entries.rules import normalize_config_entry
-from discovery.model import requests as r
-from discovery.model.errors import InvalidRequest
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.requests import ConfigEntryRequest
 from tests.server.rig import Node, start_cluster
 from tests.state.store_helpers import config_entry
 

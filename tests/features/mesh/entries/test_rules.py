@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.entries.rules import normalize_config_entry
-from discovery.model.errors import RequestFailed
 
 
 def normalize(kind: str, name: str = "w", **fields: Any) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import sys, threading
 from concurrent.futures import ThreadPoolExecutor
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.entries.rules import normalize_config_entry
-from discovery.model.errors import InvalidRequest
+from discovery.base.errors import InvalidRequest
 
 sys.setswitchinterval(1e-6)
 together = threading.Barrier(4)

@@ -17,7 +17,7 @@ from discovery.features.mesh.envoy.rbac import (
     match_tcp_callers,
 )
 from discovery.features.mesh.schema import Intention
-from discovery.model.mesh_peers import MeshPeer
+from discovery.model.mesh.peers import MeshPeer
 
 NAMES = ("web", "Web", "w.b", "my web", "a/svc/web")
 PRECEDENCE = {(False, False): 9, (True, False): 8, (False, True): 6, (True, True): 5}

@@ -5,7 +5,7 @@ from functools import partial
 from itertools import product
 from typing import Any, Final, NamedTuple
 
-from discovery.model.support import RAW_OVERRIDES
+from discovery.validation.unsupported_fields import RAW_OVERRIDES
 from tests.cluster.agents import Agent
 
 from .observing import PROXY_ID, read_api, read_bootstrap, read_resources

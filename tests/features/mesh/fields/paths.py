@@ -7,7 +7,7 @@ from msgspec import inspect
 
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.model.records import Connect, Proxy
-from discovery.model.support import GAPS
+from discovery.validation.unsupported_fields import GAPS
 
 SERVICE: Final = "service"
 """Stands for a registration where other paths have the kind of their entry."""

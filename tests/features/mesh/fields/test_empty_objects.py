@@ -12,8 +12,8 @@ from msgspec import inspect
 
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.entries.rules import normalize_config_entry
-from discovery.model.config_entries import find_protocol
 from discovery.model.definitions import ServiceSpec
+from discovery.model.mesh.config_entries import find_protocol
 from discovery.model.records import NodeService
 
 from .cases import INGRESS, Situation, list_cases

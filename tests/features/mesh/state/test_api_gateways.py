@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.entries.rules import normalize_config_entry
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.api_gateways import list_hosts
-from discovery.model.errors import InvalidRequest
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.rpc.requests import ConfigEntryRequest
 from tests.state.store_helpers import StoreHarness
 
 HTTP = {"Name": "http", "Port": 80, "Protocol": "http", "Hostname": "*.example.com"}

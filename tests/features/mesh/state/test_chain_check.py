@@ -5,12 +5,12 @@ from contextlib import suppress
 
 import pytest
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.chains.checker import ChainChecker
 from discovery.features.mesh.chains.compiler import compile_chain
 from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.entries.rules import normalize_config_entry
-from discovery.model.config_entries import ConfigEntry
-from discovery.model.errors import InvalidRequest
+from discovery.model.mesh.config_entries import ConfigEntry
 from tests.features.mesh.state.random_entries import PLAIN, generate_entry
 
 Rows = dict[tuple[str, str], ConfigEntry]

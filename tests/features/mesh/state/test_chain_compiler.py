@@ -5,11 +5,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.chains.compiler import compile_chain
 from discovery.features.mesh.chains.records import Chain, ChainOverrides
-from discovery.model.duration import Duration
-from discovery.model.errors import RequestFailed
 from discovery.model.records import MeshGateway
+from discovery.syntax.duration import Duration
 
 Entries = list[dict[str, Any]]
 

@@ -2,11 +2,11 @@
 
 import pytest
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.schema import CaAuthority, CaChange, CaRoot, CaSerial
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.errors import RequestFailed
-from discovery.model.timestamp import Timestamp
 from discovery.state.store import StateStore
+from discovery.syntax.timestamp import Timestamp
 from tests.support.schema import SCHEMA
 
 AUTHORITY = CaAuthority(cluster_id="c", provider="consul", config={"LeafCertTTL": "72h"}, private_key="secret key")

@@ -4,12 +4,12 @@ from typing import Any, Final
 
 import pytest
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.entries.admission import list_rules
 from discovery.features.mesh.entry_sizes import find_oversized
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.errors import InvalidRequest
-from discovery.model.problems import refuse_added
+from discovery.validation.problems import refuse_added
 from tests.state.store_helpers import StoreHarness, config_entry
 
 CHAINS: Final = [

@@ -10,10 +10,10 @@ from discovery.features.mesh.schema import ConfigEntryChange, VirtualIpChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state import virtual_ips
 from discovery.model import commands as c
-from discovery.model import requests as r
-from discovery.model.query import QueryResult
+from discovery.model.mesh.virtual_ips import VirtualIp
+from discovery.model.query_results import QueryResult
 from discovery.model.records import Connect, NodeService, Proxy, ServiceAddress
-from discovery.model.virtual_ips import VirtualIp
+from discovery.model.rpc import requests as r
 from discovery.state.digest import compute_digests
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA

@@ -14,7 +14,7 @@ from discovery.features.mesh.schema import PEER_TRUST
 from discovery.features.mesh.xds import reads
 from discovery.model.capabilities import CapabilityUnavailable
 from discovery.model.records import CheckServiceNode, Connect, Node, NodeService, PeerMeta
-from discovery.model.requests import IndexedCheckServiceNodes
+from discovery.model.rpc.requests import IndexedCheckServiceNodes
 from tests.cli.programs import run
 from tests.cluster.agents import HTTP_PORT, BackEnd
 from tests.cluster.virtual_agents import run_virtual_agents

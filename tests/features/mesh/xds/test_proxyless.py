@@ -18,6 +18,7 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, Discovery
 
 from discovery.acl.authorizer import ALLOW_ALL, Authorizer
 from discovery.acl.identity import Identity, TokenUnknown
+from discovery.base.errors import InvalidRequest
 from discovery.dns.names import ServiceLookup
 from discovery.features.mesh.agent import PROXYLESS_PATH
 from discovery.features.mesh.envoy.proxyless import _limit_duration, get_timeout_margin
@@ -26,7 +27,6 @@ from discovery.features.mesh.xds import proxyless, reads
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS, Request, decode_full_request
 from discovery.features.mesh.xds.proxyless import MAX_LISTENERS, _Session, parse_lookup
 from discovery.features.mesh.xds.reads import DnsRules
-from discovery.model.errors import InvalidRequest
 from discovery.transport.grpc.calls import Metadata
 from discovery.wire.grpc import GrpcError
 from tests.cluster.agents import Agent, Cluster, running

@@ -16,8 +16,8 @@ from discovery.model.acl import AclPolicy, AclRole, AuthMethod, BindingRule, Tok
 from discovery.model.feature import Schema
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, PreparedQuery, QueryTemplate, Session
 from discovery.model.snapshot_rows import ServiceRow
-from discovery.model.timestamp import Timestamp
 from discovery.state.snapshot import Snapshot
+from discovery.syntax.timestamp import Timestamp
 from discovery.wire import archive
 from tests.support.archives import pack
 from tests.support.schema import SCHEMA

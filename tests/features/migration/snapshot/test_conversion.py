@@ -13,11 +13,11 @@ from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.difference import encode_difference
 from discovery.features.migration.snapshot.records import RecordType, split_records
 from discovery.model import commands as c
-from discovery.model.requests import SessionRequest
-from discovery.model.timestamp import Timestamp
-from discovery.state.chunks import join_result
+from discovery.model.rpc.requests import SessionRequest
+from discovery.state.containers.chunks import join_result
 from discovery.state.snapshot import InvalidSnapshot, SnapshotReader
 from discovery.state.store import StateStore
+from discovery.syntax.timestamp import Timestamp
 from tests.support.schema import SCHEMA
 
 from .archives import MESH, PEERING, build_archive, encode_entry, encode_record, pack, read_records

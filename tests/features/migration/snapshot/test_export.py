@@ -19,11 +19,11 @@ from discovery.features.migration.snapshot.rows import _open_leniently
 from discovery.features.peering.schema import Peering, Secrets
 from discovery.model.acl import AclPolicy, AclToken, AuthMethod, BindingRule, TemplatedPolicy, TokenRow
 from discovery.model.feature import Feature, Schema
+from discovery.model.mesh.virtual_ips import VirtualIp
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, ServicePort, Session
 from discovery.model.snapshot_rows import ServiceRow, TopicRow
-from discovery.model.timestamp import Timestamp
-from discovery.model.virtual_ips import VirtualIp
 from discovery.state.config_entries import entry_topic
+from discovery.syntax.timestamp import Timestamp
 from discovery.wire import archive
 from tests.cli.programs import run_in_process
 from tests.support.schema import SCHEMA

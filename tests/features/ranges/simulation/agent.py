@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
+from discovery.base.errors import DiscoveryError
 from discovery.features.ranges.logic.routing import Call, Router
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import Method
+from discovery.model.rpc.methods import Method
 
 from . import leader
 from .network import Network, TableCopy

@@ -4,13 +4,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.methods import Method
 from discovery.model.records import DirEntry, Session
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
 
 from .agent import Agent
 from .environment import Violation

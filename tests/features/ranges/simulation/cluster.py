@@ -6,11 +6,11 @@ from functools import partial
 from typing import Any, Final
 from unittest.mock import patch
 
+from discovery.base.errors import DiscoveryError
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.model.commands import ReapTombstones, Skipped
-from discovery.model.errors import DiscoveryError
-from discovery.state import graveyard
+from discovery.state import kv_tombstones as graveyard
 
 from .clients import Client, Copier, DataClient, LockClient
 from .controller import Controller

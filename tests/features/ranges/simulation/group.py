@@ -5,12 +5,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from discovery.base.errors import NoLeader, OutcomeUnknown
 from discovery.features.ranges.logic.throttle import Throttle
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State, create_range_store
 from discovery.model.commands import encode_block
-from discovery.model.errors import NoLeader, OutcomeUnknown
-from discovery.model.query import Topic
+from discovery.model.query_results import Topic
 from discovery.state.store import StateStore
 from tests.support.schema import SCHEMA
 

@@ -3,12 +3,12 @@
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from discovery.base.errors import Moved
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic.moves import MAX_FREEZE_SECONDS
 from discovery.features.ranges.logic.routes import Routes
 from discovery.features.ranges.schema.spans import MAIN, Ownership
 from discovery.model import commands as c
-from discovery.model.errors import Moved
 from discovery.model.records import DirEntry, Session
 
 from .environment import Violation

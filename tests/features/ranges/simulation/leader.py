@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError, Moved
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic import moves, parts, sessions
 from discovery.features.ranges.logic.throttle import Throttle
@@ -13,14 +14,13 @@ from discovery.features.ranges.schema import routing as routing
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model import commands as c
-from discovery.model import methods
-from discovery.model import requests as r
-from discovery.model.errors import DiscoveryError, Moved
-from discovery.model.methods import Method
-from discovery.model.query import QueryResult, Topic
+from discovery.model.query_results import QueryResult, Topic
 from discovery.model.records import DirEntry
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
 from discovery.server.endpoints.kv import validate_kv
-from discovery.state.chunks import join_chunks
+from discovery.state.containers.chunks import join_chunks
 from discovery.state.store import StateStore
 
 from .environment import Violation

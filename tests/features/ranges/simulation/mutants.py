@@ -17,9 +17,9 @@ from discovery.features.ranges.state.owner import Owner
 from discovery.features.ranges.state.source import Source
 from discovery.features.ranges.state.target import Target
 from discovery.model import commands as c
-from discovery.model.requests import IndexedSessions
+from discovery.model.rpc.requests import IndexedSessions
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps
 from discovery.state.watches import Watches
 
 from .group import Group

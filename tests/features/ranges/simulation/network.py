@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.features.ranges.schema import RangeTable
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown
 
 from .environment import Environment
 from .group import Group

@@ -9,9 +9,9 @@ import pytest
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import MAIN, span_of
 from discovery.model import commands as c
-from discovery.model import methods
 from discovery.model.records import DirEntry
-from discovery.model.requests import KVSRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import KVSRequest
 
 from .agent import Agent
 from .environment import Environment

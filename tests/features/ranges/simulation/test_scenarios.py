@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from discovery.base.errors import NoLeader, RequestFailed
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic import moves
 from discovery.features.ranges.schema.spans import MAIN, span_of
-from discovery.model.errors import NoLeader, RequestFailed
 
 from .environment import Environment
 from .group import Group

@@ -10,7 +10,7 @@ from typing import Any
 
 import psycopg
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 from tests.framework.waiting import until
 
 from ..agents import SqlAgent

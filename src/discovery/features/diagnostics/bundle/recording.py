@@ -15,11 +15,11 @@ from typing import Final
 from discovery import __version__
 from discovery.api_client.client import Params, RequestError
 from discovery.api_client.errors import EndpointError
+from discovery.base.redaction import HIDDEN, Redactor
 from discovery.cli.output import format_json
 from discovery.config.secrets import is_secret_name
 from discovery.features.diagnostics.doctor.examine import examine
 from discovery.features.diagnostics.doctor.target import Target
-from discovery.model.redaction import HIDDEN, Redactor
 
 CAPTURES: Final = ("doctor", "agent", "host", "members", "raft", "metrics", "logs", "pprof")
 

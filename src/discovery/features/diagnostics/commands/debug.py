@@ -18,7 +18,7 @@ from discovery.cli.output import FORMAT, escape_unprintable, print_result
 from discovery.cli.terminal import Progress
 from discovery.features.diagnostics.bundle.recording import CAPTURES, Recording
 from discovery.features.diagnostics.doctor.target import TARGET_FLAGS, Target
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 
 _EXTENSION: Final = ".tar.gz"
 

@@ -5,12 +5,12 @@ import socket
 from typing import Final
 from urllib.parse import urlsplit
 
+from discovery.base.limits import MAX_PORT
 from discovery.cli.action import Action, Group
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import Arguments, Flag
 from discovery.cli.output import FORMAT, print_result
 from discovery.features.diagnostics.connections import try_connections
-from discovery.model.limits import MAX_PORT
 
 _DEFAULT_PORTS: Final = "8300,8301,8302,8500,8501,8502,8503,8600"
 

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Final
 
 from discovery.api_client.client import RequestError, StatusError
-from discovery.config.tree import ConfigError
+from discovery.base.release import RELEASE_TAG
+from discovery.config.sources.tree import ConfigError
 from discovery.config.warnings import EXPECTED_SERVERS_NOTICE
-from discovery.daemon.certificate_monitor import WARNING_DAYS, Expiry, read_expiry
 from discovery.daemon.certificates import read_certificates
-from discovery.model.release import RELEASE_TAG
+from discovery.daemon.monitors.certificate_files import WARNING_DAYS, Expiry, read_expiry
 from discovery.transport.tls_handshake import FAILED_HANDSHAKE
 
 from .findings import Finding, Findings, Level, format_names

@@ -4,6 +4,8 @@ from typing import Any, Final
 
 from discovery.api_client.client import RequestError, StatusError
 from discovery.api_client.members import get_status
+from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
+from discovery.base.error_texts import reports_closed_port, reports_unreachable_server
 from discovery.cli.commands.members import get_build
 from discovery.cli.commands.operator import describe_problems
 from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem
@@ -11,10 +13,8 @@ from discovery.cli.commands.operator_state import advise_repair
 from discovery.config.options import Ports
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
-from discovery.model.comparison import AGREES, DIFFERS, UNKNOWN
-from discovery.model.error_kinds import UNAVAILABLE_KINDS, ErrorKind
-from discovery.model.error_texts import reports_closed_port, reports_unreachable_server
 from discovery.model.records import COMMITS_STALLED
+from discovery.model.rpc.state_comparison import AGREES, DIFFERS, UNKNOWN
 from discovery.model.server_members import is_read_replica
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names

@@ -6,9 +6,9 @@ consul-dataplane learns only the addresses of the servers, and uses the same gRP
 from typing import Any, Final
 
 from discovery.api_client.client import RequestError
+from discovery.base.identifiers import join_host_port
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.agentless import SYNTHETIC_NODE_META
-from discovery.model.identifiers import join_host_port
 from discovery.model.server_members import GRPC_PORT_TAGS
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names

@@ -8,17 +8,17 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from discovery.api_client.members import get_status
+from discovery.base.identifiers import join_host_port
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
-from discovery.daemon import keyring
-from discovery.daemon.pools import keyring_file
+from discovery.daemon.gossip import keyring
+from discovery.daemon.gossip.pools import keyring_file
 from discovery.features.diagnostics.connections import try_connection
 from discovery.gossip.codec import encode
 from discovery.gossip.messages import Ping
 from discovery.gossip.packets import PacketCodec
 from discovery.gossip.security import Keyring, Protection
 from discovery.membership.pool import split_address
-from discovery.model.identifiers import join_host_port
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target

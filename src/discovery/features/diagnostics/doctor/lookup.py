@@ -7,11 +7,11 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.api_client.client import RequestError
+from discovery.base.identifiers import join_host_port
 from discovery.config.addresses import is_unspecified
 from discovery.dns.wire import HEADER, INSPECTS, MAX_UDP_BYTES, NOERROR, NXDOMAIN, RCODE, RD, SRV, encode_query, is_response_to
-from discovery.model.dns_name import explain_service_name, parse_name
-from discovery.model.identifiers import join_host_port
 from discovery.model.records import CONSUL_SERVICE
+from discovery.validation.dns_names import explain_service_name, parse_name
 
 from .findings import Finding, Findings, Level, confirm_error
 from .target import Target

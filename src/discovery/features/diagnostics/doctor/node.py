@@ -3,7 +3,7 @@
 from typing import Final
 
 from discovery.api_client.members import get_status
-from discovery.model.identifiers import join_host_port
+from discovery.base.identifiers import join_host_port
 from discovery.model.records import CRITICAL, SERF_CHECK_ID
 
 from .findings import Finding, Findings, Level, confirm_error, format_names

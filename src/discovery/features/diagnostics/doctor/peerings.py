@@ -6,9 +6,9 @@ The servers of the *acceptor* have created the token, and those of the *dialer* 
 from typing import Any, Final
 
 from discovery.api_client.client import RequestError
+from discovery.base.identifiers import fold, join_host_port
 from discovery.features.diagnostics.connections import try_connections
-from discovery.model.identifiers import fold, join_host_port
-from discovery.model.mesh_peers import NEW_TOKEN_ADVICE
+from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from discovery.base.error_texts import reports_closed_port
+from discovery.base.identifiers import join_host_port
 from discovery.config.addresses import UNIX_PREFIX
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
-from discovery.model.error_texts import reports_closed_port
-from discovery.model.identifiers import join_host_port
 
 from .findings import SUBJECTS, Finding, Findings, Level
 from .target import Target

@@ -3,8 +3,8 @@
 from typing import Any, Final
 
 from discovery.api_client.client import Client, StatusError
+from discovery.base.error_kinds import UNAVAILABLE_KINDS
 from discovery.config.sizes import format_size
-from discovery.model.error_kinds import UNAVAILABLE_KINDS
 
 from .findings import Finding, Findings, Level
 

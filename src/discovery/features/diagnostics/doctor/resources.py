@@ -9,10 +9,10 @@ import time
 from pathlib import Path
 from typing import Final
 
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.daemon.open_files import RECOMMENDED_LIMIT
 from discovery.daemon.preflight import check_data_dir, find_unusable_paths
-from discovery.server.replication.disk_space import SpaceReserve
+from discovery.replication.disk_space import SpaceReserve
 from discovery.telemetry.process_memory import HIGH_MEMORY_USAGE
 
 from .findings import Finding, Findings, Level

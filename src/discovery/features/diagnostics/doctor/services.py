@@ -4,7 +4,7 @@ import time
 from typing import Final
 
 from discovery.api_client.client import RequestError
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 from discovery.model.records import PASSING
 
 from .dataplanes import check_dataplanes

@@ -7,6 +7,8 @@ from typing import Any, Final
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.errors import EndpointError
 from discovery.api_client.members import get_status, get_type
+from discovery.base.identifiers import join_host_port
+from discovery.base.redaction import Redactor
 from discovery.cli.client import CommandAdvisor
 from discovery.cli.commands import agent
 from discovery.cli.endpoint import AGENT_FLAGS, resolve_endpoint
@@ -15,11 +17,9 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.config.addresses import UNIX_PREFIX, is_unspecified
 from discovery.config.load import LoadedConfig, load
 from discovery.config.options import Options
-from discovery.config.tree import ConfigError
+from discovery.config.sources.tree import ConfigError
 from discovery.daemon.preflight import check_definitions
-from discovery.model.duration import Duration
-from discovery.model.identifiers import join_host_port
-from discovery.model.redaction import Redactor
+from discovery.syntax.duration import Duration
 
 TARGET_FLAGS: Final = (
     *AGENT_FLAGS,

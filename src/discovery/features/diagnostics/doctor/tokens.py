@@ -8,13 +8,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from discovery.api_client.client import RequestError, StatusError
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.identifiers import fold
 from discovery.config.options import Options
-from discovery.daemon.certificate_monitor import WARNING_DAYS
+from discovery.daemon.monitors.certificate_files import WARNING_DAYS
 from discovery.model.acl import MAX_AUTHORIZATIONS
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 
 from .agent import describe_validity
 from .findings import SUBJECTS, Finding, Findings, Level, format_names

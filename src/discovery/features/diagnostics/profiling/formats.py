@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from discovery.model.varint import encode_varint
+from discovery.syntax.varint import encode_varint
 from discovery.wire.protobuf import encode_message
 
 _MAPPING_ID: Final = 1

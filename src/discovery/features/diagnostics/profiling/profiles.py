@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
-from discovery.model.errors import NotFound, RequestFailed
+from discovery.base.errors import NotFound, RequestFailed
 
 from .formats import Frame, Profile, StackSample, encode_pprof, encode_text
 from .sampling import record_processor_time, record_trace

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.limits import ClientQuota
+from discovery.base.limits import ClientQuota
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.grpc.options import GrpcOptions
 from discovery.wire.http2.receiver import MAX_STREAMS

@@ -9,8 +9,8 @@ import os
 from collections.abc import Iterator
 from typing import BinaryIO, Final, NamedTuple
 
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import InvalidRequest
 
 from . import layout
 from .layout import BRANCH_ELEMENT, BUCKET, LEAF_ELEMENT, META, PAGE_HEADER, Row

@@ -9,9 +9,9 @@ from discovery.features.etcd import FEATURE
 from discovery.features.etcd.schema import ETCD
 from discovery.features.etcd.state.snapshot import capture, encode_version
 from discovery.model.feature import Schema
-from discovery.model.go_text import format_fields
 from discovery.model.snapshot_rows import ScopeRow
 from discovery.state.snapshot import Rows, Snapshot
+from discovery.syntax.go_text import format_fields
 from discovery.tasks import runtime
 from discovery.wire import archive
 

@@ -7,9 +7,9 @@ when history ends. `membership.py` changes the members.
 
 from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import ACL
+from discovery.base.identifiers import ServerId
 from discovery.features.etcd import schema
 from discovery.features.etcd.state.backend import Backend
-from discovery.model.identifiers import ServerId
 from discovery.server.access.call import SELF_CHECKED, SERVERS_ONLY, WRITE, Rule, requires
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import AutopilotHooks

@@ -9,6 +9,9 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, NoLeader
+from discovery.base.identifiers import Address
 from discovery.features.etcd.schema import (
     ETCD_LEASES,
     ETCD_MEMBER,
@@ -27,12 +30,9 @@ from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import Member, Roster, derive_id
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.features.etcd.validation import read_retention
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, NoLeader
-from discovery.model.identifiers import Address
 from discovery.model.server_members import PLACEHOLDER_PREFIX, is_placeholder
+from discovery.replication.condition import Condition
 from discovery.server.context import ServerContext
-from discovery.server.replication.condition import Condition
 from discovery.storage.files import atomic_write, read_surviving_text
 from discovery.tasks import RAFT_THREADS, BackgroundTasks, keep_running, runtime
 from discovery.telemetry.rate_limited_log import RateLimitedLog

@@ -9,12 +9,12 @@ import asyncio
 from typing import Final
 
 from discovery.acl.identity import PermissionDenied
+from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.base.identifiers import Address, join_host_port
 from discovery.config.cloud_join import is_cloud_join
 from discovery.features.etcd.schema import ETCD_GOSSIP_KEY, GossipKey
 from discovery.features.etcd.settings.peers import find_peer_port
 from discovery.membership.pool import GossipPool, KeyRefused, split_address
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
-from discovery.model.identifiers import Address, join_host_port
 from discovery.server.context import ServerContext
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 

@@ -11,13 +11,13 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.base.errors import NoLeader, OutcomeUnknown, RequestFailed
 from discovery.features.etcd.schema import Etcd
 from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.store import EtcdStore, needs_space
-from discovery.model.errors import NoLeader, OutcomeUnknown, RequestFailed
-from discovery.server.replication.replica import Replica
+from discovery.replication.replica import Replica
 from discovery.tasks import Pauses, run_in_steps, running_time
 
 _EXPIRIES_PER_PROPOSAL: Final = 256

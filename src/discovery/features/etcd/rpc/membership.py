@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from discovery.base.errors import DiscoveryError, NoLeader
+from discovery.base.identifiers import Address, ServerId
 from discovery.features.etcd.forced_cluster import ForcedCluster
 from discovery.features.etcd.peer_urls import resolve
 from discovery.features.etcd.schema import ETCD_MEMBER, EtcdMemberRequest, EtcdReply
@@ -12,13 +14,11 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import Member, Roster, derive_id
-from discovery.model.errors import DiscoveryError, NoLeader
-from discovery.model.identifiers import Address, ServerId
 from discovery.model.server_members import PLACEHOLDER_PREFIX, ServerMember, is_placeholder
 from discovery.raft.messages import Server
+from discovery.replication.address_proofs import sign
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import Observation
-from discovery.server.replication.address_proofs import sign
 from discovery.tasks import DATA_THREADS, runtime
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog

@@ -8,6 +8,8 @@ from contextlib import suppress
 from typing import Final
 
 from discovery.acl.identity import PermissionDenied
+from discovery.base.errors import NoLeader
+from discovery.base.identifiers import ServerId
 from discovery.features.etcd.schema import (
     ETCD_GOSSIP_KEY,
     ETCD_MEMBER,
@@ -19,13 +21,11 @@ from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state.backend import Backend
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.roster import derive_id
-from discovery.model import methods
-from discovery.model.errors import NoLeader
-from discovery.model.identifiers import ServerId
+from discovery.model.rpc import methods
 from discovery.model.server_members import ServerMember
+from discovery.replication.address_proofs import is_signed
 from discovery.server.access.port import Restriction
 from discovery.server.context import ServerContext
-from discovery.server.replication.address_proofs import is_signed
 
 from .membership import Membership, describe_dismissal
 

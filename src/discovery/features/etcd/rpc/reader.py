@@ -1,10 +1,10 @@
 """Reads of keys and leases for the web interface. They avoid etcd's users and roles, so the rules for snapshots apply."""
 
+from discovery.base.errors import RequestFailed
 from discovery.features.etcd import schema
 from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state import browsing
 from discovery.features.etcd.state.errors import EtcdError
-from discovery.model.errors import RequestFailed
 from discovery.server.context import ServerContext
 from discovery.tasks import run_in_steps
 

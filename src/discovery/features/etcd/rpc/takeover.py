@@ -8,12 +8,12 @@ cannot repeat it.
 import asyncio
 from typing import Final
 
+from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.features.etcd.files.conversion import Conversion
 from discovery.features.etcd.files.folder import EtcdFolder
 from discovery.features.etcd.schema import ETCD
 from discovery.features.etcd.state import State as EtcdState
 from discovery.features.etcd.state.revisions import choose_revision
-from discovery.model.errors import DiscoveryError, NoLeader
 from discovery.model.server_members import ALIVE, RESTORED_FOLDER_TAG, ServerMember, find_servers
 from discovery.server.context import ServerContext
 from discovery.tasks import DATA_THREADS

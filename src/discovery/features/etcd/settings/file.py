@@ -6,8 +6,8 @@ from typing import Final
 
 import yaml
 
-from discovery.config.read import read_text
-from discovery.config.tree import ConfigError, format_location
+from discovery.config.sources.read import read_text
+from discovery.config.sources.tree import ConfigError, format_location
 
 from .values import EtcdValue
 

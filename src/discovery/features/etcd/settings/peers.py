@@ -8,11 +8,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from discovery.base.identifiers import join_host_port
+from discovery.base.limits import MAX_PORT
 from discovery.config.addresses import is_ip, is_unspecified
 from discovery.config.options import Ports
-from discovery.model.identifiers import join_host_port
-from discovery.model.limits import MAX_PORT
-from discovery.model.urls import Url, parse_url
+from discovery.features.etcd.urls import Url, parse_url
 
 from .values import Values, choose
 

@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final, cast
 
+from discovery.base.identifiers import join_host_port
 from discovery.config.decode import Setting, Settings
 from discovery.features.etcd.files.bbolt import DamagedFile
 from discovery.features.etcd.files.database import Member
 from discovery.features.etcd.files.folder import EtcdFolder
-from discovery.model.identifiers import join_host_port
-from discovery.model.urls import parse_url
+from discovery.features.etcd.urls import parse_url
 
 from .peers import find_gossip_port
 

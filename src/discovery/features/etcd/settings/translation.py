@@ -7,10 +7,10 @@ from typing import Final
 from discovery.config.decode import Decoded
 from discovery.config.merge import COMMAND_LINE
 from discovery.config.tls import CIPHER_SUITE
+from discovery.features.etcd.urls import uses_tls
 from discovery.features.etcd.validation import RANGES
-from discovery.model.duration import Duration
-from discovery.model.go_text import parse_bool, parse_int
-from discovery.model.urls import uses_tls
+from discovery.syntax.duration import Duration
+from discovery.syntax.go_text import parse_bool, parse_int
 
 from .file import read_file
 from .peers import translate_peers

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 from typing import NamedTuple, TypeVar
 
 from discovery.config.decode import Decoded, Setting
-from discovery.config.tree import ConfigError
-from discovery.model.go_text import parse_bool
+from discovery.config.sources.tree import ConfigError
+from discovery.syntax.go_text import parse_bool
 
 from .table import EXPERIMENTAL_PREFIX
 

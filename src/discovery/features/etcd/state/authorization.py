@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from . import errors
 from . import operations as o

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from discovery.features.etcd import schema
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from .key_index import KeyIndex
 from .leases import Lease

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from .pairs import VERSION_OVERHEAD_BYTES, Pair, revision_of
 

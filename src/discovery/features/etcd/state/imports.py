@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from . import errors
 from . import operations as o

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from .pairs import Pair, revision_of
 

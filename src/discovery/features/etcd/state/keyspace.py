@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from . import errors
 from .errors import EtcdError

@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.varint import encode_varint
+from discovery.syntax.varint import encode_varint
 
 from .operations import Version
 

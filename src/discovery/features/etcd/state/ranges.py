@@ -6,7 +6,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Any, Final
 
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from . import operations as o
 from .keyspace import Keyspace

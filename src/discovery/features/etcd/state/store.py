@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from . import errors
 from . import operations as o

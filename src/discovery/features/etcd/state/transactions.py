@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from . import errors
 from . import operations as o

@@ -11,7 +11,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable, is_json, print_result
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 
 from .versions import parse_key
 

@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.api_client.client import RequestError
+from discovery.base.identifiers import fold, join_host_port
 from discovery.cli.client import error_context
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
@@ -24,7 +25,6 @@ from discovery.cli.output import escape_unprintable, format_table
 from discovery.cli.revocations import has_management_policy, list_consul_servers
 from discovery.features.history.records import CREATED, DELETED, FOUND
 from discovery.model.authors import QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND, name_query, shorten_id
-from discovery.model.identifiers import fold, join_host_port
 from discovery.model.records import SERF_CHECK_ID, is_maintenance
 
 from .reader import Reader, Row

@@ -7,12 +7,12 @@ from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 from discovery.api_client.client import Client, Params, RequestError, StatusError
+from discovery.base.error_kinds import ErrorKind
 from discovery.cli.client import create_client
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable
-from discovery.model.error_kinds import ErrorKind
 
 Row: TypeAlias = dict[str, Any]
 """Row of a response. Times have a fixed width, so they can be compared as text."""

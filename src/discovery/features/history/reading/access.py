@@ -5,10 +5,10 @@ A token may read a row if it could read the same item in a health query, in the 
 
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, INTENTION, KEY, MESH, NODE, OPERATOR, QUERY, SERVICE, Access
+from discovery.base.identifiers import fold
 from discovery.features.history.records import CATALOG, CHECKS, KV, OBJECTS
 from discovery.features.history.schema import GAPS, HistoryRequest
 from discovery.model.authors import QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND
-from discovery.model.identifiers import fold
 from discovery.server.access.entries import PUBLIC_KINDS, find_read_permission
 from discovery.state.acl import OBJECT_KINDS
 

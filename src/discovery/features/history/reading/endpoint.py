@@ -9,10 +9,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
+from discovery.base.errors import DiscoveryError, get_client_status
+from discovery.base.identifiers import fold
 from discovery.features.history.schema import HISTORY_READ, HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryUnavailable
-from discovery.model.errors import DiscoveryError, get_client_status
-from discovery.model.identifiers import fold
 from discovery.model.server_members import ALIVE, FAILED, ServerMember, is_current
 from discovery.server.access.call import SELF_CHECKED
 from discovery.server.context import ServerContext

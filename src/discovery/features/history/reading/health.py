@@ -20,6 +20,8 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.history.records import SECOND
 from discovery.features.history.schema import (
     AWAITS_RESULT,
@@ -31,8 +33,6 @@ from discovery.features.history.schema import (
     HistoryRequest,
 )
 from discovery.features.history.tables import FOREVER
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
 from discovery.tasks import in_batches, runtime
 
 from .access import Visibility

@@ -18,6 +18,7 @@ from cryptography.fernet import Fernet, InvalidToken
 from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
+from discovery.base.errors import InvalidRequest
 from discovery.config.options import Options
 from discovery.features.history.recording.limits import read_displaced_bytes
 from discovery.features.history.recording.writer import find_recorded_index
@@ -25,7 +26,6 @@ from discovery.features.history.records import CATALOG, CHECKS, KV, SECOND, TABL
 from discovery.features.history.schema import GAPS, HEALTH, MAX_ROWS, HistoryReply, HistoryRequest
 from discovery.features.history.store import DamagedVersion, HistoryStore, HistoryUnavailable
 from discovery.features.history.tables import find_damaged_versions
-from discovery.model.errors import InvalidRequest
 from discovery.tasks import in_batches, runtime
 
 from . import health

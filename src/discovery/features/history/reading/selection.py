@@ -14,12 +14,12 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.features.history import schema
 from discovery.features.history.records import CATALOG, CHECKS, FOUND, KV, OBJECTS, TABLES, Gap
 from discovery.features.history.schema import GAPS, HistoryRequest
 from discovery.features.history.tables import FOREVER
 from discovery.model.authors import SESSION_KIND
-from discovery.model.identifiers import fold
 from discovery.model.records import NODE_MAINTENANCE, SERVICE_MAINTENANCE_PREFIX
 from discovery.tasks import runtime
 

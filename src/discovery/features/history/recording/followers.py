@@ -42,11 +42,11 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_lasting_refusal
+from discovery.base.errors import DiscoveryError
 from discovery.config.options import History
 from discovery.features.history import records as r
 from discovery.features.history.tables import FOREVER
-from discovery.model.errors import DiscoveryError
-from discovery.model.requests import QueryOptions
+from discovery.model.rpc.requests import QueryOptions
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 

@@ -17,6 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_lasting_refusal
+from discovery.base.errors import DiscoveryError, NewerFormat
 from discovery.config.options import History
 from discovery.features.history import GAPS, SIZE_BYTES, STOPPED
 from discovery.features.history.records import SECOND, TABLES, Gap, Reason
@@ -24,7 +25,6 @@ from discovery.features.history.schema import Erasures, ErasuresRequest
 from discovery.features.history.store import HistoryStore
 from discovery.features.history.tables import FOREVER
 from discovery.model.capabilities import is_unavailable
-from discovery.model.errors import DiscoveryError, NewerFormat
 from discovery.tasks import report_failure
 from discovery.telemetry import Metrics, fields
 

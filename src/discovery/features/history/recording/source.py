@@ -21,15 +21,15 @@ from msgspec.structs import replace
 from discovery.acl.permissions import INTENTION, KEY, MESH, NODE, OPERATOR, SERVICE, Access
 from discovery.features.history import records as r
 from discovery.features.history.reading.access import sees_authors
-from discovery.model.query import Topic
+from discovery.model.query_results import Topic
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeService, is_maintenance
-from discovery.model.requests import QueryOptions
+from discovery.model.rpc.requests import QueryOptions
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
 from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
-from discovery.state import catalog
+from discovery.state.catalog import writes as catalog
 from discovery.state.change_feed import OBJECTS, ObjectChange, Transition
-from discovery.state.tables import KeyChange, Steps
+from discovery.state.containers.tables import KeyChange, Steps
 from discovery.state.watches import PREFIX
 from discovery.tasks import in_batches, run_in_steps, runtime
 

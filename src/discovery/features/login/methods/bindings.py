@@ -8,6 +8,7 @@ import msgspec
 
 from discovery.acl.identities import GLOBAL_READ_ONLY, check_identities
 from discovery.acl.identity import PermissionDenied
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.model.acl import (
     AclLink,
     AclToken,
@@ -18,10 +19,9 @@ from discovery.model.acl import (
     TemplatedPolicy,
     TemplateVariables,
 )  # fmt: skip
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.filters.evaluation import Predicate, compile_filter
-from discovery.model.filters.syntax import Comparison, FilterError
 from discovery.server.access.tokens import check_name
+from discovery.syntax.filters.evaluation import Predicate, compile_filter
+from discovery.syntax.filters.syntax import Comparison, FilterError
 from discovery.transport.filtering import load_parser
 
 from .attributes import JWT, OIDC, Attributes, JwtFields, ServiceAccount, from_claims, from_service_account

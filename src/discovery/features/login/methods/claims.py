@@ -7,8 +7,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from discovery.model.duration import Duration
-from discovery.model.go_text import clean_text
+from discovery.syntax.duration import Duration
+from discovery.syntax.go_text import clean_text
 
 from .attributes import Attributes, from_claims
 from .config import JwtConfig

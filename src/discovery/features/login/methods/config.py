@@ -8,10 +8,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest
 from discovery.model.acl import AuthMethod
-from discovery.model.duration import Duration, InvalidDuration, decode_duration
-from discovery.model.errors import InvalidRequest
-from discovery.model.naming import match_fields
+from discovery.syntax.duration import Duration, InvalidDuration, decode_duration
+from discovery.syntax.field_names import match_fields
 from discovery.tasks import load_module
 
 from .attributes import JWT, KUBERNETES, OIDC

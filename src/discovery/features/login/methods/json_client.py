@@ -7,7 +7,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from discovery.model.errors import DiscoveryError
+from discovery.base.errors import DiscoveryError
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=10)
 _MAX_BYTES: Final = 1 << 20

@@ -15,9 +15,9 @@ from urllib.parse import quote_plus
 
 from oauthlib.oauth2 import WebApplicationClient
 
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.features.login.schema import AuthUrlParams, CallbackParams
 from discovery.model.acl import AuthMethod
-from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 

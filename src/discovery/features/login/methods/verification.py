@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import WeakValueDictionary
 
 from discovery.acl.identity import PermissionDenied
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.model.acl import AuthMethod
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.go_text import clean_text
+from discovery.syntax.go_text import clean_text
 from discovery.tasks import load_module, runtime
 from discovery.transport.filtering import load_parser
 

@@ -12,14 +12,14 @@ import random
 from collections.abc import Callable
 from typing import Final
 
+from discovery.base.errors import DiscoveryError, NoServers
 from discovery.config.options import Options
 from discovery.daemon.certificates import Certificates
 from discovery.features.mesh.ca.identity import agent_uri
 from discovery.features.mesh.ca.renewal import ROTATION_SECONDS, choose_renewal_time
 from discovery.features.mesh.schema import AUTO_ENCRYPT_SIGN, CONNECT_CA_ROOTS, AgentCertificate, CaSignRequest
-from discovery.model.delegate import Delegate
-from discovery.model.errors import DiscoveryError, NoServers
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.delegate import Delegate
+from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.tasks import Pacing, follow, load_module, runtime
 from discovery.telemetry import fields
 from discovery.transport.dialer import Dialer

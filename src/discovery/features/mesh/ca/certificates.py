@@ -19,9 +19,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.features.mesh.schema import CaAuthority, CaRoot, IssuedCertificate
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 
 from .identity import (
     AgentIdentity,

@@ -18,9 +18,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.redaction import remove_private_keys
 from discovery.features.mesh.schema import CaRoot
-from discovery.model.redaction import remove_private_keys
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 
 _INTERMEDIATE_SUFFIX: Final = "/intermediate"
 """Suffix that turns the id of a root into the id of its intermediate."""

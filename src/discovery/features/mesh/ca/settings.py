@@ -9,10 +9,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from discovery.model.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.extras import format_install_command
-from discovery.model.redaction import HIDDEN, has_private_key, hide_credentials, remove_private_keys
+from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.base.extras import format_install_command
+from discovery.base.redaction import HIDDEN, has_private_key, hide_credentials, remove_private_keys
+from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 
 PROVIDER: Final = "consul"
 """Name of the built-in authority."""

@@ -23,11 +23,11 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, FindEntry, find_protocol
-from discovery.model.duration import decode_duration
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.problems import Problem
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
+from discovery.model.mesh.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, FindEntry, find_protocol
+from discovery.syntax.duration import decode_duration
+from discovery.validation.problems import Problem
 
 from .compiler import (
     MAX_SPLITS,

@@ -18,10 +18,10 @@ from typing import Any, Final, NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, FindEntry, find_protocol, round_weight
-from discovery.model.duration import Duration, Nanoseconds, decode_duration
-from discovery.model.errors import InvalidRequest
+from discovery.base.errors import InvalidRequest
+from discovery.model.mesh.config_entries import GLOBAL, HTTP_PROTOCOLS, ConfigEntry, FindEntry, find_protocol, round_weight
 from discovery.model.records import MeshGateway, TransparentProxy
+from discovery.syntax.duration import Duration, Nanoseconds, decode_duration
 
 from .records import (
     Chain,

@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from discovery.model.duration import Duration, Nanoseconds
-from discovery.model.naming import always, null
 from discovery.model.records import MeshGateway, Record, TransparentProxy
+from discovery.syntax.duration import Duration, Nanoseconds
+from discovery.syntax.field_names import always, null
 
 
 class HeaderModifiers(Record, frozen=True, kw_only=True):

@@ -10,8 +10,8 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, JSON_FORMAT, print_json, print_result
 from discovery.cli.values import read_file
-from discovery.config.read import HCL, SourceText, parse
-from discovery.config.tree import ConfigError, to_python
+from discovery.config.sources.read import HCL, SourceText, parse
+from discovery.config.sources.tree import ConfigError, to_python
 
 _CAS: Final = Flag("cas", FlagType.BOOL, "Whether to change the entry only if its ModifyIndex equals -modify-index.")
 _MODIFY_INDEX: Final = Flag(

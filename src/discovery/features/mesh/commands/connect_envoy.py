@@ -18,26 +18,26 @@ from urllib.parse import urlsplit
 import msgspec
 
 from discovery.api_client.client import Client, StatusError, list_certificates
+from discovery.base.extras import format_install_command
+from discovery.base.identifiers import join_host_port
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, NAMESPACE, PARTITION, resolve_tls_files
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType, unavailable_flags
-from discovery.config.interfaces import list_interfaces
-from discovery.config.templates import expand_addresses
+from discovery.config.address_templates.expand import expand_addresses
+from discovery.config.address_templates.interfaces import list_interfaces
 from discovery.features.mesh.envoy.access_logs import build_access_log, build_file_log
 from discovery.features.mesh.envoy.bootstrap import Bootstrap, build_bootstrap, parse_address, split_address
 from discovery.features.mesh.envoy.inputs import INGRESS, MESH_GATEWAY
 from discovery.features.mesh.envoy.tls import build_tls_socket
 from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, Json, is_ip_address
 from discovery.features.mesh.support import find_kind_refusal, find_refusals
-from discovery.model.central_merge import list_entry_names, merge_defaults
-from discovery.model.extras import format_install_command
-from discovery.model.identifiers import join_host_port
-from discovery.model.naming import get_key
+from discovery.model.mesh.central_merge import list_entry_names, merge_defaults
+from discovery.model.mesh.service_kinds import GATEWAYS
 from discovery.model.records import AccessLogs, NodeService, Proxy
-from discovery.model.service_kinds import GATEWAYS
-from discovery.model.support import BOOTSTRAP_KEYS
+from discovery.syntax.field_names import get_key
+from discovery.validation.unsupported_fields import BOOTSTRAP_KEYS
 
 from .sidecars import find_sidecar_id
 

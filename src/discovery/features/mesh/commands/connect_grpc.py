@@ -5,6 +5,7 @@ import os
 import sys
 from typing import Final
 
+from discovery.base.identifiers import join_host_port
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, resolve_tls_files
@@ -12,7 +13,6 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.features.mesh.envoy.bootstrap import split_address
 from discovery.features.mesh.envoy.values import LOOPBACK, Json
-from discovery.model.identifiers import join_host_port
 
 from .connect_envoy import GRPC_FLAGS, find_grpc_address, find_grpc_authorities, read_agent_options
 

@@ -23,7 +23,7 @@ from discovery.features.mesh.proxy.settings import (
     parse_registration,
     parse_upstream,
 )
-from discovery.model.purposes import UPSTREAM
+from discovery.model.read_purposes import UPSTREAM
 from discovery.telemetry import LogOptions, Logs, fields
 
 from .sidecars import find_sidecar_id

@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from discovery.api_client.client import Client
+from discovery.base.identifiers import fold
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, NAMESPACE, PARTITION
@@ -20,7 +21,6 @@ from discovery.features.mesh.envoy.bootstrap import split_address
 from discovery.features.mesh.envoy.inputs import SIDECAR
 from discovery.features.mesh.envoy.transparent import DEFAULT_OUTBOUND_PORT
 from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, get_number, get_setting, is_ip_address
-from discovery.model.identifiers import fold
 from discovery.model.records import NodeService, Proxy, TransparentProxy
 
 from .connect_envoy import read_merged_proxy

@@ -13,8 +13,8 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json, print_result
 from discovery.cli.values import parse_json, read_file
-from discovery.model.go_text import format_fields
-from discovery.model.naming import match_names
+from discovery.syntax.field_names import match_names
+from discovery.syntax.go_text import format_fields
 
 _PATH: Final = "/v1/connect/intentions"
 _NAMESPACE: Final = "default/"

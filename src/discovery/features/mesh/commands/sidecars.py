@@ -1,9 +1,9 @@
 """Lookup of the proxy that `-sidecar-for` selects."""
 
 from discovery.api_client.client import Client
+from discovery.base.identifiers import fold
 from discovery.cli.client import error_context
 from discovery.cli.errors import CommandError
-from discovery.model.identifiers import fold
 
 
 def find_sidecar_id(client: Client, service_id: str) -> str:

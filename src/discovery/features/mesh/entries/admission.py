@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 from discovery.features.mesh.schema import IntentionRequest
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
+from discovery.model.rpc.requests import ConfigEntryRequest
 
 from .intention_problems import find_intention_problems, find_other_spelling, find_source_problems, find_unmet_requirements
 from .limits import Rule, compare_chains, compare_gateways, compare_protections, compare_sizes, compare_sources

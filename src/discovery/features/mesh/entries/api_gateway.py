@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from discovery.features.mesh.chains.records import HeaderModifiers
-from discovery.model.duration import Nanoseconds
-from discovery.model.naming import always
+from discovery.syntax.duration import Nanoseconds
+from discovery.syntax.field_names import always
 
 from .base import (
     HTTP_METHODS,

@@ -4,11 +4,11 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any, Final
 
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.limits import MAX_PORT
-from discovery.model.naming import always, go_name
-from discovery.model.patterns import InvalidPattern, PatternBudget
+from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.base.limits import MAX_PORT
 from discovery.model.records import Record
+from discovery.syntax.field_names import always, go_name
+from discovery.syntax.regular_expressions import InvalidPattern, PatternBudget
 
 PROTOCOLS: Final = ("tcp", "http", "http2", "grpc")
 HTTP_METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "CONNECT", "OPTIONS", "TRACE")

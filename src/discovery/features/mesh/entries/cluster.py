@@ -1,6 +1,6 @@
 """Kinds that concern the whole cluster: `mesh`, `exported-services`, `sameness-group` and the rate limits."""
 
-from discovery.model.naming import always, null
+from discovery.syntax.field_names import always, null
 
 from .base import NewerEntry, Part, require, require_at_most_one, require_choice, require_one, require_set, require_unique
 from .tls import TLSParameters

@@ -4,10 +4,10 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model.duration import Nanoseconds
-from discovery.model.errors import InvalidRequest
-from discovery.model.naming import always, null
+from discovery.base.errors import InvalidRequest
 from discovery.model.records import Expose, MeshGateway
+from discovery.syntax.duration import Nanoseconds
+from discovery.syntax.field_names import always, null
 
 from .base import (
     ConfigEntry,

@@ -6,11 +6,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import fields, replace
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.schema import Intention, MeshConfiguration
 from discovery.features.mesh.state.intentions import read_sources, with_defaults
-from discovery.model.duration import decode_duration
-from discovery.model.errors import RequestFailed
 from discovery.state.config_entries import hide_private_key
+from discovery.syntax.duration import decode_duration
 
 from .intentions import ServiceIntentions, SourceIntention
 from .kinds import KINDS

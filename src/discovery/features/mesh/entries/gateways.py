@@ -3,8 +3,8 @@
 import msgspec
 
 from discovery.features.mesh.chains.records import HeaderModifiers
-from discovery.model.naming import always, null
 from discovery.model.records import Record, is_empty
+from discovery.syntax.field_names import always, null
 
 from .base import ConfigEntry, Part, require, require_choice
 from .defaults import PassiveHealthCheck, UpstreamLimits

@@ -5,14 +5,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.features.mesh.state.intentions import SOURCE_TYPE, Intentions, fits_in_entry, with_defaults
 from discovery.features.mesh.state.service_intentions import read_given_sources
-from discovery.model.config_entries import HTTP_PROTOCOLS, SERVICE_INTENTIONS, WILDCARD, ConfigEntry, find_protocol
-from discovery.model.identifiers import fold
-from discovery.model.problems import Problem, Problems
-from discovery.model.service_rules import format_errors
+from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, SERVICE_INTENTIONS, WILDCARD, ConfigEntry, find_protocol
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
+from discovery.validation.problems import Problem, Problems
+from discovery.validation.services import format_errors
 
 _JWT_PROVIDER: Final = "jwt-provider"
 _MAX_DESCRIPTION: Final = 512

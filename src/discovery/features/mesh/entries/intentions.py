@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.features.mesh.entry_sizes import SOURCES
-from discovery.model.naming import always
+from discovery.syntax.field_names import always
 
 from .base import (
     HTTP_METHODS,

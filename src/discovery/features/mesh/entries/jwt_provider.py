@@ -6,9 +6,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery.model import base64_text
-from discovery.model.duration import Nanoseconds
-from discovery.model.errors import InvalidRequest
+from discovery.base.errors import InvalidRequest
+from discovery.syntax import base64_text
+from discovery.syntax.duration import Nanoseconds
 
 from .base import NewerEntry, Part, require, require_choice, require_one, require_set
 

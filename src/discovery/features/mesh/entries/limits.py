@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from typing import Final, NamedTuple
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.mesh.chains.checker import (
     ChainChecker,
     list_excesses,
@@ -27,18 +29,11 @@ from discovery.features.mesh.entry_sizes import (
 from discovery.features.mesh.schema import Intention, IntentionRequest
 from discovery.features.mesh.state.chains import Chains
 from discovery.features.mesh.state.intentions import Intentions, pair_key, with_defaults
-from discovery.model.config_entries import (
-    CHAIN_KINDS,
-    PROTOCOL_KINDS,
-    SERVICE_INTENTIONS,
-    ConfigEntry,
-)
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.problems import Problem, Problems
-from discovery.model.requests import ConfigEntryRequest
-from discovery.model.support import find_gaps, list_protections
+from discovery.model.mesh.config_entries import CHAIN_KINDS, PROTOCOL_KINDS, SERVICE_INTENTIONS, ConfigEntry
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import ConfigEntries
+from discovery.validation.problems import Problem, Problems
+from discovery.validation.unsupported_fields import find_gaps, list_protections
 
 MAX_STEPS: Final = 250_000
 """Maximum number of routes, splits, redirects and failover targets that the check of one change may visit."""

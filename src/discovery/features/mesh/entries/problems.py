@@ -9,7 +9,8 @@ from contextlib import suppress
 from itertools import chain
 from typing import Final
 
-from discovery.model.config_entries import (
+from discovery.base.identifiers import fold
+from discovery.model.mesh.config_entries import (
     GLOBAL,
     MALFORMED_ERRORS,
     PROTOCOL_KINDS,
@@ -18,13 +19,12 @@ from discovery.model.config_entries import (
     FindEntry,
     find_protocol,
 )
-from discovery.model.filters.syntax import FilterError, parse_filter
-from discovery.model.identifiers import fold
-from discovery.model.log_formats import find_format_mistakes
-from discovery.model.problems import Problem, Problems
-from discovery.model.requests import ConfigEntryRequest
-from discovery.model.service_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.model.mesh.service_kinds import INGRESS_GATEWAY, TERMINATING_GATEWAY
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import SERVICE_DEFAULTS, ConfigEntries
+from discovery.syntax.filters.syntax import FilterError, parse_filter
+from discovery.validation.envoy_access_logs import find_format_mistakes
+from discovery.validation.problems import Problem, Problems
 
 from .base import HTTP_METHODS, find_duplicate
 from .intention_problems import validate_meta

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from discovery.features.mesh.chains.records import Chain, ChainNode, ChainResolver, ChainRoute, ChainTarget
 from discovery.features.mesh.schema import Intention
 from discovery.features.mesh.state.api_gateways import find_unsupported, get_host, has_valid_host
-from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.naming import always, new_list
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
+from discovery.syntax.field_names import always, new_list
 
 from .api_gateway import APIGatewayListener, HTTPRouteRule, RouteService
 from .base import ConfigEntry

@@ -11,7 +11,7 @@ from discovery.features.mesh.chains.records import (
     RouteQueryParam,
     ServiceRoute,
 )
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 
 from .api_gateway import (
     HeaderMatch,

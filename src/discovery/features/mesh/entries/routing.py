@@ -3,9 +3,9 @@
 from typing import Final
 
 from discovery.features.mesh.chains.records import HeaderModifiers, ResolverSubset, ServiceRoute
-from discovery.model.duration import Duration, Nanoseconds
-from discovery.model.naming import always, null
 from discovery.model.records import Record
+from discovery.syntax.duration import Duration, Nanoseconds
+from discovery.syntax.field_names import always, null
 
 from .base import ConfigEntry, Part, Scoped, require, require_at_most_one, require_choice
 

@@ -11,17 +11,17 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.chains.records import RouteHTTP, RouteMatch, ServiceRoute
 from discovery.features.mesh.entry_sizes import find_size_problems, measure_entry
 from discovery.features.mesh.proxy_values import check_entry
-from discovery.model.config_entries import FIXED_NAMES, WILDCARD, round_weight
-from discovery.model.duration import decode_duration
-from discovery.model.errors import InvalidRequest
-from discovery.model.filters.syntax import Comparison, Expression, FilterError, Not, parse_filter
-from discovery.model.naming import match_names
-from discovery.model.patterns import InvalidPattern, PatternBudget
-from discovery.model.problems import refuse_added
+from discovery.model.mesh.config_entries import FIXED_NAMES, WILDCARD, round_weight
 from discovery.model.records import is_empty
+from discovery.syntax.duration import decode_duration
+from discovery.syntax.field_names import match_names
+from discovery.syntax.filters.syntax import Comparison, Expression, FilterError, Not, parse_filter
+from discovery.syntax.regular_expressions import InvalidPattern, PatternBudget
+from discovery.validation.problems import refuse_added
 
 from . import api_gateway
 from .base import PROTOCOLS, NewerEntry, find_duplicate, require, validate_parts

@@ -17,8 +17,8 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar, Union, get_args, get
 
 import msgspec
 
-from discovery.model.duration import Duration, InvalidDuration, Nanoseconds, decode_duration
 from discovery.model.records import Record
+from discovery.syntax.duration import Duration, InvalidDuration, Nanoseconds, decode_duration
 
 from .base import ConfigEntry
 

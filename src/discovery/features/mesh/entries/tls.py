@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from discovery.model.errors import InvalidRequest
-from discovery.model.naming import always
+from discovery.base.errors import InvalidRequest
 from discovery.model.records import is_empty
+from discovery.syntax.field_names import always
 
 from .base import NewerEntry, Part, require, require_choice
 

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.log_formats import find_format_mistakes
 from discovery.model.records import AccessLogs
+from discovery.validation.envoy_access_logs import find_format_mistakes
 
 from .inputs import Resources
 from .values import Json, build_extension

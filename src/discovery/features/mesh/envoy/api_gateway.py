@@ -43,7 +43,7 @@ from discovery.features.mesh.entries.stored import to_document
 from discovery.features.mesh.entries.tls import TLSParameters
 from discovery.features.mesh.proxy_values import check_route
 from discovery.features.mesh.state.api_gateways import covers
-from discovery.model.central_merge import overlay
+from discovery.model.mesh.central_merge import overlay
 
 from .clusters import build_clusters, get_cluster_name
 from .inputs import IngressInputs, Resources

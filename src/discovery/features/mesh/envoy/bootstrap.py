@@ -7,7 +7,7 @@ from string import Template
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from discovery.model.duration import Duration
+from discovery.syntax.duration import Duration
 
 from .clusters import build_static_cluster
 from .listeners import build_chain, build_http_manager, build_listener

@@ -10,8 +10,8 @@ from discovery.features.mesh.entries.replies import ProxyChain, ProxyNode
 from discovery.features.mesh.entries.routing import LoadBalancer
 from discovery.features.mesh.entries.stored import if_set, to_document
 from discovery.features.mesh.proxy_values import HOST_NAME, check_load_balancer
-from discovery.model.duration import Duration
 from discovery.model.records import CRITICAL, DEFAULT_WEIGHTS, WARNING, CheckServiceNode
+from discovery.syntax.duration import Duration
 
 from .inputs import MESH_GATEWAY, SIDECAR, TERMINATING, Destination, Endpoint, Inputs, Resources
 from .tls import build_outbound_tls, build_peer_secret, build_peer_tls

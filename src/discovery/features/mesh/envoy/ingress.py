@@ -8,8 +8,8 @@ from discovery.features.mesh.entries.gateways import IngressGateway, IngressList
 from discovery.features.mesh.entries.stored import if_set, to_document
 from discovery.features.mesh.entries.tls import GatewayTLS
 from discovery.features.mesh.proxy_values import HOST_NAME
-from discovery.model.central_merge import overlay
-from discovery.model.config_entries import WILDCARD
+from discovery.model.mesh.central_merge import overlay
+from discovery.model.mesh.config_entries import WILDCARD
 
 from .clusters import build_clusters, get_cluster_name
 from .inputs import IngressInputs, Resources

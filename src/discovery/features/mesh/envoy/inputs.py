@@ -12,7 +12,7 @@ from discovery.features.mesh.entries.gateways import LinkedService as Link
 from discovery.features.mesh.entries.replies import BoundGateway, ProxyChain, ProxyIntention
 from discovery.features.mesh.entries.routing import ServiceResolver
 from discovery.features.mesh.schema import CaRoots, IssuedCertificate
-from discovery.model.mesh_peers import MeshPeer
+from discovery.model.mesh.peers import MeshPeer
 from discovery.model.records import ExposePath, NodeService, Proxy, Upstream
 
 from .values import Json

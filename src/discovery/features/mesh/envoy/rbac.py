@@ -22,8 +22,8 @@ from typing import Final, NamedTuple
 from discovery.features.mesh.ca.identity import GATEWAY_PATH, service_uri_prefix, service_uri_suffix
 from discovery.features.mesh.entries.intentions import PermissionHTTP
 from discovery.features.mesh.entries.replies import ProxyIntention
-from discovery.model.config_entries import WILDCARD
-from discovery.model.mesh_peers import MeshPeer
+from discovery.model.mesh.config_entries import WILDCARD
+from discovery.model.mesh.peers import MeshPeer
 
 from .matchers import match_header, match_methods, match_text
 from .values import Json

@@ -4,7 +4,7 @@ from typing import Final
 
 from discovery.features.mesh.ca.identity import gateway_uri, peer_host
 from discovery.features.mesh.entries.cluster import Mesh
-from discovery.model.mesh_peers import MeshPeer
+from discovery.model.mesh.peers import MeshPeer
 from discovery.model.records import ExposePath, Upstream
 
 from .clusters import build_circuit_breakers, build_clusters, build_static_cluster

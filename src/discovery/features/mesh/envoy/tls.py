@@ -16,7 +16,7 @@ from discovery.features.mesh.entries.stored import to_document
 from discovery.features.mesh.entries.tls import TLSParameters
 from discovery.features.mesh.proxy_values import HOST_NAME, check_cipher_suites
 from discovery.features.mesh.schema import IssuedCertificate
-from discovery.model.mesh_peers import MeshPeer
+from discovery.model.mesh.peers import MeshPeer
 
 from .inputs import ImportedService, Inputs
 from .values import FROM_AGENT, HTTP2_PROTOCOLS, HTTP_PROTOCOLS, Json, build_extension, is_ip_address, omit_unset

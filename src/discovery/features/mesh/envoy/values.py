@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 
-from discovery.model.naming import get_key
+from discovery.syntax.field_names import get_key
 
 Json: TypeAlias = dict[str, Any]
 

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.base.errors import InvalidRequest, NotFound
 from discovery.features.mesh import entry_body
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.schema import (
@@ -23,12 +24,11 @@ from discovery.http.request.json_body import DecodeError
 from discovery.http.request.query_string import parse_uint
 from discovery.http.response.reply import ERROR_TEXT, Reply
 from discovery.http.routes import PLAIN_NAME, Route
-from discovery.model import methods
-from discovery.model.duration import decode_duration
-from discovery.model.errors import InvalidRequest, NotFound
-from discovery.model.requests import ConfigEntryQuery, ConfigEntryRequest, IndexedConfigEntries
-from discovery.model.support import find_gaps
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import ConfigEntryQuery, ConfigEntryRequest, IndexedConfigEntries
+from discovery.syntax.duration import decode_duration
 from discovery.transport.filtering import apply_filter
+from discovery.validation.unsupported_fields import find_gaps
 
 _EMPTY_BLOCKS: Final[dict[str, dict[str, Any]]] = {
     "service-defaults": {"TransparentProxy": {}},

@@ -5,6 +5,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.acl.permissions import SERVICE, Access
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.leaf_certificates import create_leaf_certificates
 from discovery.features.mesh.schema import (
     CONNECT_CA_CONFIGURATION_GET,
@@ -23,10 +24,9 @@ from discovery.http.request.json_body import Decoder
 from discovery.http.request.read_cache import CachedReply
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model.errors import InvalidRequest
-from discovery.model.naming import always, null
 from discovery.model.records import Record
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.requests import DCSpecificRequest
+from discovery.syntax.field_names import always, null
 
 _PEM_CHAIN: Final = b"Content-Type: application/pem-certificate-chain\r\n"
 

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.chains.records import Chain, ChainOverrides
 from discovery.features.mesh.schema import DISCOVERY_CHAIN_GET, DiscoveryChainRequest, DiscoveryChainResponse
 from discovery.http.endpoints.access import server_decides
@@ -11,7 +12,6 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, FieldRules, run_decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model.errors import InvalidRequest
 from discovery.model.records import MeshGateway, Record
 
 _body: Final = Decoder(

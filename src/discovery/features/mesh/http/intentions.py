@@ -5,6 +5,9 @@ from typing import Any, Final
 import msgspec
 
 from discovery.acl.permissions import SERVICE, Access
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import InvalidRequest, NotFound, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.features.mesh.ca.identity import ServiceIdentity, is_authority_uri, parse_uri
 from discovery.features.mesh.schema import (
     INTENTION_APPLY,
@@ -28,14 +31,11 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import DecodeError, Decoder, run_decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route
-from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
-from discovery.model.go_text import go_quote
-from discovery.model.identifiers import fold
-from discovery.model.naming import always
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
 from discovery.model.records import Record
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.requests import DCSpecificRequest
+from discovery.syntax.field_names import always
+from discovery.syntax.go_text import go_quote
 from discovery.tasks import in_batches
 from discovery.transport.filtering import apply_filter
 

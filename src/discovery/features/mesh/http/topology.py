@@ -2,14 +2,14 @@
 
 from typing import Final
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.schema import INTERNAL_CLOSED_PROXIES, INTERNAL_TOPOLOGY, ClosedProxy, Topology, TopologyRequest
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import COMMON, CONSISTENCY, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
 from discovery.http.routes import CATALOG_READS, Route, without_namespaces
-from discovery.model.errors import InvalidRequest
-from discovery.model.requests import DCSpecificRequest
+from discovery.model.rpc.requests import DCSpecificRequest
 
 
 @documented("Lists the callers and the upstreams of a service.", params=(*COMMON, *CONSISTENCY, "service"), reply=Topology)

@@ -9,8 +9,8 @@ from discovery.http.request.context import RequestContext
 from discovery.http.request.json_body import Decoder
 from discovery.http.response.reply import Reply
 from discovery.http.routes import Route, without_namespaces
-from discovery.model.naming import always, null
 from discovery.model.records import Record
+from discovery.syntax.field_names import always, null
 
 
 class ManualVirtualIps(Record, frozen=True, kw_only=True):

@@ -3,9 +3,9 @@
 import asyncio
 from collections.abc import Sequence
 
+from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.features.mesh.schema import ConfigEntryChange
-from discovery.model.errors import DiscoveryError, RequestFailed
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
 from discovery.telemetry import fields
 

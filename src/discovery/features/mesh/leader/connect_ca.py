@@ -27,6 +27,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import CertificateRateExceeded, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.base.redaction import HIDDEN, remove_private_keys
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import cluster_id_of, trust_domain
 from discovery.features.mesh.ca.roots import (
@@ -56,8 +58,6 @@ from discovery.features.mesh.ca.settings import (
     without_root,
 )
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.errors import CertificateRateExceeded, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.redaction import HIDDEN, remove_private_keys
 from discovery.server.context import ServerContext
 from discovery.tasks import load_module, runtime
 from discovery.telemetry import fields

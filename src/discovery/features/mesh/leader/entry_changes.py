@@ -8,12 +8,12 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.features.mesh.schema import ConfigEntryChange, Intention, IntentionChange, IntentionRequest, MeshConfiguration
 from discovery.features.mesh.state.intentions import fits_in_entry, pair_key
 from discovery.model.commands import encode_block
-from discovery.model.config_entries import CHAIN_KINDS, PROTOCOL_KINDS, SERVICE_INTENTIONS, ConfigEntry
-from discovery.model.identifiers import fold
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.mesh.config_entries import CHAIN_KINDS, PROTOCOL_KINDS, SERVICE_INTENTIONS, ConfigEntry
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import without_indexes
 
 LOCAL_KIND: Final = "exported-services"

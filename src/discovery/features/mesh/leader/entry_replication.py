@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 
 from discovery.acl.authorizer import ALLOW_ALL
+from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.features.mesh.schema import INTERNAL_MESH_CONFIGURATION, MeshConfiguration, ReplicationStart
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
-from discovery.model.methods import Method
-from discovery.model.requests import ConfigEntryRequest, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import ConfigEntryRequest, Request
 from discovery.server.context import ServerContext
 from discovery.server.leader import choose_copy_wait_ns, propose_groups
 from discovery.tasks import load_module

@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.features.mesh.entry_sizes import find_oversized
 from discovery.features.mesh.schema import ConfigEntryChange, IntentionChange, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.config_entries import SERVICE_INTENTIONS
-from discovery.model.errors import DiscoveryError, NoLeader
-from discovery.model.problems import refuse_added_in_steps
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import CONFIG_ENTRIES
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses, load_module
 from discovery.telemetry import fields
+from discovery.validation.problems import refuse_added_in_steps
 
 if TYPE_CHECKING:
     from discovery.features.mesh.entries.limits import Rule

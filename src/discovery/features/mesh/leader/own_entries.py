@@ -22,12 +22,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.features.mesh.schema import Intention, IntentionRequest, MeshConfiguration
 from discovery.features.mesh.state.intentions import ServiceName, ServicePair, fits_in_entry, pair_key, with_defaults
 from discovery.features.mesh.state.service_intentions import to_sources
-from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
-from discovery.model.identifiers import fold
-from discovery.model.requests import ConfigEntryRequest, Request
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.rpc.requests import ConfigEntryRequest, Request
 
 from .entry_changes import describe_intention, index_entries
 

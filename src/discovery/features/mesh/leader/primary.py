@@ -5,14 +5,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate
 from discovery.features.mesh.schema import CONNECT_CA_ROOTS
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError
-from discovery.model.methods import Method, Reply
-from discovery.model.requests import DCSpecificRequest, Request
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import DCSpecificRequest, Request
 from discovery.server.context import ServerContext
 from discovery.server.leader.copying import Copier, Replication
 from discovery.server.leader.primary import Primary

@@ -17,13 +17,13 @@ import requests
 from hvac.adapters import RawAdapter
 from requests.adapters import HTTPAdapter
 
+from discovery.base.errors import RequestFailed
+from discovery.base.redaction import Redactor
 from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import authority_uri, common_name, service_uri, trust_domain
 from discovery.features.mesh.ca.roots import needs_intermediate
 from discovery.features.mesh.ca.settings import AuthoritySettings, Mount, VaultRefused, VaultSettings, VaultUnavailable
 from discovery.features.mesh.schema import CaRoot, IssuedCertificate
-from discovery.model.errors import RequestFailed
-from discovery.model.redaction import Redactor
 from discovery.tasks import ThreadPool, runtime
 
 T = TypeVar("T")

@@ -13,15 +13,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import fold
 from discovery.features.mesh.schema import INTERNAL_REPEAT_VIRTUAL_IPS, VirtualIpChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.virtual_ips import Comparison, VirtualIps
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import fold
-from discovery.model.requests import Empty, Request
+from discovery.model.rpc.requests import Empty, Request
 from discovery.server.context import ServerContext
-from discovery.state.peer_catalogs import IMPORTED_NAMES
-from discovery.state.virtual_ips import VIRTUAL_IPS
+from discovery.state.catalog.peer_catalogs import IMPORTED_NAMES
+from discovery.state.catalog.virtual_ips import VIRTUAL_IPS
 from discovery.tasks import Pauses, runtime
 from discovery.telemetry import fields
 

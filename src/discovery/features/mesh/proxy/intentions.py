@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.features.mesh.ca.identity import ServiceIdentity, parse_uri
-from discovery.model.config_entries import SERVICE_INTENTIONS
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
 from discovery.telemetry import fields
 
 from .protections import is_unknown_kind

@@ -12,10 +12,10 @@ from typing import Final
 import msgspec
 
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.base.error_kinds import ErrorKind
 from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_number, get_protocol, get_setting
 from discovery.features.mesh.support import find_overrides, find_refusals
-from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
-from discovery.model.error_kinds import ErrorKind
+from discovery.model.mesh.central_merge import EntryName, list_entry_names, merge_defaults
 from discovery.model.records import NodeService, Proxy
 from discovery.telemetry import fields
 

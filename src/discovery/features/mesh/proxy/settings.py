@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from discovery.model.identifiers import join_host_port
-from discovery.model.naming import get_key
+from discovery.base.identifiers import join_host_port
+from discovery.syntax.field_names import get_key
 
 LOOPBACK: Final = "127.0.0.1"
 ANY_HOST: Final = "0.0.0.0"

@@ -12,7 +12,7 @@ from discovery.features.mesh.leader.entry_writer import EntryWriter, report_over
 from discovery.features.mesh.leader.primary import MeshTrustDomains, PrimaryDatacenter
 from discovery.features.mesh.schema import CaRoot
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore
 from discovery.tasks import keep_running, runtime

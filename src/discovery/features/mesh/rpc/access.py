@@ -12,11 +12,11 @@ import msgspec
 
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access, Permission
 from discovery.acl.registrations import find_raw_settings, is_dialed_directly
+from discovery.base.identifiers import fold
 from discovery.features.mesh import schema
 from discovery.features.mesh.state import State as MeshState
-from discovery.model import requests as r
-from discovery.model.config_entries import CHAIN_KINDS, SERVICE_INTENTIONS
-from discovery.model.identifiers import fold
+from discovery.model.mesh.config_entries import CHAIN_KINDS, SERVICE_INTENTIONS
+from discovery.model.rpc import requests as r
 from discovery.server.access.call import READ, WRITE, Call, select
 from discovery.server.access.catalog_writes import create_rules
 from discovery.server.access.entries import GATEWAY_KINDS, OPERATOR_KINDS, PUBLIC_KINDS, SERVICE_KINDS, find_read_permission

@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from discovery.acl.permissions import MESH, NODE, SERVICE, Access
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import InvalidRequest, RequestFailed
+from discovery.base.redaction import HIDDEN
 from discovery.config.secrets import is_secret_name
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import (
@@ -22,12 +25,9 @@ from discovery.features.mesh.ca.roots import to_public
 from discovery.features.mesh.ca.settings import VAULT, hide_private_key
 from discovery.features.mesh.leader.connect_ca import CertificateAuthority, load_certificates
 from discovery.features.mesh.state import State as MeshState
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest, RequestFailed
-from discovery.model.methods import Method
-from discovery.model.query import QueryResult
-from discovery.model.redaction import HIDDEN
-from discovery.model.requests import DCSpecificRequest, Empty
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPEN, OPERATOR_WRITE, SELF_CHECKED, Rule
 from discovery.server.context import ServerContext
 from discovery.server.leader.primary import NotPrimary

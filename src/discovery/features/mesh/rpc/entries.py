@@ -10,6 +10,9 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import ALLOW_ALL
 from discovery.acl.permissions import INTENTION, SERVICE
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import InvalidRequest, NotFound, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.features.mesh import schema
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.chains.compiler import NO_TRUST_DOMAIN
@@ -19,27 +22,24 @@ from discovery.features.mesh.leader.entry_writer import Change, EntryWriter
 from discovery.features.mesh.leader.primary import PrimaryDatacenter
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import pair_key, with_defaults
-from discovery.model import requests as r
-from discovery.model.config_entries import FIXED_NAMES, SERVICE_INTENTIONS
-from discovery.model.duration import Duration, decode_duration
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest, NotFound, RequestFailed
-from discovery.model.filters.evaluation import compile_filter
-from discovery.model.identifiers import fold
-from discovery.model.mesh_peers import MeshPeer
-from discovery.model.methods import Method
-from discovery.model.problems import refuse_added
-from discovery.model.query import QueryResult
-from discovery.model.requests import DCSpecificRequest
-from discovery.model.service_rules import format_errors
+from discovery.model.mesh.config_entries import FIXED_NAMES, SERVICE_INTENTIONS
+from discovery.model.mesh.peers import MeshPeer
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import DCSpecificRequest
 from discovery.server.access.call import OPERATOR_WRITE, READ, Rule, keep, requires
 from discovery.server.context import ServerContext
 from discovery.server.execution.selection import Selection, filter_rows
 from discovery.server.leader.primary import NotPrimary
 from discovery.state.lookup import require_uuid
 from discovery.state.store import StateStore
+from discovery.syntax.duration import Duration, decode_duration
+from discovery.syntax.filters.evaluation import compile_filter
 from discovery.tasks import in_batches, load_module, runtime
 from discovery.transport.filtering import load_parser
+from discovery.validation.problems import refuse_added
+from discovery.validation.services import format_errors
 from discovery.wire.consul_forms import check_field
 
 from . import access, peers

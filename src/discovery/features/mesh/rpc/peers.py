@@ -5,14 +5,14 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from discovery.acl.permissions import SERVICE
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.mesh.ca.identity import trust_domain
 from discovery.features.mesh.chains.records import ChainOverrides
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.chains import Chains
-from discovery.model.config_entries import CHAIN_KINDS, WILDCARD
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.mesh_peers import (
+from discovery.model.mesh.config_entries import CHAIN_KINDS, WILDCARD
+from discovery.model.mesh.peers import (
     EXPORTED_SERVICES,
     INTERNAL_MESH_PEERS,
     IndexedMeshPeers,
@@ -20,7 +20,7 @@ from discovery.model.mesh_peers import (
     MeshPeersRequest,
     list_exported_names,
 )
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.server.access.call import READ, WRITE, Call, Rule, requires
 from discovery.server.context import ServerContext
 from discovery.state.store import StateStore

@@ -5,13 +5,13 @@ from functools import partial
 import msgspec
 
 from discovery.acl.permissions import SERVICE
+from discovery.base.identifiers import fold
 from discovery.features.mesh import schema
 from discovery.features.mesh.entry_sizes import find_size_problems, measure_entry
 from discovery.features.mesh.state import State as MeshState
-from discovery.model import requests as r
-from discovery.model.central_merge import list_entry_names, merge_defaults
-from discovery.model.config_entries import find_protocol
-from discovery.model.gateway_services import (
+from discovery.model.mesh.central_merge import list_entry_names, merge_defaults
+from discovery.model.mesh.config_entries import find_protocol
+from discovery.model.mesh.gateway_services import (
     CATALOG_GATEWAY_SERVICES,
     TERMINATING,
     GatewayService,
@@ -19,15 +19,15 @@ from discovery.model.gateway_services import (
     has_wildcard,
     list_gateway_services,
 )
-from discovery.model.identifiers import fold
-from discovery.model.problems import refuse_added
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import NodeService, Proxy, Upstream
+from discovery.model.rpc import requests as r
 from discovery.server.access.call import READ, Call, Rule, keep, requires
 from discovery.server.context import ServerContext
 from discovery.state.config_entries import SERVICE_DEFAULTS
 from discovery.state.store import StateStore
 from discovery.tasks import Pauses
+from discovery.validation.problems import refuse_added
 
 from . import access
 

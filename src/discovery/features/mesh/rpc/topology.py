@@ -19,23 +19,23 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import INTENTION, MESH, NODE, SERVICE, Access
+from discovery.base.errors import DiscoveryError, InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.mesh import schema
 from discovery.features.mesh.chains.compiler import NO_TRUST_DOMAIN
 from discovery.features.mesh.chains.records import Chain, ChainOverrides
 from discovery.features.mesh.schema import Decision, EndpointHealth, Intention, Neighbour
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import DestinationRules
-from discovery.model import methods
-from discovery.model.config_entries import CHAIN_KINDS, WILDCARD
-from discovery.model.errors import DiscoveryError, InvalidRequest
-from discovery.model.gateway_services import DESTINATION_KIND, INGRESS, TERMINATING, list_gateway_services
-from discovery.model.identifiers import fold
+from discovery.model.mesh.config_entries import CHAIN_KINDS, WILDCARD
+from discovery.model.mesh.gateway_services import DESTINATION_KIND, INGRESS, TERMINATING, list_gateway_services
 from discovery.model.records import CRITICAL, PASSING, WARNING, HealthCheck, MeshGateway, NodeService, Upstream
-from discovery.model.requests import ServiceDumpRequest
+from discovery.model.rpc import methods
+from discovery.model.rpc.requests import ServiceDumpRequest
 from discovery.server.access.call import READ, Rule, requires
 from discovery.server.context import ServerContext
-from discovery.state.catalog_tables import Key
-from discovery.state.central_settings import CentralSettings
+from discovery.state.catalog.central_settings import CentralSettings
+from discovery.state.catalog.tables import Key
 from discovery.state.config_entries import list_linked_services
 from discovery.tasks import Pauses
 

@@ -3,14 +3,14 @@
 from functools import partial
 
 from discovery.acl.permissions import MESH, SERVICE
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh import schema
 from discovery.features.mesh.leader.virtual_ips import VirtualIpAllocator
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.virtual_ips import parse_manual_ip
-from discovery.model.errors import InvalidRequest
-from discovery.model.gateway_services import Named
-from discovery.model.query import QueryResult
-from discovery.model.virtual_ips import INTERNAL_VIRTUAL_IP, ServiceVirtualIps, VirtualIp
+from discovery.model.mesh.gateway_services import Named
+from discovery.model.mesh.virtual_ips import INTERNAL_VIRTUAL_IP, ServiceVirtualIps, VirtualIp
+from discovery.model.query_results import QueryResult
 from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule, keep, requires
 from discovery.server.context import ServerContext
 from discovery.server.execution.store_reads import as_list

@@ -5,6 +5,7 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.features.mesh.schema import (
     CaChange,
     CaSerial,
@@ -15,12 +16,11 @@ from discovery.features.mesh.schema import (
     VaultCaChange,
     VirtualIpChange,
 )
-from discovery.model.config_entries import SERVICE_INTENTIONS, ConfigEntry
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, ConfigEntry
+from discovery.model.query_results import QueryResult
 from discovery.state.config_entries import CONFIG_ENTRIES
+from discovery.state.containers.tables import Table
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
-from discovery.state.tables import Table
 
 from .api_gateways import COMPUTED_KINDS, ApiGateways
 from .chains import Chains

@@ -14,16 +14,16 @@ from collections.abc import Iterator
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
+from discovery.base.redaction import HIDDEN
 from discovery.features.mesh.chains.checker import find_excess
 from discovery.features.mesh.entry_sizes import GATEWAY, ROUTE_KINDS, measure_gateway
-from discovery.model.config_entries import HTTP_PROTOCOLS, ConfigEntry, find_protocol
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
-from discovery.model.redaction import HIDDEN
-from discovery.model.support import find_gaps
+from discovery.model.mesh.config_entries import HTTP_PROTOCOLS, ConfigEntry, find_protocol
+from discovery.model.query_results import QueryResult
 from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
-from discovery.state.tables import Topics
+from discovery.state.containers.tables import Topics
+from discovery.validation.unsupported_fields import find_gaps
 
 BOUND_GATEWAY: Final = "bound-api-gateway"
 _HTTP_ROUTE: Final = "http-route"

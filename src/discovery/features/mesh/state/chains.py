@@ -2,15 +2,15 @@
 
 from typing import Final
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.mesh.chains.checker import ChainChecker, find_excess
 from discovery.features.mesh.chains.compiler import compile_chain, related_services
 from discovery.features.mesh.chains.records import Chain, ChainOverrides
-from discovery.model.config_entries import CHAIN_KINDS, GLOBAL, MALFORMED_ERRORS, PROTOCOL_KINDS, ConfigEntry
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.model.mesh.config_entries import CHAIN_KINDS, GLOBAL, MALFORMED_ERRORS, PROTOCOL_KINDS, ConfigEntry
+from discovery.model.query_results import QueryResult
 from discovery.state.config_entries import CONFIG_ENTRIES, ConfigEntries
-from discovery.state.tables import Index, Topics
+from discovery.state.containers.tables import Index, Topics
 
 _MAX_DATACENTER_LENGTH: Final = 256
 

@@ -5,11 +5,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import RequestFailed
 from discovery.features.mesh.schema import CaAuthority, CaChange, CaRoot, CaSerial
-from discovery.model.errors import RequestFailed
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
+from discovery.state.containers.tables import Changes, Table, Topics
 from discovery.state.features import Section, table_section
-from discovery.state.tables import Changes, Table, Topics
 
 ROOTS: Final = ("ca-roots",)
 SETTINGS: Final = ("ca-settings",)

@@ -15,15 +15,15 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.acl.permissions import INTENTION
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.mesh.schema import Intention, IntentionRequest
-from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD, ConfigEntry
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult, Topic
-from discovery.model.sizes import measure_bytes
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD, ConfigEntry
+from discovery.model.query_results import QueryResult, Topic
 from discovery.state.config_entries import ConfigEntries, entry_topic, kind_topic, name_entry
+from discovery.state.containers.tables import Changes, Index, NamedObject, Table, Topics
 from discovery.state.lookup import error_context, require_uuid
-from discovery.state.tables import Changes, Index, NamedObject, Table, Topics
+from discovery.validation.sizes import measure_bytes
 
 INTENTIONS: Final = ("intentions",)
 

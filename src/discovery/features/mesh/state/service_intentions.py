@@ -13,15 +13,15 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.mesh.chains.compiler import related_services
 from discovery.features.mesh.schema import Intention, IntentionRequest
-from discovery.model.config_entries import CHAIN_KINDS, SERVICE_INTENTIONS, ConfigEntry
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
-from discovery.model.requests import ConfigEntryRequest
+from discovery.model.mesh.config_entries import CHAIN_KINDS, SERVICE_INTENTIONS, ConfigEntry
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.state.config_entries import ConfigEntries, build_content, entry_topic, has_expected_index, kind_topic
-from discovery.state.tables import Topics
+from discovery.state.containers.tables import Topics
 
 from .intentions import INTENTIONS, Intentions, pair_key, read_sources, with_defaults
 

@@ -13,19 +13,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.mesh.schema import VIRTUAL_NETWORK, VirtualIpChange, VirtualIpCursor
-from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.mesh.service_kinds import CONNECT_PROXY, TERMINATING_GATEWAY
+from discovery.model.mesh.virtual_ips import VirtualIp, virtual_ip_key
+from discovery.model.query_results import QueryResult
 from discovery.model.records import NodeService
-from discovery.model.service_kinds import CONNECT_PROXY, TERMINATING_GATEWAY
-from discovery.model.virtual_ips import VirtualIp, virtual_ip_key
+from discovery.state.catalog.services import connect_name
+from discovery.state.catalog.virtual_ips import VIRTUAL_IPS, VIRTUAL_TAGS, virtual_ip_topic
 from discovery.state.config_entries import list_linked_services
+from discovery.state.containers.tables import Steps, Table
 from discovery.state.features import CoreTables, Section, table_section
-from discovery.state.services import connect_name
-from discovery.state.tables import Steps, Table
-from discovery.state.virtual_ips import VIRTUAL_IPS, VIRTUAL_TAGS, virtual_ip_topic
 
 from .intentions import Intentions
 

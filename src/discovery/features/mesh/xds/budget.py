@@ -10,7 +10,7 @@ upstreams use the same service, it reads one chain first, and assumes that the o
 
 from typing import Final
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 
 from . import reads
 from .queries import Query, QuerySet

@@ -20,6 +20,9 @@ from msgspec.structs import replace
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import MESH, NODE, SERVICE, Access
 from discovery.acl.settings import AccessOptions
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import get_kind, lacks_path
+from discovery.base.identifiers import fold
 from discovery.features.mesh.ca.identity import datacenter_host, service_host
 from discovery.features.mesh.chains.checker import find_excess
 from discovery.features.mesh.chains.records import ChainTarget, ResolverSubset
@@ -63,13 +66,10 @@ from discovery.features.mesh.envoy.transparent import get_destination_name, list
 from discovery.features.mesh.envoy.values import HTTP_PROTOCOLS, Json, get_flag, get_number, get_protocol
 from discovery.features.mesh.schema import IssuedCertificate
 from discovery.features.mesh.support import find_ignored_settings, find_overrides, find_refusals
-from discovery.model.central_merge import EntryName, list_entry_names, merge_defaults
-from discovery.model.config_entries import WILDCARD
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import get_kind, lacks_path
-from discovery.model.identifiers import fold
 from discovery.model.lookups import Use, list_query_uses
-from discovery.model.mesh_peers import MeshPeer
+from discovery.model.mesh.central_merge import EntryName, list_entry_names, merge_defaults
+from discovery.model.mesh.config_entries import WILDCARD
+from discovery.model.mesh.peers import MeshPeer
 from discovery.model.records import CONSUL_SERVICE, AccessLogs, NodeService, Proxy, Upstream
 from discovery.state.config_entries import SERVICE_DEFAULTS
 from discovery.tasks import Pauses

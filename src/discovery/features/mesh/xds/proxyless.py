@@ -30,16 +30,16 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import TokenUnknown, is_lasting_refusal
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.dns.names import ServiceLookup, Zones, classify
 from discovery.features.mesh.chains.records import ChainTarget
 from discovery.features.mesh.envoy.inputs import Destination, Endpoint
 from discovery.features.mesh.envoy.proxyless import build_closed_resources, build_cluster, build_resources, get_timeout_margin
-from discovery.model.dns_name import parse_name
-from discovery.model.errors import DiscoveryError, InvalidRequest
 from discovery.model.lookups import Use
 from discovery.tasks import BackgroundTasks, Pauses
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.grpc.calls import Call
+from discovery.validation.dns_names import parse_name
 from discovery.wire.grpc import GrpcError, Status
 
 from . import reads

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeAlias, TypeVar
 
 from discovery.acl.identity import is_lasting_refusal
-from discovery.model.errors import DiscoveryError, InvalidRequest, RequestFailed
+from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.tasks import OrderedSet, Pacing, cancel_task, follow, keep_running, report_failure, start_task
 from discovery.telemetry.logs import describe_error
 

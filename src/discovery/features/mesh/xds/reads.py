@@ -12,6 +12,9 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.dns.addresses import select_named_port
 from discovery.dns.answers import filter_healthy
 from discovery.dns.names import ServiceLookup
@@ -57,20 +60,17 @@ from discovery.features.mesh.schema import (
     IntentionQueryRequest,
     IssuedCertificate,
 )
-from discovery.model import methods
-from discovery.model import requests as r
 from discovery.model.capabilities import is_unavailable
-from discovery.model.config_entries import SERVICE_INTENTIONS, WILDCARD
-from discovery.model.delegate import Delegate
-from discovery.model.duration import Duration
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import DiscoveryError, NoPathToDatacenter, RequestFailed
-from discovery.model.filters.syntax import FilterError
-from discovery.model.gateway_services import select_without_sidecar
-from discovery.model.identifiers import fold
-from discovery.model.mesh_peers import INTERNAL_MESH_PEERS, MeshPeer, MeshPeersRequest
-from discovery.model.panic_threshold import apply_panic_threshold
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, WILDCARD
+from discovery.model.mesh.gateway_services import select_without_sidecar
+from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, MeshPeer, MeshPeersRequest
 from discovery.model.records import CONSUL_SERVICE, NO_MESH_GATEWAY, CheckServiceNode, MeshGateway
+from discovery.model.rpc import methods
+from discovery.model.rpc import requests as r
+from discovery.model.rpc.delegate import Delegate
+from discovery.model.selection.panic_threshold import apply_panic_threshold
+from discovery.syntax.duration import Duration
+from discovery.syntax.filters.syntax import FilterError
 from discovery.tasks import in_batches
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.filtering import apply_filter

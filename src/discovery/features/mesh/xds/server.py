@@ -19,11 +19,11 @@ from discovery.acl.identity import Identity, TokenUnknown, is_lasting_refusal
 from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import fold
 from discovery.features.mesh.envoy.inputs import MESH_GATEWAY, TERMINATING, Resources
 from discovery.features.mesh.support import find_kind_refusal
 from discovery.local.services import LocalState
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import fold
 from discovery.model.lookups import LookupCounter
 from discovery.model.records import NodeService
 from discovery.tasks import BackgroundTasks, Pauses

@@ -20,14 +20,14 @@ from typing import Final, Protocol, TypeAlias
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.settings import AccessOptions
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import fold
 from discovery.features.mesh.envoy.inputs import CheckPaths
 from discovery.local.services import LocalState
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import fold
 from discovery.model.records import NodeService
+from discovery.replication.condition import Condition
 from discovery.server.context import ServerContext
-from discovery.server.replication.condition import Condition
-from discovery.state.catalog import instance_topic
+from discovery.state.catalog.writes import instance_topic
 from discovery.tasks import OrderedSet, Pauses
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.grpc.calls import Call

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 from discovery.model.lookups import LookupCounter, Use
 
 

@@ -5,16 +5,16 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, Final
 
+from discovery.base.identifiers import fold
 from discovery.cli.errors import CommandError
 from discovery.config.options import Ports
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.records import PEERING_LOSS
 from discovery.model.agent import MemberInfo
 from discovery.model.agentless import is_synthetic
-from discovery.model.identifiers import fold
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, parse_consul_release
-from discovery.model.service_rules import WAN_FEDERATION_KEY
-from discovery.model.support import Finding, find_gaps, find_service_gaps
+from discovery.validation.services import WAN_FEDERATION_KEY
+from discovery.validation.unsupported_fields import Finding, find_gaps, find_service_gaps
 
 from .plan import Plan
 

@@ -5,13 +5,13 @@ from typing import Any, NamedTuple
 import msgspec
 
 from discovery.api_client.client import Client, RequestError
+from discovery.base.identifiers import join_host_port
 from discovery.cli.errors import CommandError
 from discovery.config.options import Options
 from discovery.features.migration import CONSUL_FORMAT
 from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.takeover.temporary_file import store_temporarily
 from discovery.model.agent import MemberInfo
-from discovery.model.identifiers import join_host_port
 from discovery.model.records import RaftServer
 from discovery.wire.archive import read_start
 

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.base.redaction import Redactor
 from discovery.cli.client import create_client, error_context
 from discovery.cli.commands import agent
 from discovery.cli.errors import CommandError
@@ -22,7 +23,6 @@ from discovery.features.migration.takeover.polling import TIMEOUT_SECONDS
 from discovery.features.migration.takeover.report import print_completion, print_detail, print_step
 from discovery.features.migration.takeover.steps import Migration
 from discovery.features.migration.takeover.unit import describe_unit_override
-from discovery.model.redaction import Redactor
 
 from .agents import describe_protections, require_working_agents
 from .client import ConsulAgent

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from discovery.base.identifiers import join_host_port
 from discovery.config.load import INHERITED_DEFAULTS
 from discovery.config.warnings import LAN_KEYRING
 from discovery.daemon.agent_tokens import FILE_NAME as TOKENS_FILE
@@ -15,7 +16,6 @@ from discovery.features.migration.takeover.new_server import NewServer, delete_p
 from discovery.features.migration.takeover.server_process import LOADED_LINE, Overrides
 from discovery.local.persist import RegistrationStore
 from discovery.local.states import CheckStates
-from discovery.model.identifiers import join_host_port
 from discovery.model.records import HealthCheck
 from discovery.storage.files import restrict_to_owner
 

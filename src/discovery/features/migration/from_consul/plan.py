@@ -4,13 +4,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from discovery.base.identifiers import join_host_port
 from discovery.cli.errors import CommandError
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.features.migration.takeover.configuration import check_http_access
 from discovery.features.migration.takeover.polling import probe, resolve
 from discovery.model.agent import MemberInfo
-from discovery.model.identifiers import join_host_port
 from discovery.model.records import RaftServer
 from discovery.model.server_members import ALIVE
 

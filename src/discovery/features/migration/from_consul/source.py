@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from discovery.api_client.client import RequestError
+from discovery.base.identifiers import join_host_port
 from discovery.features.migration.takeover.decision import Decision, DecisionChannel
 from discovery.features.migration.takeover.report import print_detail, print_step
 from discovery.model.agent import MemberInfo
-from discovery.model.identifiers import join_host_port
 from discovery.model.server_members import ALIVE
 
 from .agents import require_working_agents

@@ -10,7 +10,7 @@ from discovery.cli.errors import CommandError
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.api.methods import METHODS
 from discovery.features.etcd.state.operations import NO_END
-from discovery.model.urls import Url
+from discovery.features.etcd.urls import Url
 from discovery.wire.grpc import GrpcError, Status
 
 from .connection import Connection

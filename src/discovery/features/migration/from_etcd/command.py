@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.api_client.client import RequestError
+from discovery.base.redaction import Redactor
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, program_name
 from discovery.config.options import Options
@@ -16,7 +17,6 @@ from discovery.features.migration.takeover.configuration import create_server_so
 from discovery.features.migration.takeover.old_servers import ServerControl
 from discovery.features.migration.takeover.report import print_completion, print_detail, print_step
 from discovery.features.migration.takeover.steps import Migration
-from discovery.model.redaction import Redactor
 
 from .client import Access, EtcdClient
 from .copy import download_database

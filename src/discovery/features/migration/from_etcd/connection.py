@@ -13,8 +13,8 @@ from h2.connection import H2Connection
 from h2.exceptions import H2Error
 from h2.settings import SettingCodes
 
-from discovery.model.identifiers import join_host_port
-from discovery.model.urls import Url
+from discovery.base.identifiers import join_host_port
+from discovery.features.etcd.urls import Url
 from discovery.wire.grpc import MESSAGE_PREFIX, GrpcError, Status
 
 _WINDOW_BYTES: Final = 16 << 20

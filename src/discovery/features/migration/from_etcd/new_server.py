@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from discovery.base.identifiers import join_host_port
 from discovery.cli.errors import CommandError
 from discovery.features.etcd.agent import INCOMPLETE_MARKER
 from discovery.features.etcd.state import errors
@@ -12,7 +13,6 @@ from discovery.features.migration.takeover.new_server import NewServer
 from discovery.features.migration.takeover.polling import probe, resolve
 from discovery.features.migration.takeover.report import print_detail
 from discovery.features.migration.takeover.server_process import Overrides
-from discovery.model.identifiers import join_host_port
 from discovery.storage.files import atomic_write, fsync_dir
 
 from .agent import SOCKET_NAME

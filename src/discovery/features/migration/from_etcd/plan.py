@@ -6,17 +6,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from discovery.base.identifiers import join_host_port
 from discovery.cli.errors import CommandError
 from discovery.config.options import Options
 from discovery.features.etcd.agent import INCOMPLETE_MARKER
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.settings.peers import find_gossip_port
 from discovery.features.etcd.state.operations import ALARM_NAMES, CORRUPT
+from discovery.features.etcd.urls import Url, parse_url
 from discovery.features.migration.takeover.configuration import check_http_access
 from discovery.features.migration.takeover.old_servers import OldServer
 from discovery.features.migration.takeover.polling import probe, resolve
-from discovery.model.identifiers import join_host_port
-from discovery.model.urls import Url, parse_url
 
 from .client import EtcdClient
 

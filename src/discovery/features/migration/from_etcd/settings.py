@@ -12,7 +12,7 @@ import yaml
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments
 from discovery.config.options import Etcd
-from discovery.model.urls import parse_url
+from discovery.features.etcd.urls import parse_url
 
 from .client import Access
 from .plan import parse_tcp_urls

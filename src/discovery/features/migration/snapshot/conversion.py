@@ -11,17 +11,17 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, parse
+from discovery.base.identifiers import fold
 from discovery.features.mesh.ca.settings import PROVIDERS, VAULT, InvalidSettings, parse_settings, without_private_key
 from discovery.features.mesh.schema import SECTIONS as MESH_SECTIONS
 from discovery.features.mesh.schema import VAULT_AUTHORITY, CaAuthority, CaConfiguration, VirtualIpCursor
 from discovery.model.feature import Feature, Schema
-from discovery.model.go_text import format_fields
-from discovery.model.identifiers import fold
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, SERF_CHECK_ID
 from discovery.model.snapshot_rows import IndexRow, TopicRow
+from discovery.state.containers.tables import START
 from discovery.state.database import ALL_KEYS
 from discovery.state.snapshot import Snapshot
-from discovery.state.tables import START
+from discovery.syntax.go_text import format_fields
 from discovery.wire import archive
 
 from .records import RecordType, identify_record, split_records

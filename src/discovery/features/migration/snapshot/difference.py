@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 from discovery.model.snapshot_rows import ScopeRow
 from discovery.state.session import is_session_check
 

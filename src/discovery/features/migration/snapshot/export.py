@@ -18,6 +18,8 @@ from msgspec.structs import replace
 
 from discovery.acl.identities import BUILTIN_POLICIES
 from discovery.acl.rules import InvalidRules, Match, parse
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold
 from discovery.features.mesh.ca.roots import find_signer, is_intermediate, to_public
 from discovery.features.mesh.ca.settings import PRIVATE_KEY, VAULT, find_unknown, parse_settings, to_api_names
 from discovery.features.mesh.entries.base import ConfigEntry
@@ -30,18 +32,16 @@ from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.intentions import fits_in_entry
 from discovery.features.mesh.state.virtual_ips import ADDRESS_COUNT
 from discovery.model.acl import AclPolicy, TokenRow
-from discovery.model.config_entries import SERVICE_INTENTIONS, FindEntry, with_protocol
-from discovery.model.duration import Duration, InvalidDuration, decode_duration
-from discovery.model.errors import InvalidRequest
 from discovery.model.feature import Schema
-from discovery.model.identifiers import fold
+from discovery.model.mesh.config_entries import SERVICE_INTENTIONS, FindEntry, with_protocol
+from discovery.model.mesh.virtual_ips import without_virtual_ips
 from discovery.model.records import DirEntry, HealthCheck, NodeService, Session
-from discovery.model.virtual_ips import without_virtual_ips
 from discovery.state.acl import AccessControl, with_hash
+from discovery.state.containers.tables import Changes
 from discovery.state.database import Database, SnapshotLoader
+from discovery.state.query_templates import is_readable_by_consul
 from discovery.state.snapshot import Snapshot, SnapshotReader, read_rows, split_snapshots
-from discovery.state.tables import Changes
-from discovery.state.templates import is_readable_by_consul
+from discovery.syntax.duration import Duration, InvalidDuration, decode_duration
 from discovery.wire import archive
 from discovery.wire.consul_forms import remove_nulls
 from discovery.wire.consul_intentions import derive_id

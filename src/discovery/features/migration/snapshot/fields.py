@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar, cast
 import msgpack
 from msgspec import inspect
 
-from discovery.model.timestamp import Timestamp
+from discovery.syntax.timestamp import Timestamp
 from discovery.wire.go_msgpack import encode, make_fallback_decoder, unpack
 
 _ZERO_TIME: Final = Timestamp().to_go()

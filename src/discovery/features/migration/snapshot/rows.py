@@ -8,16 +8,16 @@ from typing import Any, Final, NamedTuple
 import msgpack
 import msgspec
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.mesh.entries.from_consul import split_sources
 from discovery.features.mesh.entries.intentions import ServiceIntentions
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.schema import VIRTUAL_NETWORK, CaConfiguration, CaRoot, Intention
 from discovery.features.mesh.state.virtual_ips import parse_manual_ip
 from discovery.model.acl import AclPolicy, AclRole, AclToken, AuthMethod, BindingRule, build_token_row
-from discovery.model.errors import InvalidRequest
+from discovery.model.mesh.virtual_ips import VirtualIp, without_virtual_ips
 from discovery.model.records import DirEntry, HealthCheck, Node, NodeCoordinate, NodeService, PreparedQuery, Session
 from discovery.model.snapshot_rows import IndexRow, ServiceRow
-from discovery.model.virtual_ips import VirtualIp, without_virtual_ips
 from discovery.state.acl import BOOTSTRAP
 from discovery.wire.go_msgpack import DecodeError, unpack
 from discovery.wire.protobuf import Message

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.api_client.client import RequestError
+from discovery.base.identifiers import join_host_port
 from discovery.cli.errors import CommandError
-from discovery.model.identifiers import join_host_port
 
 TIMEOUT_SECONDS: Final = 120.0
 """Limit for everything that needs no action of the operator."""

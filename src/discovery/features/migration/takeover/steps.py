@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, Protocol
 
 from discovery.api_client.client import RequestError
+from discovery.base.errors import InvalidRequest, RequestFailed
 from discovery.cli.errors import CommandError
-from discovery.model.errors import InvalidRequest, RequestFailed
 
 from .decision import Decision, DecisionChannel
 from .new_server import NewServer

@@ -8,23 +8,23 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
+from discovery.base.identifiers import fold, join_host_port
 from discovery.features.peering import schema as s
-from discovery.model.config_entries import WILDCARD
-from discovery.model.errors import InvalidRequest
-from discovery.model.identifiers import fold, join_host_port
-from discovery.model.mesh_peers import MeshPeer, list_exported_names
-from discovery.model.query import QueryResult, Topic
+from discovery.model.mesh.config_entries import WILDCARD
+from discovery.model.mesh.peers import MeshPeer, list_exported_names
+from discovery.model.mesh.service_kinds import TERMINATING_GATEWAY
+from discovery.model.query_results import QueryResult, Topic
 from discovery.model.records import CONSUL_SERVICE, CRITICAL, PASSING, WARNING
-from discovery.model.service_kinds import TERMINATING_GATEWAY
 from discovery.model.snapshot_rows import ServiceRow
-from discovery.model.timestamp import Timestamp
-from discovery.state.catalog import CHECKS, NODES, SERVICES, Catalog, service_topic, state_topic
-from discovery.state.catalog_reads import CatalogReads
+from discovery.state.catalog.peer_catalogs import IMPORTED_NAMES, PEER_STATUS, TRUST_BUNDLES
+from discovery.state.catalog.reads import CatalogReads
+from discovery.state.catalog.writes import CHECKS, NODES, SERVICES, Catalog, service_topic, state_topic
 from discovery.state.config_entries import CONFIG_ENTRIES
+from discovery.state.containers.tables import Index, Steps, Table
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
-from discovery.state.peer_catalogs import IMPORTED_NAMES, PEER_STATUS, TRUST_BUNDLES
 from discovery.state.snapshot import Releasable, Rows, iterate_sorted
-from discovery.state.tables import Index, Steps, Table
+from discovery.syntax.timestamp import Timestamp
 
 from .imports import Imports
 

@@ -6,16 +6,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from discovery.base.identifiers import fold
 from discovery.features.peering.schema import SIDECAR_SUFFIX
-from discovery.model.identifiers import fold
 from discovery.model.records import CheckServiceNode
-from discovery.model.sizes import measure_bytes
-from discovery.state.catalog import Catalog
-from discovery.state.catalog_tables import Key
+from discovery.state.catalog.peer_catalogs import PeerTopics
+from discovery.state.catalog.tables import Key
+from discovery.state.catalog.writes import Catalog
+from discovery.state.containers.tables import Changes, Steps, Table, Topics, with_indexes
 from discovery.state.coordinate import Coordinates
-from discovery.state.peer_catalogs import PeerTopics
 from discovery.state.session import Sessions, SessionTable
-from discovery.state.tables import Changes, Steps, Table, Topics, with_indexes
+from discovery.validation.sizes import measure_bytes
 
 
 class Imports:

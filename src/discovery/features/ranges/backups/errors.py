@@ -1,6 +1,6 @@
 """Texts for the errors of ranges in a save or a restore."""
 
-from discovery.model.errors import NoLeader
+from discovery.base.errors import NoLeader
 
 
 def describe_failure(error: Exception) -> str:

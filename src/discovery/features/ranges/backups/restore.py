@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.features.ranges.controller.duty import Controller
 from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, add_range, list_candidates, put_range
 from discovery.features.ranges.logic.survey import Survey
@@ -24,7 +25,6 @@ from discovery.features.ranges.schema import OWNED, Load, MoveStatus, Own, Range
 from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.schema.spans import Span
 from discovery.features.ranges.state import State
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown, RequestFailed
 from discovery.server.context import ServerContext
 from discovery.state.snapshot import InvalidSnapshot
 from discovery.tasks import RAFT_THREADS

@@ -8,14 +8,14 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
+from discovery.base.errors import DiscoveryError, Moved, RequestFailed
+from discovery.base.identifiers import Address
 from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.schema import GroupRow, Range, RangeTable
 from discovery.features.ranges.schema import backups as b
 from discovery.features.ranges.schema.spans import MAIN, Ownership, Span
 from discovery.features.ranges.state import State
-from discovery.model.errors import DiscoveryError, Moved, RequestFailed
-from discovery.model.identifiers import Address
-from discovery.model.methods import Method, Reply
+from discovery.model.rpc.methods import Method, Reply
 from discovery.server.context import ServerContext
 from discovery.server.external_data import Attachment
 from discovery.state.snapshot import Snapshot

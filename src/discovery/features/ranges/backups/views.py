@@ -7,12 +7,12 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from discovery.base.errors import Moved, RequestFailed
 from discovery.features.ranges.schema import backups as b
 from discovery.features.ranges.schema.spans import Ownership, Span
 from discovery.features.ranges.state import State
-from discovery.model.errors import Moved, RequestFailed
-from discovery.model.methods import Method
-from discovery.model.requests import Empty
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty
 from discovery.server.context import GroupContext
 from discovery.state.snapshot import Snapshot
 from discovery.state.store import StateStore

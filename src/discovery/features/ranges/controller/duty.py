@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from discovery.base.errors import DiscoveryError
 from discovery.features.ranges.leader.link import CallGroup
 from discovery.features.ranges.logic import status
 from discovery.features.ranges.logic.actions import MAX_REPLICAS_PER_PROCESS, remove_range
@@ -17,7 +18,6 @@ from discovery.features.ranges.schema.control import RangeList
 from discovery.features.ranges.schema.leader import HAND_OVER, HandOverRequest
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import TABLE
-from discovery.model.errors import DiscoveryError
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import OtherGroups
 from discovery.tasks import runtime

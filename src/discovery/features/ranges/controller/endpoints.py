@@ -3,7 +3,7 @@
 from discovery.features.ranges.logic import declarations, status
 from discovery.features.ranges.logic.survey import Survey
 from discovery.features.ranges.schema import control
-from discovery.model.requests import DCSpecificRequest, Empty
+from discovery.model.rpc.requests import DCSpecificRequest, Empty
 from discovery.server.access.call import OPERATOR_READ, OPERATOR_WRITE
 from discovery.server.context import ServerContext
 from discovery.telemetry import fields

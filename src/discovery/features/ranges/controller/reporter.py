@@ -7,7 +7,7 @@ from typing import Final
 from discovery.config.options import Options
 from discovery.features.ranges.schema.control import RANGE_REPORT, ReplicaReport, ServerReport
 from discovery.features.ranges.state import State
-from discovery.model.requests import Request
+from discovery.model.rpc.requests import Request
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import ServerContext
 from discovery.telemetry import fields

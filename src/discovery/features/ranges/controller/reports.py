@@ -3,14 +3,14 @@
 import asyncio
 from typing import Final
 
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import fold
 from discovery.features.ranges.logic.deadlines import Deadlines
 from discovery.features.ranges.logic.prefixes import list_small_neighbours
 from discovery.features.ranges.logic.survey import ServerView, Survey
 from discovery.features.ranges.schema.control import RANGE_REPORT, ReplicaReport, ServerReport
 from discovery.features.ranges.state import State
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import fold
-from discovery.model.requests import Request
+from discovery.model.rpc.requests import Request
 from discovery.raft.messages import Server
 from discovery.server.context import ServerContext
 from discovery.tasks import runtime

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest
 from discovery.features.ranges.logic.recovery import reconcile
 from discovery.features.ranges.logic.sessions import follow_sessions, prepare_locks
 from discovery.features.ranges.logic.split_point import find_split_key
@@ -15,8 +16,7 @@ from discovery.features.ranges.schema.leader import HAND_OVER
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model import commands as c
-from discovery.model.errors import InvalidRequest
-from discovery.model.methods import Method
+from discovery.model.rpc.methods import Method
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.tasks import run_in_steps
 from discovery.telemetry import fields

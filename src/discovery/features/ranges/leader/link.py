@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.logic.throttle import Throttle
 from discovery.features.ranges.schema.backups import Retire
@@ -23,11 +24,10 @@ from discovery.features.ranges.schema.leader import (
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import State
 from discovery.model.commands import convert_field
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown
-from discovery.model.methods import Method
-from discovery.model.query import Topic
+from discovery.model.query_results import Topic
 from discovery.model.records import DirEntry
-from discovery.model.requests import IndexedSessions
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import IndexedSessions
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import GroupContext
 from discovery.telemetry.rate_limited_log import RateLimitedLog

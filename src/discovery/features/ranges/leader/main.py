@@ -5,7 +5,7 @@ from functools import partial
 from discovery.features.ranges.schema.leader import FIND_SESSIONS, READ_TABLE, SessionsRequest
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import TABLE, State
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import Session
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import ServerContext

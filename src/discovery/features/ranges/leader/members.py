@@ -11,9 +11,9 @@ from discovery.features.ranges.schema import Range, RangeTable
 from discovery.features.ranges.schema.control import MemberReport, ReplicaReport
 from discovery.features.ranges.schema.leader import READ_TABLE, HandOverRequest
 from discovery.features.ranges.state import State
-from discovery.model.requests import Empty, QueryOptions
+from discovery.model.rpc.requests import Empty, QueryOptions
 from discovery.raft.messages import Configuration, Server
-from discovery.server.replication.condition import Condition
+from discovery.replication.condition import Condition
 from discovery.tasks import runtime
 from discovery.telemetry import fields
 

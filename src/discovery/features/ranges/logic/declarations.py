@@ -5,12 +5,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import InvalidRequest, NotFound
+from discovery.base.identifiers import fold
 from discovery.features.ranges.schema import Range, RangedPrefix, RangeTable
 from discovery.features.ranges.schema.control import CreateRequest, UpdateRequest
 from discovery.features.ranges.schema.spans import MAX_BOUNDARY_BYTES, is_too_long, key_group
 from discovery.model.deregister_everywhere import MARKER_PREFIX
-from discovery.model.errors import InvalidRequest, NotFound
-from discovery.model.identifiers import fold
 
 from .actions import MAX_REPLICAS_PER_PROCESS, count_free_replicas, put_prefix
 from .survey import RangeView, ServerView, Survey

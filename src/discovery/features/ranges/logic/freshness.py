@@ -9,7 +9,7 @@ then the same for all processes, so leadership never returns to a replica that h
 import math
 from typing import Final
 
-from discovery.model.identifiers import Address
+from discovery.base.identifiers import Address
 
 CHECK_SECONDS: Final = 0.5
 """Pause between two reads of the main group, and between two queries of another process."""

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import Any, Protocol
 
 from discovery.features.ranges.schema import Chunk, Cursor, Move
-from discovery.model.query import Topic
-from discovery.model.requests import IndexedSessions
+from discovery.model.query_results import Topic
+from discovery.model.rpc.requests import IndexedSessions
 from discovery.state.store import StateStore
 
 

@@ -7,10 +7,10 @@ the same step, and a former leader that has not noticed its replacement does no 
 
 from typing import Final
 
+from discovery.base.errors import RequestFailed
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.features.ranges.state import GROUP, State
-from discovery.model.errors import RequestFailed
 
 from .group_leader import GroupLeader
 

@@ -2,9 +2,9 @@
 
 from discovery.features.ranges.schema.routing import PartRequest
 from discovery.features.ranges.state import State
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry
-from discovery.state.chunks import Chunks
+from discovery.state.containers.chunks import Chunks
 from discovery.state.store import StateStore
 
 

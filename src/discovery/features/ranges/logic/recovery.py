@@ -2,10 +2,10 @@
 
 from typing import Final
 
+from discovery.base.errors import NoLeader
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import Span
 from discovery.features.ranges.state import State
-from discovery.model.errors import NoLeader
 
 from .group_leader import GroupLeader
 

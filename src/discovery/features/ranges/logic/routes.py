@@ -4,6 +4,8 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Any, Final
 
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.errors import InvalidRequest
 from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.schema.spans import (
     MAIN,
@@ -14,14 +16,12 @@ from discovery.features.ranges.schema.spans import (
     key_group,
     subtract_span,
 )
-from discovery.model import methods
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.errors import InvalidRequest
 from discovery.model.feature import KeyRead
-from discovery.model.go_text import go_quote
-from discovery.model.methods import Method
-from discovery.model.requests import TxnKVOp, TxnOp
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import TxnKVOp, TxnOp
 from discovery.state.txn import TREE_VERBS
+from discovery.syntax.go_text import go_quote
 
 ROUTED_METHODS: Final = (
     methods.KVS_GET, methods.KVS_LIST, methods.KVS_LIST_KEYS, methods.KVS_APPLY, methods.TXN_APPLY, methods.TXN_READ,

@@ -22,17 +22,17 @@ from typing import Any, Final, Protocol
 
 from msgspec.structs import astuple, replace
 
+from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.schema.spans import MAIN, Ownership, Span, join_spans
-from discovery.model import methods
 from discovery.model.authors import Author
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.model.feature import KeyRead
-from discovery.model.go_text import go_quote
-from discovery.model.methods import Method
-from discovery.model.query import reduce_wait, resume_query
-from discovery.model.requests import QueryOptions
+from discovery.model.query_results import reduce_wait, resume_query
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryOptions
+from discovery.syntax.go_text import go_quote
 
 from .routes import Routes, get_key
 

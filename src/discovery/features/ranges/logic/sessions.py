@@ -7,10 +7,10 @@ consistent read that starts after the range has learned the id proves that: any 
 from collections.abc import Collection
 from typing import Final
 
+from discovery.base.identifiers import fold
 from discovery.features.ranges.schema import EndSession, WithSessions, list_locks
 from discovery.model import commands as c
-from discovery.model.identifiers import fold
-from discovery.model.requests import IndexedSessions
+from discovery.model.rpc.requests import IndexedSessions
 from discovery.state.session import SESSIONS
 
 from .group_leader import GroupLeader

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from discovery.features.ranges.schema import RangedPrefix
 from discovery.features.ranges.schema.spans import is_too_long, key_group
 from discovery.model.records import DirEntry
+from discovery.state.containers.tables import Steps
 from discovery.state.kv import entry_size
-from discovery.state.tables import Steps
 
 
 def find_split_key(chunks: Iterable[Iterable[DirEntry]], size: int, prefix: RangedPrefix) -> Steps[str]:

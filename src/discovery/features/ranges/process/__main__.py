@@ -3,7 +3,7 @@
 from functools import partial
 
 from discovery.daemon.children.child import run_child
-from discovery.daemon.garbage_collection import configure_collector
+from discovery.daemon.monitors.garbage_collection import configure_collector
 
 from ..leader import duties
 from ..routing import parts

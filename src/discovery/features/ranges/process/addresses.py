@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from discovery.model.identifiers import Address, ServerId, join_child_address
+from discovery.base.identifiers import Address, ServerId, join_child_address
 from discovery.model.server_members import ServerMember
 
 from ..schema import Range, RangeReplica

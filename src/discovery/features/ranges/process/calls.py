@@ -3,11 +3,11 @@
 from functools import lru_cache
 from typing import Any, Final
 
-from discovery.model.error_kinds import ErrorKind
-from discovery.model.error_texts import read_kind
-from discovery.model.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.methods import Method
-from discovery.model.requests import QueryOptions
+from discovery.base.error_kinds import ErrorKind
+from discovery.base.error_texts import read_kind
+from discovery.base.errors import DiscoveryError, InvalidRequest, Moved, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import QueryOptions
 
 PROBE: Final = Method("Range.Probe", QueryOptions, bool)
 """Tells whether a replica executes requests: as the leader, or with `allow_stale` as any voter.

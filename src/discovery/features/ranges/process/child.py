@@ -6,11 +6,11 @@ import socket
 from contextlib import suppress
 from typing import Final
 
+from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
 from discovery.daemon.children.supervisor import Supervisor
 from discovery.features.ranges import PROCESS_RESTARTS
-from discovery.model.errors import DiscoveryError, RequestFailed
 from discovery.server.context import ServerContext
 from discovery.tasks import BackgroundTasks, cancel_task
 from discovery.telemetry import fields

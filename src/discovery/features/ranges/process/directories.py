@@ -16,7 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from discovery.raft.messages import UNKNOWN_VOTE, HardState
-from discovery.server.replication.raft_node import Storage
+from discovery.replication.raft_node import Storage
 from discovery.storage.errors import CorruptLog
 from discovery.storage.files import LOG_FILE, fsync_dir
 from discovery.storage.log import LogStore

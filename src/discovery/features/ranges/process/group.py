@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
 from discovery.acl.resolver import Identities
+from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader
+from discovery.base.identifiers import Address, ServerId, join_child_address
 from discovery.features.ranges.schema.control import ReplicaReport
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader
-from discovery.model.identifiers import Address, ServerId, join_child_address
-from discovery.model.methods import Method, Reply, Request
-from discovery.model.requests import QueryOptions
+from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.requests import QueryOptions
 from discovery.raft.messages import Configuration, Server
+from discovery.replication.raft_node import Storage
 from discovery.server.access.call import OPEN
 from discovery.server.context import GroupContext
 from discovery.server.endpoints import events, kv
 from discovery.server.group import Group
 from discovery.server.leader.cluster_id import ClusterIdCreator
 from discovery.server.leader.duties import LeaderTasks
-from discovery.server.replication.raft_node import Storage
 from discovery.server.request_limits import PortLimits
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics

@@ -15,11 +15,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from discovery.model.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
-from discovery.model.identifiers import Address
-from discovery.model.methods import Method, Reply, Request
-from discovery.model.query import is_blocking, reduce_wait
-from discovery.model.requests import Empty, QueryOptions
+from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown, RequestFailed
+from discovery.base.identifiers import Address
+from discovery.model.query_results import is_blocking, reduce_wait
+from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.requests import Empty, QueryOptions
 from discovery.tasks import BackgroundTasks, replace_outcomes, runtime
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.batches import BatchClient, SendAlone

@@ -12,24 +12,24 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.errors import RequestFailed
+from discovery.base.identifiers import Address, ServerId, join_child_address
+from discovery.client.token_cache import ClientIdentityResolver
 from discovery.daemon.children import private_http
 from discovery.daemon.children.channel import Channel
-from discovery.daemon.forwarding.client_identities import ClientIdentityResolver
-from discovery.daemon.garbage_collection import collect_when_grown
+from discovery.daemon.monitors.garbage_collection import collect_when_grown
 from discovery.features.ranges.schema.backups import OPEN_VIEW, OpenViewReply, OpenViewRequest
 from discovery.features.ranges.schema.control import ReplicaReport
 from discovery.features.ranges.schema.leader import CONFIRMATION_AGE
-from discovery.model import methods
 from discovery.model.acl import Permissions, PermissionsRequest
-from discovery.model.errors import RequestFailed
 from discovery.model.feature import Schema
-from discovery.model.identifiers import Address, ServerId, join_child_address
-from discovery.model.methods import Method, Reply, Request
+from discovery.model.rpc import methods
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.raft.messages import Configuration
+from discovery.replication.peers_file import PEERS_FILE
+from discovery.replication.raft_node import Storage, open_storage
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.access.port import PortGate
-from discovery.server.replication.peers_file import PEERS_FILE
-from discovery.server.replication.raft_node import Storage, open_storage
 from discovery.storage.errors import CorruptLog, CorruptSnapshot, StorageError
 from discovery.storage.files import atomic_write
 from discovery.storage.replacement import set_aside

@@ -2,8 +2,8 @@
 
 import msgspec
 
+from discovery.base.identifiers import Address
 from discovery.features.ranges.schema.control import ReplicaReport
-from discovery.model.identifiers import Address
 from discovery.server.access.port import Restriction
 from discovery.server.options import GroupOptions
 from discovery.telemetry.instruments import Window

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from discovery.acl.identity import PermissionDenied, TokenUnknown
+from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed
 from discovery.features.ranges.schema.backups import OPEN_VIEW
 from discovery.features.ranges.schema.leader import HAND_OVER, MOVE_STEP
-from discovery.model.errors import DiscoveryError, NoLeader, RequestFailed
-from discovery.model.methods import Method
-from discovery.model.sections import Limits
+from discovery.model.rpc.methods import Method
+from discovery.model.settings.sections import Limits
 from discovery.server.access.guard import refuse_caller
 from discovery.server.access.port import PortGate
 from discovery.server.request_limits import PortLimits, RequestLimits

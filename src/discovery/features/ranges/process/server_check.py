@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
-from discovery.daemon.forwarding.client_identities import ClientIdentityResolver
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import Address
+from discovery.client.token_cache import ClientIdentityResolver
 from discovery.features.ranges.logic.freshness import CHECK_SECONDS, Freshness
 from discovery.features.ranges.schema.leader import CONFIRMATION_AGE, FIND_SESSIONS, SessionsRequest
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import Address
-from discovery.model.requests import Empty
+from discovery.model.rpc.requests import Empty
 from discovery.tasks import BackgroundTasks, keep_running, runtime
 
 from .group_client import GroupClient

@@ -3,9 +3,9 @@
 import asyncio
 import itertools
 
+from discovery.base.errors import NoLeader, OutcomeUnknown
 from discovery.daemon.children.channel import Channel
-from discovery.model.errors import NoLeader, OutcomeUnknown
-from discovery.model.methods import Method, Reply, Request
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.wire import go_msgpack
 
 from .calls import decode_error

@@ -6,6 +6,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
+from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, is_moved
+from discovery.base.identifiers import Address
 from discovery.features.ranges.logic.routes import ROUTED_METHODS
 from discovery.features.ranges.logic.routing import Call, Divide, Execute, Router
 from discovery.features.ranges.process import addresses
@@ -13,11 +15,9 @@ from discovery.features.ranges.process.group_client import GroupClient
 from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.schema.spans import MAIN
-from discovery.model.errors import DiscoveryError, InvalidRequest, NoLeader, is_moved
 from discovery.model.feature import KeyRead
-from discovery.model.identifiers import Address
-from discovery.model.methods import Method, Reply, Request
-from discovery.model.query import is_blocking, reduce_wait, resume_query
+from discovery.model.query_results import is_blocking, reduce_wait, resume_query
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import Member, ServerMember, find_servers
 from discovery.tasks import authors, cancel_task, replace_outcomes, runtime, start_task
 from discovery.transport.dialer import Dialer
@@ -116,7 +116,7 @@ class AgentGroups:
 
 
 class RangeRouter:
-    """Implementation of `model.delegate.KeyRouter`. All arguments but `groups` are those of `logic.routing.Router`."""
+    """Implementation of `model.rpc.delegate.KeyRouter`. All arguments but `groups` are those of `logic.routing.Router`."""
 
     def __init__(self, groups: AgentGroups, hold_seconds: float, divide: Divide, key_reads: Sequence[KeyRead] = ()) -> None:
         self.methods: Final[frozenset[str]] = frozenset((*ROUTED_METHODS, *(read.method for read in key_reads)))

@@ -4,18 +4,18 @@ import asyncio
 from functools import partial
 from typing import Any
 
+from discovery.base.errors import DiscoveryError
 from discovery.features.ranges.logic import parts
 from discovery.features.ranges.schema import DeletePart, RaiseIndex
 from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.state import State
 from discovery.model.authors import Author
-from discovery.model.errors import DiscoveryError
-from discovery.model.query import QueryResult
-from discovery.model.requests import Empty
+from discovery.model.query_results import QueryResult
+from discovery.model.rpc.requests import Empty
 from discovery.server.access.call import SERVERS_ONLY
 from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongRead
-from discovery.state.chunks import Chunks
+from discovery.state.containers.chunks import Chunks
 from discovery.state.store import StateStore
 
 

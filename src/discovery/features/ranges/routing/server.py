@@ -6,7 +6,7 @@ from typing import Any
 from discovery.acl.permissions import NODE
 from discovery.features.ranges.schema import routing as s
 from discovery.features.ranges.state import State
-from discovery.model.methods import Method
+from discovery.model.rpc.methods import Method
 from discovery.server.access.call import WRITE, Rule, requires
 from discovery.server.context import ServerContext
 

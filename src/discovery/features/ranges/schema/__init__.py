@@ -20,8 +20,8 @@ import msgspec
 
 from discovery.model import commands as c
 from discovery.model.authors import Author
-from discovery.model.naming import always, new_list
 from discovery.model.records import DirEntry, Record, Session
+from discovery.syntax.field_names import always, new_list
 
 from .spans import MAIN, Ownership, Span, join_spans
 

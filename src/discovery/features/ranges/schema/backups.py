@@ -4,9 +4,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.model.methods import Method
 from discovery.model.records import Record
-from discovery.model.requests import Empty, QueryOptions, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty, QueryOptions, Request
 
 from .spans import Span
 

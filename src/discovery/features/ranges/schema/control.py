@@ -5,10 +5,10 @@ The main leader executes the requests. They return when the range table has chan
 
 from typing import Any, Final
 
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list, null
 from discovery.model.records import Record
-from discovery.model.requests import DCSpecificRequest, Empty, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import DCSpecificRequest, Empty, Request
+from discovery.syntax.field_names import always, new_list, null
 
 DEFAULT_REPLICAS: Final = 3
 

@@ -5,9 +5,9 @@ Commands and chunks travel in the encoding of the log, so that they arrive exact
 
 from typing import Final
 
-from discovery.model.methods import Method
-from discovery.model.naming import always, new_list
-from discovery.model.requests import Empty, IndexedSessions, QueryOptions, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty, IndexedSessions, QueryOptions, Request
+from discovery.syntax.field_names import always, new_list
 
 from .routing import RoutesReply
 

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from discovery.model.methods import Method
-from discovery.model.requests import Empty, IndexedDirEntries, IndexedKeyList, QueryMeta, QueryOptions, Request
+from discovery.model.rpc.methods import Method
+from discovery.model.rpc.requests import Empty, IndexedDirEntries, IndexedKeyList, QueryMeta, QueryOptions, Request
 
 from . import RangeTable
 from .spans import Ownership

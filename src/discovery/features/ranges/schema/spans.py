@@ -5,7 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.model.identifiers import prefix_end
+from discovery.base.identifiers import prefix_end
 from discovery.model.records import Record
 
 MAIN: Final = 0

@@ -10,21 +10,21 @@ from typing import Any, Final, Self
 
 from msgspec.structs import replace
 
+from discovery.base.errors import Moved, RequestFailed
+from discovery.base.identifiers import fold
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema import DROPPED, RangeTable
 from discovery.features.ranges.schema.backups import RESTORED, RETIRED, STAGED, RemoveRetired, Retire
 from discovery.features.ranges.schema.spans import Ownership, span_of
 from discovery.model import commands as c
-from discovery.model.errors import Moved, RequestFailed
 from discovery.model.feature import Schema
-from discovery.model.identifiers import fold
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
 from discovery.model.records import Session
+from discovery.state.containers.tables import Steps
 from discovery.state.database import Database
 from discovery.state.features import CoreTables, FeatureState, Handler, Section, table_section
 from discovery.state.snapshot import Releasable, Rows
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps
 from discovery.state.txn import TxnOutcome, apply_txn
 
 from .owner import GROUP, Owner

@@ -3,13 +3,13 @@
 import weakref
 from typing import Final
 
+from discovery.base.errors import Moved, RequestFailed
 from discovery.features.ranges.schema import COPYING, FROZEN, LockDelay, Move, MoveStatus
 from discovery.features.ranges.schema.spans import Ownership, Span
-from discovery.model.errors import Moved, RequestFailed
 from discovery.model.records import DirEntry, Session
+from discovery.state.containers.tables import Table
 from discovery.state.features import CoreTables
 from discovery.state.kv import entry_size
-from discovery.state.tables import Table
 from discovery.state.txn import TREE_VERBS
 
 from .table import StoredTable

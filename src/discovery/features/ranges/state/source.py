@@ -19,9 +19,9 @@ from discovery.features.ranges.schema import (
 )
 from discovery.features.ranges.schema.spans import Span
 from discovery.model.records import DirEntry, Session
+from discovery.state.containers.tables import Steps
 from discovery.state.features import CoreTables
 from discovery.state.kv import entry_size
-from discovery.state.tables import Steps
 
 from .owner import MAX_CHANGED_KEYS, Owner
 

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from discovery.features.ranges.schema import Move, Publish, Range, RangeTable, SetTable
 from discovery.features.ranges.schema.spans import join_spans, subtract_span
-from discovery.model.query import QueryResult
+from discovery.model.query_results import QueryResult
+from discovery.state.containers.tables import Table
 from discovery.state.features import CoreTables, Section, table_section
-from discovery.state.tables import Table
 
 TABLE: Final = ("range-table",)
 _EMPTY: Final = RangeTable()

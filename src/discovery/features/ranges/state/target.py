@@ -7,11 +7,11 @@ from msgspec.structs import replace
 from discovery.features.ranges.schema import LOADED, LOADING, OWNED, Chunk, Move, MoveStatus, Own
 from discovery.features.ranges.schema.spans import Span
 from discovery.model.records import DirEntry, Session
+from discovery.state.containers.ordered_map import OrderedMap
+from discovery.state.containers.tables import Steps, with_shared_index
 from discovery.state.features import CoreTables
 from discovery.state.kv import entry_size
-from discovery.state.ordered_map import OrderedMap
 from discovery.state.session import SESSIONS
-from discovery.state.tables import Steps, with_shared_index
 
 from .owner import Owner
 

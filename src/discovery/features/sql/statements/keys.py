@@ -16,9 +16,9 @@ from discovery.api_client.keys import (
     read_pairs,
     widen_prefix,
 )
-from discovery.model.error_kinds import REFUSAL_KINDS, UNKNOWN_TOKEN_KINDS, ErrorKind
-from discovery.model.error_texts import find_kind
-from discovery.model.errors import is_client_status
+from discovery.base.error_kinds import REFUSAL_KINDS, UNKNOWN_TOKEN_KINDS, ErrorKind
+from discovery.base.error_texts import find_kind
+from discovery.base.errors import is_client_status
 
 from ..errors import SqlError, State
 

@@ -4,7 +4,7 @@ import threading
 from typing import Final, TypeVar
 
 from discovery.api_client.client import Client
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 
 from ..engine import Connection
 from .catalog_tables import CatalogTables

@@ -7,7 +7,7 @@ second copy is needed in Python.
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from discovery.model.identifiers import fold
+from discovery.base.identifiers import fold
 
 from ..engine import Connection
 from ..results import Row

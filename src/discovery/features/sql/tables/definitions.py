@@ -9,8 +9,8 @@ import msgspec
 
 from discovery.api_client.client import Client
 from discovery.api_client.members import get_status, get_type
-from discovery.model.duration import Duration
-from discovery.model.session_ttl import read_session_ttl
+from discovery.syntax.duration import Duration
+from discovery.validation.session_ttl import read_session_ttl
 
 from ..results import Row
 from ..types import Column, SqlType

@@ -11,14 +11,14 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from discovery.acl import permissions
+from discovery.base.identifiers import fold
 from discovery.features.status.schema import MAX_RESULTS, Burst, RecentChange, RecentChanges, RecentChangesRequest, limit_changes
 from discovery.model.deregister_everywhere import MARKER_PREFIX
-from discovery.model.identifiers import fold
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, WARNING, HealthCheck, NodeService
 from discovery.state import change_feed
 from discovery.state.change_feed import CHECK, KINDS, NODE, SERVICE, Transition
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps
 
 from .checks import find_state, shorten_output
 from .recent_changes import MayRead, describe_key, describe_transition, includes_keys, is_selected, name_action

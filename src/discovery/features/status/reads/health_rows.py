@@ -13,18 +13,18 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import NODE, SERVICE, Access
+from discovery.base.identifiers import fold
 from discovery.features.status.schema import DEGRADED, DOWN, HealthRow, HealthRows, Problem
-from discovery.model.identifiers import fold
-from discovery.model.query import Topic
+from discovery.model.mesh.service_kinds import CONNECT_PROXY
+from discovery.model.query_results import Topic
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, SERF_CHECK_ID, WARNING, NodeService
-from discovery.model.service_kinds import CONNECT_PROXY
 from discovery.state import change_feed
-from discovery.state.catalog import Catalog, connect_topic, node_checks_topic, node_topic, service_topic
-from discovery.state.catalog_tables import Key
+from discovery.state.catalog.services import destination_id
+from discovery.state.catalog.tables import Key
+from discovery.state.catalog.writes import Catalog, connect_topic, node_checks_topic, node_topic, service_topic
 from discovery.state.change_feed import ChangeRecord
-from discovery.state.services import destination_id
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps
 
 from .checks import find_state, shorten_output
 

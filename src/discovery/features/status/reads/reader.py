@@ -9,16 +9,16 @@ from msgspec.structs import replace
 
 from discovery.acl.authorizer import Authorizer
 from discovery.acl.permissions import KEY, NODE, SERVICE, Access
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.errors import DiscoveryError
 from discovery.features.status import schema
 from discovery.features.status.schema import MAX_RESULTS, HeldLock, HeldLocks, KeyMatch, KeyMatches, KeySearchRequest
-from discovery.model.bounded_map import BoundedMap
-from discovery.model.errors import DiscoveryError
 from discovery.model.records import DirEntry
-from discovery.model.requests import QueryMeta, QueryOptions
+from discovery.model.rpc.requests import QueryMeta, QueryOptions
 from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps
 from discovery.tasks import STEP_SECONDS, Pauses, get_scheduler, runtime
 
 from .folded_changes import fold_changes

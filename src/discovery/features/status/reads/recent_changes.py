@@ -7,12 +7,12 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from discovery.acl import permissions
+from discovery.base.identifiers import fold
 from discovery.features.status.schema import MAX_RESULTS, RecentChange, RecentChanges, RecentChangesRequest, RecentRestore
-from discovery.model.identifiers import fold
 from discovery.model.records import HealthCheck, NodeService
 from discovery.state.change_feed import CHECK, KEY, KINDS, NODE, SERVICE, Transition, changes_status
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.state.tables import Steps
 
 from .checks import find_state, shorten_output
 

@@ -8,12 +8,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.errors import DiscoveryError
+from discovery.base.identifiers import ServerId
 from discovery.features.status import schema
 from discovery.features.status.schema import BackupState, CertificateState, ServerReport, ServerReports, ServerReportsRequest
-from discovery.model.errors import DiscoveryError
-from discovery.model.identifiers import ServerId
-from discovery.model.methods import Method, Reply, Request
-from discovery.model.requests import Empty
+from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.model.rpc.requests import Empty
 from discovery.server.context import ServerContext
 from discovery.tasks import Usage, runtime
 from discovery.telemetry import Metrics

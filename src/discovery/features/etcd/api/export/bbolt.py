@@ -24,7 +24,7 @@ from discovery.features.etcd.files.layout import (
     Row,
     compute_checksum,
 )
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 Buckets = Mapping[bytes, Callable[[], Iterable[Row]]]
 """For each name, a function that returns the keys and values, sorted by key. Each call must return the same rows."""

@@ -13,7 +13,7 @@ from discovery.features.etcd.state.auth import Role, User
 from discovery.features.etcd.state.leases import Lease
 from discovery.features.etcd.state.ranges import sort_in_steps
 from discovery.features.etcd.state.store import EtcdStore
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 
 from .bbolt import Buckets
 

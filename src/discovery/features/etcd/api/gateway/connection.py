@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
 
+from discovery.base.limits import MemoryBudget
 from discovery.features.etcd.state.errors import STOPPED, EtcdError
 from discovery.http.connection.base import BaseConnection
 from discovery.http.request.parser import MAX_HEAD_BYTES, ChunkedBody, MalformedRequest, SizedBody
 from discovery.http.response.reply import date_header
-from discovery.model.limits import MemoryBudget
 from discovery.tasks import cancel_task, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.wire.grpc import GrpcError

@@ -14,7 +14,7 @@ from discovery.http.browser_requests import BrowserRequests
 from discovery.http.request.http_request import Headers, HttpRequest
 from discovery.http.request.parser import RequestParser
 from discovery.http.routes import split_target
-from discovery.model.go_text import clean_text
+from discovery.syntax.go_text import clean_text
 from discovery.transport.grpc.calls import Metadata, Route, Router
 from discovery.transport.grpc.encoding import parse_timeout
 from discovery.wire.grpc import GrpcError, Status

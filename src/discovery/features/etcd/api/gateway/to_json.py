@@ -11,7 +11,7 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from discovery.features.etcd.api import messages
 from discovery.features.etcd.api.messages import Message
-from discovery.model.varint import read_varint
+from discovery.syntax.varint import read_varint
 
 MAX_STEP_BYTES: Final = 8 * 1024
 """Size of a message up to which it is converted at once."""

@@ -3,7 +3,7 @@
 from functools import lru_cache
 from typing import Final
 
-from discovery.model.varint import encode_varint
+from discovery.syntax.varint import encode_varint
 
 _TAGS: Final = tuple(map(encode_varint, range(16 << 3)))
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from discovery.features.etcd.api import messages as m
 from discovery.features.etcd.state import operations as o
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 from discovery.tasks import GroupCommit, cancel_task, in_batches, run_in_steps, runtime
 from discovery.transport.grpc.calls import Call, Router
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from discovery.features.etcd.state.errors import STATE_REPLACED, EtcdError
 from discovery.features.etcd.state.store import EtcdStore
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
 from discovery.tasks import OrderedSet, Pauses, run_in_steps
 
 from .events import Batch, EventOptions, Selection, read_batch

@@ -10,8 +10,8 @@ import msgspec
 
 from discovery.features.etcd.state.pairs import Pair
 from discovery.features.etcd.state.store import EtcdStore
-from discovery.model.varint import encode_varint
-from discovery.state.tables import Steps
+from discovery.state.containers.tables import Steps
+from discovery.syntax.varint import encode_varint
 
 from .range_index import Group, RangeIndex
 

@@ -1,0 +1,1 @@
+"""`discovery init`, which generates the certificates, tokens and configuration of a cluster."""

@@ -1,0 +1,144 @@
+"""What `init` and `tls init` share: a directory with an authority, and a folder with certificates for each host."""
+
+import base64
+import ipaddress
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from discovery.cli.certificates import (
+    BROWSER_FILE,
+    CERTIFICATE_MODE,
+    SECRET_MODE,
+    USAGES,
+    Authority,
+    create_alternative_names,
+    create_authority,
+    create_key,
+    create_name,
+    encode_certificate,
+    encode_for_browser,
+    encode_key,
+    load_authority,
+    sign_certificate,
+    write_new_file,
+)
+from discovery.cli.errors import CommandError, UsageError
+from discovery.cli.init.recommended_config import Cluster
+from discovery.cli.values import read_file
+from discovery.tasks import runtime
+
+RECORD_FILE: Final = "cluster.json"
+"""File in which `init` records the cluster's shared secrets."""
+GOSSIP_KEY_FILE: Final = "gossip.key"
+"""File in which `tls init` stores the gossip key."""
+SHARED_CLIENT: Final = "client"
+"""Name of the folder with the files for all client agents that have no folder of their own."""
+_GOSSIP_KEY_BYTES: Final = 32
+_DATACENTER: Final = re.compile(r"[a-z0-9_-]+")
+_CA_DAYS: Final = 1825
+
+Files = dict[Path, bytes]
+
+
+def check_names(servers: Sequence[str], clients: Sequence[str], datacenter: str) -> None:
+    """Check the names of the hosts and of the datacenter.
+
+    Raises `UsageError` if `servers` is empty, and `CommandError` for a repeated host or an invalid datacenter.
+    """
+    if not servers:
+        raise UsageError("Missing HOST: name the IP addresses or DNS names of all servers")
+    hosts = [*servers, *clients]
+    for host in hosts:
+        if hosts.count(host) > 1:
+            raise CommandError(f"{host} is named twice, expected each host once")
+    if not _DATACENTER.fullmatch(datacenter):
+        raise CommandError(f"-dc={datacenter} is not a datacenter name, use only [a-z0-9-_]")
+
+
+def is_ip(host: str) -> bool:
+    """Return whether a host is named by its IP address."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def list_hosts(role: str) -> list[str]:
+    """Return the hosts that have files for the role `server` or `client` in the current directory."""
+    return sorted(file.parent.name for file in Path().glob(f"*/{role}.hcl"))
+
+
+def read_setting(path: Path, key: str) -> str:
+    """Return the value of the first line `key = "value"` in a file that `init` has written.
+
+    Return an empty text if the file or the key is missing.
+    """
+    text = read_file(str(path), "Error reading the settings").decode(errors="replace") if path.is_file() else ""
+    found = re.search(rf'(?m)^\s*{key}\s*=\s*"(.*?)"', text)
+    return found[1] if found else ""
+
+
+def create_gossip_key() -> str:
+    """Return a random gossip key in Base64."""
+    return base64.b64encode(runtime.create_secret(_GOSSIP_KEY_BYTES)).decode()
+
+
+def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
+    """Return the certificate authority in the current directory, and the files that the caller must still write.
+
+    If there is no authority and `may_create` is set, create one. Only a new authority has files to write. Raises `CommandError`.
+    """
+    certificate, key = Path(f"{domain}-agent-ca.pem"), Path(f"{domain}-agent-ca-key.pem")
+    if not may_create or certificate.exists() or key.exists():
+        return load_authority(str(certificate), str(key)), {}
+    authority = create_authority("", _CA_DAYS)
+    return authority, {key: encode_key(authority.key), certificate: encode_certificate(authority.certificate)}
+
+
+def create_tls_files(
+    cluster: Cluster, authority: Authority, folder: str, role: str, days: int, *, for_browser: bool = False
+) -> Files:
+    """Return the TLS files to write to a host's folder. Raises `CommandError`.
+
+    The files are the authority's certificate, and a new key with its certificate if the folder has none yet.
+    """
+    key_path, certificate_path = Path(folder, "tls/agent-key.pem"), Path(folder, "tls/agent.pem")
+    files = {Path(folder, "tls/ca.pem"): encode_certificate(authority.certificate)}
+    if key_path.exists() != certificate_path.exists():
+        raise CommandError(f"{folder}/tls has only one of agent.pem and agent-key.pem. Delete it to get a new pair.")
+    if key_path.exists():
+        return files
+    common_name = f"{role}.{cluster.datacenter}.{cluster.domain}"
+    hosts = [common_name]
+    if role != "cli":
+        hosts += ["localhost", "127.0.0.1", *([] if folder == SHARED_CLIENT + cluster.suffix else [folder])]
+    is_own_name = role == "server" and f".{folder}".endswith(f".{common_name}")
+    if role != "cli" and not is_own_name and f".{folder}".endswith(f".{cluster.domain}") and "server" in folder.split("."):
+        agent = "a client agent act as a server" if role == "client" else "it act as a server of another datacenter"
+        raise CommandError(f"A certificate for {folder} would let {agent}. Use its address.")
+    names = create_alternative_names([host for host in hosts if not is_ip(host)], filter(is_ip, hosts))
+    key = create_key()
+    certificate = sign_certificate(authority, create_name(common_name), names, USAGES[role], key.public_key(), days)
+    files |= {key_path: encode_key(key), certificate_path: encode_certificate(certificate)}
+    if for_browser:
+        files[Path(folder, BROWSER_FILE)] = encode_for_browser(certificate, key)
+    return files
+
+
+def write_new_files(files: Files) -> None:
+    """Write files in their order. Other users may read only certificates. Raises `CommandError`, including when a file exists."""
+    directories = sorted({directory for path in files for directory in path.parents[:-1]})
+    if obstacles := [path for path in directories if os.path.lexists(path) and not path.is_dir()]:
+        raise CommandError(f"{obstacles[0]} exists and is not a directory. Move it away.")
+    for path, data in files.items():
+        for directory in reversed(path.parents[:-1]):
+            try:
+                directory.mkdir(mode=0o700, exist_ok=True)
+            except OSError as error:
+                raise CommandError(f"{directory} cannot be created: {error.strerror}") from None
+        is_certificate = path.suffix == ".pem" and not path.stem.endswith("-key")
+        write_new_file(path, data, CERTIFICATE_MODE if is_certificate else SECRET_MODE)

@@ -1,0 +1,75 @@
+"""Protection against incomplete answers right after a client agent has regained its servers.
+
+Servers that were cut off from the clients have marked them as failed, and each node stays so until its agent has synced. For a
+short time, a lookup therefore fails if its service has an instance on a node that was marked as failed during the cut. DNS and
+`?cached` then keep their last answers, as they did during the cut. All other lookups succeed at once.
+"""
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from discovery.base.errors import RequestFailed
+from discovery.model.records import CRITICAL, SERF_CHECK_ID
+from discovery.model.rpc.requests import IndexedCheckServiceNodes, PreparedQueryExecuteResponse, ServiceSpecificRequest
+from discovery.tasks import runtime
+
+from .service_views import SILENCE_SECONDS
+
+RECOVERY_SECONDS: Final = 15.0
+"""Time for the other clients to reconnect and sync. It covers the timeout of a connection attempt from before the repair."""
+
+
+class Recovery:
+    """Check of the replies to service lookups and prepared queries. `read` executes `Health.ServiceNodes` at a server."""
+
+    def __init__(self, datacenter: str, read: Callable[[ServiceSpecificRequest], Awaitable[IndexedCheckServiceNodes]]) -> None:
+        self._datacenter = datacenter
+        self._read = read
+        self._is_cut_off = False
+        self._changed_at = -math.inf
+        self._until = -math.inf
+        self._trusted_index = 0
+        """Highest index in a reply from before the cut. Failures up to this index have another cause."""
+
+    def set_cut_off(self, is_cut_off: bool) -> None:
+        if is_cut_off != self._is_cut_off:
+            self._is_cut_off = is_cut_off
+            self._changed_at = runtime.monotonic()
+            self._until = math.inf if is_cut_off else self._changed_at + RECOVERY_SECONDS
+
+    async def check(self, request: Any, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> None:
+        """Raise `RequestFailed` if the reply may omit live instances, or list them as failed."""
+        if request.datacenter not in ("", self._datacenter) or getattr(request, "peer_name", None):
+            return
+        now = runtime.monotonic()
+        if now >= self._until:
+            self._trusted_index = max(self._trusted_index, reply.index)
+            return
+        if not reply.known_leader:
+            # No node can return without a leader, and stale reads must keep working.
+            return
+        # A reply can be the first sign of the repair, unless it is from a view that has not noticed the cut yet.
+        if now > self._changed_at + SILENCE_SECONDS:
+            self._until = min(self._until, now + RECOVERY_SECONDS)
+        if await self._has_new_failure(request, reply):
+            raise RequestFailed(
+                "this agent was cut off from the servers, and nodes of this service have not synced yet; retry in a few seconds"
+            )
+
+    async def _has_new_failure(self, request: Any, reply: IndexedCheckServiceNodes | PreparedQueryExecuteResponse) -> bool:
+        if isinstance(reply, PreparedQueryExecuteResponse) or request.filter:
+            # The server has already removed the failed instances from this reply.
+            name = reply.service if isinstance(reply, PreparedQueryExecuteResponse) else request.service_name
+            reply = await self._read(ServiceSpecificRequest(service_name=name, token=request.token, connect=request.connect))
+            # A prepared query may have its own token, which sees more. A node may also have returned between the two reads.
+            return not reply.nodes or any(
+                check.check_id == SERF_CHECK_ID and check.modify_index > max(self._trusted_index, check.create_index)
+                for instance in reply.nodes
+                for check in instance.checks or ()
+            )
+        return any(
+            check.check_id == SERF_CHECK_ID and check.status == CRITICAL and check.modify_index > self._trusted_index
+            for instance in reply.nodes or ()
+            for check in instance.checks or ()
+        )

@@ -1,0 +1,158 @@
+"""A client agent's contact with the servers that gossip has lost.
+
+Gossip can fail while RPC works, for example after a wrong firewall rule. A leader would then mark all clients as failed, and the
+clients would stop using their servers. A server is *lost* while this agent's gossip lists it as suspect or failed.
+
+The rule: a client pings each lost server once a second, with a *liveness report* that has its agent token. Only these servers can
+have lost the client in turn, so a healthy cluster has no such traffic.
+
+1. The leader's gossip port is blocked. Within seconds, the clients suspect the leader, and start to report to it.
+2. The leader's gossip declares the clients failed. Their nodes stay healthy, because the leader has their reports.
+3. A client's machine dies. Its last report expires, and the leader marks the node as failed.
+
+The leader cannot probe the clients instead, because they have no RPC port, and waiting for a probe would delay real failures.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from discovery.model.rpc.methods import STATUS_PEERS, STATUS_PING
+from discovery.model.rpc.requests import DCSpecificRequest, LivenessReport, PingReply, PingRequest
+from discovery.model.server_members import ALIVE, FAILED, ServerMember
+from discovery.tasks import BackgroundTasks, runtime
+from discovery.tasks.ticks import sleep_until_tick
+from discovery.telemetry import fields
+from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
+
+_log = logging.getLogger(__name__)
+
+_INTERVAL_SECONDS: Final = 1.0
+_TIMEOUT_SECONDS: Final = 2.0
+_JOIN_SECONDS: Final = 3.0
+"""Time after which a restarted agent that knows no server assumes a cut, to protect the DNS answers of its previous run."""
+_PEERS_INTERVAL_SECONDS: Final = 10.0
+_LINGER_SECONDS: Final = 30.0
+"""Time for which reports continue after they were last needed. A server that has lost gossip in only one direction flaps."""
+
+
+class ContactHooks(NamedTuple):
+    """Callbacks into the agent. `is_suspect` takes a member's name, and `create_report` a server's ID."""
+
+    is_suspect: Callable[[str], bool] = lambda _: False
+    create_report: Callable[[str], LivenessReport | None] = lambda _: None
+    request_sync: Callable[[], None] = lambda: None
+    has_loaded_answers: Callable[[], bool] = lambda: False
+
+
+@dataclass
+class _Contact:
+    server: ServerMember
+    is_accepted: bool = False
+    """Whether the server has accepted the latest report. Consul and 0.5.0 never do."""
+    report_until: float = -math.inf
+    ping: asyncio.Task[None] | None = None
+
+
+class ServerContact:
+    """Sender of liveness reports.
+
+    `on_changed` is called when a server starts or stops accepting them. `set_cut_off` is told regularly whether a majority of the
+    servers is lost and accepts no reports.
+    """
+
+    def __init__(
+        self, pool: RpcPool, hooks: ContactHooks, on_changed: Callable[[ServerMember], None], set_cut_off: Callable[[bool], None]
+    ) -> None:
+        self._pool = pool
+        self._hooks = hooks
+        self._on_changed = on_changed
+        self._set_cut_off = set_cut_off
+        self._contacts: dict[str, _Contact] = {}
+        self._ask_peers_at = 0.0
+        self._expects_servers_at = math.inf
+        self.tasks = BackgroundTasks()
+
+    def update(self, server: ServerMember) -> None:
+        if server.status in (ALIVE, FAILED):
+            self._contacts.setdefault(server.name, _Contact(server)).server = server
+        else:
+            self._contacts.pop(server.name, None)
+        self._update_cut_off()
+
+    def forget_unless_reachable(self, name: str) -> None:
+        if name in self._contacts and not self._contacts[name].is_accepted:
+            del self._contacts[name]
+
+    def list_reachable(self) -> list[str]:
+        """Return the addresses of the servers that accept reports."""
+        return [each.server.rpc_address for each in self._contacts.values() if each.is_accepted]
+
+    async def run(self) -> None:
+        if self._hooks.has_loaded_answers():
+            self._expects_servers_at = runtime.monotonic() + _JOIN_SECONDS
+        while True:
+            await sleep_until_tick(_INTERVAL_SECONDS)
+            for contact in self._contacts.values():
+                if not self._is_lost(contact.server) and runtime.monotonic() >= contact.report_until:
+                    contact.is_accepted = False
+                elif contact.ping is None or contact.ping.done():
+                    contact.ping = self.tasks.spawn(self._report(contact))
+            self._update_cut_off()
+            # A single replaced server cannot turn a lost minority into a majority.
+            if len(self._list_failed()) > 1 and runtime.monotonic() >= self._ask_peers_at:
+                self._ask_peers_at = runtime.monotonic() + _PEERS_INTERVAL_SECONDS
+                self.tasks.spawn(self._forget_replaced())
+
+    def _list_failed(self) -> list[ServerMember]:
+        return [each.server for each in self._contacts.values() if each.server.status == FAILED and not each.is_accepted]
+
+    async def _forget_replaced(self) -> None:
+        """Forget the failed servers that are no longer Raft peers. After a disaster recovery, gossip lists them for days."""
+        alive = [each.server for each in self._contacts.values() if not self._is_lost(each.server)]
+        if not alive:
+            return
+        source = runtime.current().rng.choice(alive)
+        request = DCSpecificRequest(datacenter=source.datacenter, allow_stale=True)
+        timeout = _TIMEOUT_SECONDS + self._pool.connect_seconds
+        try:
+            peers = await self._pool.call(source.rpc_address, STATUS_PEERS, request, timeout)
+        except (RpcError, NoReply) as error:
+            _log.debug("failed to list the Raft peers, will retry", extra=fields(server=source.name, error=error))
+            return
+        if source.rpc_address not in peers:
+            return
+        lost_peers = set(peers).difference(each.rpc_address for each in alive)
+        for server in self._list_failed():
+            if server.rpc_address not in lost_peers:
+                del self._contacts[server.name]
+
+    def _update_cut_off(self) -> None:
+        if not self._contacts:
+            self._set_cut_off(runtime.monotonic() >= self._expects_servers_at)
+            return
+        voters = [each for each in self._contacts.values() if each.server.voter]
+        self._set_cut_off(2 * sum(self._is_lost(each.server) and not each.is_accepted for each in voters) > len(voters))
+
+    def _is_lost(self, server: ServerMember) -> bool:
+        return server.status == FAILED or self._hooks.is_suspect(server.name)
+
+    async def _report(self, contact: _Contact) -> None:
+        server = contact.server
+        request = PingRequest(report=self._hooks.create_report(server.id))
+        try:
+            reply = await self._pool.call(server.rpc_address, STATUS_PING, request, _TIMEOUT_SECONDS + self._pool.connect_seconds)
+        except (RpcError, NoReply) as error:
+            _log.debug("liveness report failed, will retry", extra=fields(server=server.name, error=error))
+            reply = PingReply()
+        if reply.needs_reports or (reply.is_accepted and self._is_lost(server)):
+            contact.report_until = runtime.monotonic() + _LINGER_SECONDS
+        if reply.needs_sync:
+            self._hooks.request_sync()
+        if reply.is_accepted != contact.is_accepted:
+            contact.is_accepted = reply.is_accepted
+            self._update_cut_off()
+            self._on_changed(server)

@@ -1,0 +1,299 @@
+"""Permissions of tokens on a client agent, which caches them and lets a server report every change.
+
+A client agent needs a token's permissions for many requests, but only servers store tokens. A cache with a fixed lifetime would
+accept a deleted token until its entry expires. So for each token in use, the agent keeps a blocking query open at a server.
+
+A token is *confirmed* by a reply in the default consistency mode. A server that lags behind the leader forwards such a query or
+fails it, so the reply is current. An example:
+
+1. The first request with a token arrives. The agent fetches the permissions, stores them, and starts the blocking query.
+2. Later requests use the stored permissions without a call.
+3. An operator changes a policy or deletes the token. The blocking query returns, and the change applies within a second.
+4. If no server confirms the token, the stored permissions remain valid for the cache's TTL. Then `acl.down_policy` decides.
+   Unless that is `allow`, the agent never accepts a token that no server has returned before.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from discovery.acl.authorizer import Authorizer
+from discovery.acl.authorizer_cache import AuthorizerCache
+from discovery.acl.decision_log import DecisionLog, ReportingAuthorizer
+from discovery.acl.identity import (
+    EVERYONE,
+    UNKNOWN_ACCESSOR,
+    Identity,
+    TokenUnchecked,
+    TokenUnknown,
+    is_refusal,
+)
+from discovery.acl.settings import AccessOptions
+from discovery.base.bounded_map import BoundedMap
+from discovery.base.errors import DiscoveryError, RequestFailed
+from discovery.model.acl import Permissions, PermissionsRequest
+from discovery.tasks import BackgroundTasks, OrderedSet, Pacing, cancel_task, follow, keep_running, runtime
+from discovery.telemetry import fields
+from discovery.telemetry.logs import describe_error
+
+_log = logging.getLogger(__name__)
+
+_CAPACITY: Final = 1024
+"""Maximum number of tokens whose permissions are stored."""
+_UNUSED_SECONDS: Final = 300.0
+"""Time without requests after which the agent stops watching a token for changes.
+
+The last known permissions stay stored, for use during an outage.
+"""
+_PACING: Final = Pacing(max_retry_seconds=1.0)
+"""Pauses between retries of a failed query for permissions.
+
+They are short, so that a token that was deleted during an outage stops working within a second after the outage ends.
+"""
+_GRACE_SECONDS: Final = 5.0
+_MIN_WAIT_SECONDS: Final = 1.0
+
+ReadPermissions = Callable[[PermissionsRequest], Awaitable[Permissions]]
+
+
+class _Known:
+    """Token that a server has confirmed.
+
+    `confirmed_at` is a time of the monotonic clock, `expires` is seconds since 1970, or 0.
+    """
+
+    def __init__(self, identity: Identity, reply: Permissions, now: float) -> None:
+        self.update(identity, reply, now)
+        self.used_at = now
+        self.is_connected = True
+        """Whether a server answered the last query for this token. If not, the rules for an outage apply."""
+        self.task: asyncio.Task[None] | None = None
+        """Task that waits for changes, or None if the token was not used recently."""
+
+    def update(self, identity: Identity, reply: Permissions, now: float) -> None:
+        self.identity = identity
+        self.index = reply.index
+        self.expires = reply.expiration_time / 1e9
+        self.confirmed_at = now
+
+
+class ClientIdentityResolver:
+    """Resolver of tokens on a client agent. It implements `acl.resolver.Identities`.
+
+    `read` fetches permissions from a server, and fails soon if there is none. `wait` sends the same request as a blocking query.
+    """
+
+    def __init__(
+        self,
+        options: AccessOptions,
+        *,
+        datacenter: str,
+        read: ReadPermissions,
+        wait: ReadPermissions,
+        clock: Callable[[], float] = runtime.monotonic,
+        wall_clock: Callable[[], float] = runtime.time,
+    ) -> None:
+        self.enabled = options.enabled
+        self.own_decisions = DecisionLog(wall_clock)
+        self._options = options
+        self._datacenter = datacenter
+        self._read = read
+        self._wait = wait
+        self._clock = clock
+        self._wall_clock = wall_clock
+        self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
+        self._known: BoundedMap[str, _Known] = BoundedMap(_CAPACITY)
+        self._listeners: dict[str, OrderedSet[Callable[[], None]]] = {}
+        self._lookups: dict[str, asyncio.Task[Identity]] = {}
+        self._tasks = BackgroundTasks()
+        self._last_error = ""
+        """Reason for the last failed query."""
+
+    async def close(self) -> None:
+        await self._tasks.cancel_all()
+
+    async def resolve(self, secret: str) -> Identity:
+        if not self.enabled:
+            return EVERYONE
+        known = self._known.get(secret)
+        if known is not None and known.task is not None:
+            known.used_at = self._clock()
+            return self._decide(known)
+        lookup = self._lookups.get(secret)
+        if lookup is None:
+            lookup = self._lookups[secret] = self._tasks.spawn(self._look_up(secret), expected=(DiscoveryError,))
+            lookup.add_done_callback(lambda ended: self._end_lookup(secret, ended))
+        return await asyncio.shield(lookup)
+
+    def find(self, secret: str) -> Identity:
+        """Return the identity of a token without waiting. Raises `TokenUnknown` if `resolve` must look it up first."""
+        if not self.enabled:
+            return EVERYONE
+        known = self._known.get(secret)
+        if known is None or known.task is None:
+            raise TokenUnknown
+        known.used_at = self._clock()
+        return self._decide(known)
+
+    def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
+        listeners = self._listeners.setdefault(secret, OrderedSet())
+        listeners.add(callback)
+
+        def cancel() -> None:
+            listeners.discard(callback)
+            if not listeners and self._listeners.get(secret) is listeners:
+                del self._listeners[secret]
+
+        return cancel
+
+    def forget_all(self) -> None:
+        """Drop all stored permissions, so that each token is looked up again before its next use."""
+        for secret in list(self._known.keys()):
+            self._forget(secret)
+            self._notify(secret)
+
+    def _notify(self, secret: str) -> None:
+        for callback in list(self._listeners.pop(secret, ())):
+            callback()
+
+    # --- Decisions ---------------------------------------------------------------------------------------------------
+
+    def _decide(self, known: _Known | None) -> Identity:
+        """Return the identity to use for a token. `known` is the token's cache entry, or None if it has none.
+
+        Raises `TokenUnknown` if the token has expired. Raises `TokenUnchecked` if no server responds, and neither the cache's TTL
+        nor `acl.down_policy` allows the token.
+        """
+        if known is not None and 0 < known.expires <= self._wall_clock():
+            raise TokenUnknown
+        if known is not None and known.is_connected:
+            return known.identity
+        policy = "allow" if self._options.report_only else self._options.down_policy
+        is_fresh = known is not None and self._clock() - known.confirmed_at < self._options.cache_ttl
+        if known is not None and (is_fresh or policy in ("extend-cache", "async-cache")):
+            return known.identity
+        if policy == "allow":
+            return Identity(Authorizer((), allow_by_default=True, key="acl.down_policy = allow"))
+        raise TokenUnchecked(
+            f"no server responds ({self._last_error})."
+            " Until one does, this agent accepts only its recovery token (acl.tokens.agent_recovery), and the tokens that"
+            " acl.down_policy allows"
+        )
+
+    # --- Questions to servers ----------------------------------------------------------------------------------------
+
+    def _end_lookup(self, secret: str, lookup: asyncio.Task[Identity]) -> None:
+        del self._lookups[secret]
+        if not lookup.cancelled():
+            # Retrieve the error here: if all callers have given up, asyncio would report it as unhandled.
+            lookup.exception()
+
+    async def _look_up(self, secret: str) -> Identity:
+        reply = await self._ask(secret, allow_stale=False)
+        if reply is None:
+            return await self._look_up_without_leader(secret)
+        if not reply.found:
+            self._forget(secret)
+            if self._options.report_only:
+                return self._identify(Permissions(accessor_id=UNKNOWN_ACCESSOR))
+            raise TokenUnknown
+        return self._use(secret, self._store(secret, reply, self._clock()), is_connected=True)
+
+    async def _look_up_without_leader(self, secret: str) -> Identity:
+        """Resolve a token with a stale read, after the normal read has failed.
+
+        Take the newer of that reply and the cached permissions, and let `acl.down_policy` decide whether they may be used.
+        """
+        reply, known = await self._ask(secret, allow_stale=True), self._known.get(secret)
+        if reply is not None and (known is None or reply.index >= known.index):
+            if not reply.found:
+                self._forget(secret)
+                return self._decide(None)
+            known = self._store(secret, reply, self._clock() - reply.last_contact / 1e9)
+        return self._decide(None) if known is None else self._use(secret, known, is_connected=False)
+
+    async def _ask(self, secret: str, *, allow_stale: bool) -> Permissions | None:
+        """Return the reply of a server, or None if the call fails. Raises `DiscoveryError` if the server refuses the token."""
+        try:
+            return await self._read(PermissionsRequest(datacenter=self._datacenter, token=secret, allow_stale=allow_stale))
+        except DiscoveryError as error:
+            if is_refusal(error):
+                self._forget(secret)
+                raise
+            self._last_error = error.text
+            return None
+
+    def _store(self, secret: str, reply: Permissions, confirmed_at: float) -> _Known:
+        known = _Known(self._identify(reply), reply, confirmed_at)
+        for evicted in self._known.put(secret, known):
+            cancel_task(evicted.task)
+        return known
+
+    def _use(self, secret: str, known: _Known, *, is_connected: bool) -> Identity:
+        """Return the identity of a token, and start watching the token for changes unless a task already does."""
+        known.is_connected = is_connected
+        known.used_at = self._clock()
+        if known.task is None:
+            known.task = self._tasks.spawn(keep_running(self._receive_changes, secret, known))
+        return self._decide(known)
+
+    def _identify(self, reply: Permissions) -> Identity:
+        """Return the identity that `reply` describes. Raises `InvalidRules` if a policy cannot be read."""
+        authorizer = self._authorizers.get(policy.rules for policy in reply.policies or ())
+        if self._options.report_only:
+            authorizer = ReportingAuthorizer(authorizer, reply.accessor_id, self.own_decisions)
+        return Identity(authorizer, reply.accessor_id, reply.description, self.own_decisions, reply.changed_index)
+
+    def _forget(self, secret: str) -> None:
+        known = self._known.pop(secret)
+        if known is not None:
+            cancel_task(known.task)
+
+    async def _receive_changes(self, secret: str, known: _Known) -> None:
+        """Keep the permissions of a token up to date while it is in use."""
+        index = max(1, known.index) if known.is_connected else 0
+        read = partial(self._receive_change, secret, known)
+        try:
+            await follow(read, _PACING, partial(self._on_error, known), index=index, is_fatal=is_refusal)
+        except DiscoveryError:
+            if self._known.get(secret) is known:
+                self._known.pop(secret)
+            self._notify(secret)
+        known.task = None
+
+    async def _receive_change(self, secret: str, known: _Known, index: int) -> int | None:
+        """Run one blocking query for a token's permissions, store the reply, and return its index.
+
+        Return None without a query if the token is no longer in use.
+        """
+        is_used = secret in self._listeners or self._clock() - known.used_at < _UNUSED_SECONDS
+        if not is_used or self._known.get(secret) is not known:
+            return None
+        wait_seconds = max(_MIN_WAIT_SECONDS, self._options.cache_ttl)
+        request = PermissionsRequest(
+            datacenter=self._datacenter, token=secret, min_query_index=index, max_query_time=int(wait_seconds * 1e9)
+        )
+        try:
+            async with asyncio.timeout(wait_seconds * 17 / 16 + _GRACE_SECONDS):
+                reply = await self._wait(request)
+        except TimeoutError as error:
+            raise RequestFailed(describe_error(error)) from None
+        if not reply.found:
+            raise TokenUnknown
+        identity = self._identify(reply)
+        if identity.authorizer.key != known.identity.authorizer.key:
+            self._notify(secret)
+        known.update(identity, reply, self._clock())
+        known.is_connected = True
+        return reply.index
+
+    def _on_error(self, known: _Known, error: DiscoveryError, _seconds: float) -> None:
+        if known.is_connected:
+            _log.warning(
+                "no server confirms the permissions of a token, acl.down_policy applies until one does",
+                extra=fields(accessor=known.identity.accessor_id, down_policy=self._options.down_policy, error=error),
+            )
+        known.is_connected = False
+        self._last_error = describe_error(error)

@@ -1,0 +1,1 @@
+"""Address templates of go-sockaddr, such as `{{ GetPrivateIP }}`."""

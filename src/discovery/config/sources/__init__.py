@@ -1,0 +1,1 @@
+"""Reading and parsing of configuration files."""

@@ -1,0 +1,150 @@
+"""Catalog reads for DNS, which fail soon if no server responds.
+
+HTTP clients prefer to wait for the end of an outage (`performance.rpc_hold_timeout`). DNS clients try another agent after
+SERVFAIL, but most wait only 5 s for it.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from discovery.base.errors import RequestFailed
+from discovery.base.identifiers import fold
+from discovery.config.options import Options
+from discovery.dns.cluster_tracker import ClusterTracker
+from discovery.dns.interfaces import QueryT
+from discovery.dns.refresh_cache import MAX_SILENCE_SECONDS
+from discovery.dns.stale_cache import LocalAgent
+from discovery.local.services import LocalState
+from discovery.model.records import CONSUL_SERVICE, CheckServiceNode
+from discovery.model.rpc import methods
+from discovery.model.rpc.delegate import NotifyingWatch, WatchedReply
+from discovery.model.rpc.methods import Method, Reply
+from discovery.model.rpc.requests import Empty, RaftStatsReply
+from discovery.tasks import runtime
+from discovery.telemetry.delays import SLOW_SECONDS, ReportSlowRequest, SlowRequest
+
+from .mode import AgentMode
+
+TIMEOUT_SECONDS: Final = 1.2
+"""Basic timeout of a read for DNS.
+
+It allows a first TLS connection to a distant datacenter, but is shorter than any DNS client waits.
+"""
+_MAX_TIMEOUT_SECONDS: Final = 4.5
+_CONNECTIONS_PER_LOOKUP: Final = 3
+"""Factor for the part of the timeout that depends on the distance to the servers.
+
+The timeout grows by this factor times `AgentMode.connect_seconds`. That covers three steps: this agent connects to a follower,
+the follower connects to the leader, and the reply travels back.
+"""
+
+
+@asynccontextmanager
+async def as_timely_reply(mode: AgentMode) -> AsyncIterator[None]:
+    """Apply the short timeout of lookups to the server call within this context. Raises `RequestFailed` when it expires."""
+    seconds = min(TIMEOUT_SECONDS + _CONNECTIONS_PER_LOOKUP * mode.connect_seconds, _MAX_TIMEOUT_SECONDS)
+    try:
+        async with asyncio.timeout(seconds):
+            yield
+    except TimeoutError:
+        raise RequestFailed(f"no server responded within {seconds:.1f} s") from None
+
+
+class _ExpiringWatch:
+    """Watch that also counts as fired once `seconds` have passed. The expiry calls no callback, because DNS polls its watches."""
+
+    def __init__(self, watch: NotifyingWatch, seconds: float) -> None:
+        self._watch = watch
+        self._deadline = runtime.monotonic() + seconds
+
+    @property
+    def fired(self) -> bool:
+        return self._watch.fired or runtime.monotonic() >= self._deadline
+
+    def on_fire(self, callback: Callable[[], object]) -> None:
+        self._watch.on_fire(callback)
+
+    def cancel(self) -> None:
+        self._watch.cancel()
+
+
+def limit_silence(watched: WatchedReply[Any]) -> WatchedReply[Any] | None:
+    """Return the reply with a watch that also fires `MAX_SILENCE_SECONDS` after the last contact with the leader.
+
+    Return None if that time has already passed. DNS needs this limit, which is stricter than that of a client agent's views,
+    because DNS clients cannot see how old a response is.
+    """
+    if watched.watch is None:
+        return watched
+    seconds = MAX_SILENCE_SECONDS - watched.reply.last_contact / 1e9
+    return WatchedReply(watched.reply, _ExpiringWatch(watched.watch, seconds)) if seconds > 0 else None
+
+
+class LookupDelegate:
+    """Implementation of `dns.catalog.DnsDelegate`."""
+
+    def __init__(self, mode: AgentMode, report_slow: ReportSlowRequest) -> None:
+        self._mode = mode
+        self._report_slow = report_slow
+
+    async def call_watched(self, method: Method[QueryT, Reply], request: QueryT) -> WatchedReply[Reply]:
+        if request.min_query_index:
+            return await self._mode.delegate.call_watched(method, request)
+        # A read of the own store does not wait, so it needs no timer.
+        reply = self._mode.delegate.read_now(method, request, watched=True)
+        if reply is not None:
+            return reply
+        started = runtime.monotonic()
+        try:
+            async with as_timely_reply(self._mode):
+                return await self._mode.look_up(method, request)
+        finally:
+            if (seconds := runtime.monotonic() - started) > SLOW_SECONDS:
+                self._report_slow(SlowRequest({"method": "DNS", "lookup": str(method)}, "other", seconds, seconds))
+
+    def holds_lease(self) -> bool:
+        return self._mode.delegate.holds_lease()
+
+
+def track_cluster(mode: AgentMode, count_connections: Callable[[], int]) -> ClusterTracker:
+    async def fetch_stats() -> RaftStatsReply:
+        async with as_timely_reply(mode):
+            return (await mode.look_up(methods.STATUS_RAFT_STATS, Empty())).reply
+
+    return ClusterTracker(fetch_stats, count_connections)
+
+
+def describe_agent(options: Options, mode: AgentMode, local: LocalState, data_dir: Path | None) -> LocalAgent:
+    return LocalAgent(
+        datacenter=options.datacenter,
+        data_dir=data_dir,
+        cluster=mode.cluster,
+        correct=partial(_correct_instance, local, fold(options.node_name)),
+        has_acls=options.acl.enabled,
+        denies_unchecked_tokens=options.acl.down_policy == "deny",
+    )
+
+
+def _correct_instance(local: LocalState, node: str, instance: CheckServiceNode) -> CheckServiceNode | None:
+    """Return an instance with its current definition and checks if it is on `node`, or None if it was deregistered there."""
+    if fold(instance.node.node) != node or instance.service.service == CONSUL_SERVICE:
+        return instance
+    registered = local.service_entries.get(instance.service.id)
+    if registered is None or fold(registered.service.service) != fold(instance.service.service):
+        return None
+    service = registered.service
+    if service.enable_tag_override:
+        service = replace(service, tags=instance.service.tags)
+    stored = {check.check_id: check for check in instance.checks}
+    checks = []
+    for check_id in (*local.check_ids_of(""), *local.check_ids_of(service.id)):
+        entry = local.check_entries[check_id]
+        # After a restart, a check can be critical only because it has not run yet.
+        checks.append(entry.check if entry.has_result or entry.is_result_restored else stored.get(check_id, entry.check))
+    return CheckServiceNode(instance.node, service, checks)

@@ -1,0 +1,1 @@
+"""The agent's membership in the LAN and WAN gossip pools."""

@@ -1,0 +1,1 @@
+"""Monitors that measure the running agent, and report problems in its log and metrics."""

@@ -1,0 +1,1 @@
+"""Configuration types for the packages that cannot import `config`."""

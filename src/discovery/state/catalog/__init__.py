@@ -1,0 +1,1 @@
+"""The catalog of nodes, services and health checks."""

@@ -1,0 +1,1 @@
+"""Data structures that hold the rows of the store. They know nothing about Consul's data model."""
