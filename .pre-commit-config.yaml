@@ -4,7 +4,7 @@ repos:
     hooks:
       - id: check
         name: ruff and mypy
-        entry: scripts/check
+        entry: scripts/dev/check
         language: system
         types_or: [python, pyi, toml]
         pass_filenames: false

@@ -1,1 +1,1 @@
-"""Measurements of the running program. Run one with `.venv/bin/python -m benchmarks.NAME`; `--help` lists its options."""
+"""Benchmarks of running agents. README.md lists them."""

@@ -12,30 +12,30 @@ import pytest
 from hypothesis import settings
 
 from discovery.tasks.runtime import Runtime, use_runtime
-from tests.cluster.agents import SEEDS, BackEnd
-from tests.cluster.virtual_time import START_TIME, ManualClock
-from tests.support import back_ends
-from tests.support.namespaces import isolate_process
-from tests.support.shares import Share
-from tests.support.skips import SkipCheck
-from tests.support.slowest_files import CostMeter, CostsByDirectory, LongestFirst, SlowestFiles
-from tests.support.steady_clock import use_steady_clock
+from tests.framework.agents import SEEDS, BackEnd
+from tests.framework.namespaces import isolate_process
+from tests.framework.plugins import back_ends
+from tests.framework.plugins.shares import Share
+from tests.framework.plugins.skips import SkipCheck
+from tests.framework.plugins.slowest_files import CostMeter, CostsByDirectory, LongestFirst, SlowestFiles
+from tests.framework.steady_clock import use_steady_clock
+from tests.framework.virtual.event_loop import START_TIME, ManualClock
 
 # pytest shows the values in a failed assertion only for test files and these helpers.
 pytest.register_assert_rewrite(
     "tests.features.mesh.fields.sites",
     "tests.features.ranges.stores",
     "tests.features.sql.postgres",
-    "tests.framework.acls",
-    "tests.framework.datacenters",
-    "tests.framework.doctor",
-    "tests.framework.metrics",
-    "tests.framework.smoke",
-    "tests.framework.tls",
-    "tests.security.cost.streams",
-    "tests.security.entries",
-    "tests.server.rig",
-    "tests.state.fixed_log",
+    "tests.framework.operations.acls",
+    "tests.framework.operations.datacenters",
+    "tests.framework.operations.doctor",
+    "tests.framework.operations.metrics",
+    "tests.framework.workloads.smoke",
+    "tests.framework.operations.tls",
+    "tests.agents.security.cost.streams",
+    "tests.features.mesh.security.expensive_entries",
+    "tests.framework.server_rig",
+    "tests.unit.state.fixed_log",
 )
 
 # Every run tests the same examples, and `pytest --hypothesis-profile=explore` new ones. They have no
@@ -95,7 +95,7 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
         yield BackEnd()
         return
     # Imported here, because it imports the whole agent.
-    from tests.cluster.virtual_agents import run_virtual_agents
+    from tests.framework.virtual.agents import run_virtual_agents
 
     with run_virtual_agents(request.param) as virtual:
         yield virtual
@@ -125,7 +125,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--namespaces", action="store_true", help="give each process of a parallel run its own network")
     parser.addoption(
-        "--only-listed-skips", action="store_true", help="fail if a test is skipped that tests/support/skips.py lacks"
+        "--only-listed-skips", action="store_true", help="fail if a test is skipped that tests/framework/plugins/skips.py lacks"
     )
     parser.addoption("--longest-first", action="store_true", help="distribute whole files, and start with the longest ones")
     parser.addoption("--effect-of", metavar="SETTING", help="run only the tests whose mark effect_of names this setting")

@@ -33,7 +33,7 @@ def list_names(requirements: list[str]) -> set[str]:
 
 @pytest.mark.parametrize("name", ["agent", "cloud", "build", "docs"])
 def test_tests_use_the_versions_of_production(name: str) -> None:
-    assert read_lock(name).items() <= read_lock("dev").items(), "versions differ, run scripts/lock"
+    assert read_lock(name).items() <= read_lock("dev").items(), "versions differ, run scripts/dev/lock"
 
 
 def test_lock_files_contain_the_packages_of_the_project() -> None:
@@ -47,7 +47,7 @@ def test_lock_files_contain_the_packages_of_the_project() -> None:
         "dev": [*core, *build, *chain(*EXTRAS.values())],
     }
     for name, requirements in needed.items():
-        assert list_names(requirements) <= read_lock(name).keys(), f"{name}.lock is outdated, run scripts/lock"
+        assert list_names(requirements) <= read_lock(name).keys(), f"{name}.lock is outdated, run scripts/dev/lock"
 
 
 def test_agent_imports_only_packages_that_production_installs() -> None:

@@ -35,11 +35,11 @@ from pathlib import Path
 from typing import Any
 
 import uvloop
-from tests.cluster.agents import HTTP_PORT, Agent, fresh_address
+from tests.framework.agents import HTTP_PORT, Agent, fresh_address
+from tests.framework.certificates import Authority
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
 
-from benchmarks.measuring import read_cpu_seconds, read_proc_figure
+from benchmarks.support.measuring import read_cpu_seconds, read_proc_figure
 
 from .comparison import Run, add_steps, create_parser, open_comparison
 from .servers import Servers, get_pid, read_mebibytes, time_until

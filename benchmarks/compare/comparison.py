@@ -18,8 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.framework.installed_programs import find
 from tests.framework.paths import ROOT
-from tests.transport.peers import find
 
 from .servers import FAILURES
 

@@ -16,8 +16,8 @@ import sys
 import time
 from collections.abc import Iterator
 
-from tests.cluster.agents import SERVER_PORT, Agent
-from tests.cluster.distance import DelayingProxy
+from tests.framework.agents import SERVER_PORT, Agent
+from tests.framework.faults.latency import DelayingProxy
 
 from .comparison import Run, add_steps, compare, create_parser
 from .servers import (

@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
+from tests.framework.namespaces import isolate_process
 from tests.framework.waiting import until
-from tests.support.namespaces import isolate_process
 
 from .comparison import Run, add_steps, compare, create_parser
 from .servers import Servers, time_until

@@ -34,9 +34,9 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import uvloop
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 
-from benchmarks.measuring import read_proc_figure
+from benchmarks.support.measuring import read_proc_figure
 from discovery.transport.rpc.subscriptions import HEARTBEAT_SECONDS
 
 from . import large_catalog

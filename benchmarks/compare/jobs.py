@@ -9,9 +9,9 @@ import sys
 import tempfile
 from collections.abc import Callable, Mapping
 
-from tests.cluster.agents import DNS_PORT, HTTP_PORT, Agent
+from tests.framework.agents import DNS_PORT, HTTP_PORT, Agent
 
-from benchmarks.measuring import Load, LoadFailed, parse_report
+from benchmarks.support.measuring import Load, LoadFailed, parse_report
 
 from .comparison import Run
 from .servers import Servers, read_mebibytes, sum_cpu_seconds

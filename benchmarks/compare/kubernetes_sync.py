@@ -15,13 +15,13 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.cluster.agents import Agent, run_agent
-from tests.features.kubernetes_sync.api_server import run_api_server
-from tests.features.kubernetes_sync.manifests import Manifest, endpoints, service
-from tests.framework.metrics import METRICS, read_sync_metric
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.kubernetes.manifests import Manifest, endpoints, service
+from tests.framework.features.kubernetes.sync_api_server import run_api_server
+from tests.framework.operations.metrics import METRICS, read_sync_metric
 from tests.framework.waiting import until
 
-from benchmarks.measuring import read_cpu_seconds, read_proc_figure
+from benchmarks.support.measuring import read_cpu_seconds, read_proc_figure
 
 IDLE_SECONDS = 60
 CHANGES = 50

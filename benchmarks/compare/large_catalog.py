@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Self
 
 from dnslib import DNSError
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 
 from .servers import FAILURES
 

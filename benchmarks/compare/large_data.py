@@ -20,9 +20,9 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator
 
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.agents import HTTP_PORT, Agent
 
-from benchmarks.measuring import read_proc_figure
+from benchmarks.support.measuring import read_proc_figure
 
 from .comparison import Run, add_steps, compare, create_parser
 from .servers import (

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Self
 
-from tests.cluster.agents import SERF_PORT, Agent
+from tests.framework.agents import SERF_PORT, Agent
 
 from .comparison import AddFigure
 from .simulated_gossip import PING, pack

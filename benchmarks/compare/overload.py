@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from dnslib import DNSRecord
-from tests.cluster.agents import DNS_PORT, HTTP_PORT, Agent
+from tests.framework.agents import DNS_PORT, HTTP_PORT, Agent
 from tests.framework.waiting import until
 
 from .comparison import Run, add_steps, compare, create_parser

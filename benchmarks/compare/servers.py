@@ -12,10 +12,10 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Self
 
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 from tests.framework.waiting import until
 
-from benchmarks.measuring import read_cpu_seconds, read_proc_figure
+from benchmarks.support.measuring import read_cpu_seconds, read_proc_figure
 
 MIB = 1 << 20
 ETCD_PORT, ETCD_PEER_PORT = 2379, 2380

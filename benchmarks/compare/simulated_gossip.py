@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgpack
-from tests.cluster.agents import SERF_PORT, Agent, fresh_address
+from tests.framework.agents import SERF_PORT, Agent, fresh_address
 
 from discovery.gossip import lzw
 

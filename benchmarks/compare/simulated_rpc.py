@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Self
 
 import msgpack
-from tests.cluster.agents import HTTP_PORT, SERVER_PORT, Agent
+from tests.framework.agents import HTTP_PORT, SERVER_PORT, Agent
 
 from .simulated_gossip import COORDINATE, NAME_PREFIX, get_address, pack
 

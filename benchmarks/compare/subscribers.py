@@ -11,8 +11,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from tests.cluster.agents import SERVER_PORT, Agent
-from tests.transport.certificates import Authority
+from tests.framework.agents import SERVER_PORT, Agent
+from tests.framework.certificates import Authority
 
 from discovery.base.errors import DiscoveryError
 from discovery.client.service_views import SPREAD_SECONDS

@@ -17,11 +17,11 @@ from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.agents import HTTP_PORT, Agent
+from tests.framework.certificates import Authority
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
 
-from benchmarks.measuring import Load
+from benchmarks.support.measuring import Load
 
 from .comparison import Run, compare, create_parser, read_release
 from .jobs import HTTPS_PORT, Job, add_job_options, create_dns_job, create_http_job, run_jobs

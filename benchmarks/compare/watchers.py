@@ -30,10 +30,10 @@ from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
-from tests.cluster.agents import HTTP_PORT, Agent, fresh_address
+from tests.framework.agents import HTTP_PORT, Agent, fresh_address
 from tests.framework.waiting import until
 
-from benchmarks.measuring import read_cpu_seconds
+from benchmarks.support.measuring import read_cpu_seconds
 
 from .comparison import Run, compare, create_parser
 from .servers import Servers, get_pid, read_mebibytes

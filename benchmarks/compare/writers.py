@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Self
 
 import grpc
-from tests.cluster.agents import HTTP_PORT
+from tests.framework.agents import HTTP_PORT
 
 from .servers import ETCD_PORT, FAILURES, Servers
 

@@ -11,7 +11,7 @@ address and connection. Each calls three services, and the service `shared`, who
 6. All streams close at once.
 
 Processor times are the sum over the servers, without what they use when idle. A pause is the longest of any server, and 0 if it
-is below 20 ms (`benchmarks/timed_agent.py`).
+is below 20 ms (`benchmarks/support/timed_agent.py`).
 The run fails if there is an election. Consul is not measured, but `--commit` compares with an earlier commit.
 """
 
@@ -30,9 +30,9 @@ from typing import Any
 
 import uvloop
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
-from tests.cluster.agents import Agent, Cluster, running
-from tests.features.mesh.xds.proxies import ACL, Mesh
-from tests.transport.certificates import Authority
+from tests.framework.agents import Agent, Cluster, running
+from tests.framework.certificates import Authority
+from tests.framework.features.mesh.envoy import ACL, Mesh
 
 from discovery.features.mesh.agent import XDS_PATH
 from discovery.features.mesh.xds.messages import ENDPOINTS, LISTENERS, SECRETS, TYPES
@@ -277,7 +277,7 @@ def measure(run: Run) -> None:
         internal_rpc {{ verify_incoming = true verify_outgoing = true verify_server_hostname = true }} }}"""
     cluster = Cluster(run.folder, 3, flags=(ACL, settings, "-log-level=info"))
     for server in cluster.servers:
-        server.program = [*run.program[:-1], "benchmarks.timed_agent"]
+        server.program = [*run.program[:-1], "benchmarks.support.timed_agent"]
     context = ssl.create_default_context(cafile=authority.file)
     context.check_hostname = False
     context.set_alpn_protocols(["h2"])

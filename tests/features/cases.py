@@ -2,13 +2,13 @@
 
 | in `tests/features/NAME/`  | content                                  | test                                  |
 |----------------------------|------------------------------------------|---------------------------------------|
-| `routes.txt`               | its HTTP routes with their rules         | `tests/http/test_access.py`           |
-| `rules.txt`                | its RPC methods with their rules         | `tests/server/access/test_methods.py` |
+| `routes.txt`               | its HTTP routes with their rules         | `tests/unit/http/test_access.py`           |
+| `rules.txt`                | its RPC methods with their rules         | `tests/unit/server/access/test_methods.py` |
 | `cases.py`: `ACCESS_CASES` | a `Case` for each method that checks     | the same                              |
-| `cases.py`: `FILTERS`      | a `Filter` for each method that filters  | `tests/server/access/test_filters.py` |
-| `cases.py`: `WHOLE_FILTERS`| instead, those that filter by no name    | `tests/server/access/test_filters.py` |
-| `cases.py`: `COMMAND_TAGS` | name and tag of each log command         | `tests/model/test_commands.py`        |
-| `cases.py`: `FIXED_LOGS`   | a `FixedLog` with its log commands       | `tests/state/test_fixed_log.py`       |
+| `cases.py`: `FILTERS`      | a `Filter` for each method that filters  | `tests/unit/server/access/test_filters.py` |
+| `cases.py`: `WHOLE_FILTERS`| instead, those that filter by no name    | `tests/unit/server/access/test_filters.py` |
+| `cases.py`: `COMMAND_TAGS` | name and tag of each log command         | `tests/unit/model/test_commands.py`        |
+| `cases.py`: `FIXED_LOGS`   | a `FixedLog` with its log commands       | `tests/unit/state/test_fixed_log.py`       |
 
 These tests fail if a route, a method or a command is missing.
 """

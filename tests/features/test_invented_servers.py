@@ -16,9 +16,9 @@ from discovery.features.ui import agent as ui_agent
 from discovery.model.server_members import CAPABILITIES_TAG, ENTRY_INTENTIONS_TAG, find_servers
 from discovery.server.execution.datacenters import Datacenters, WanPool
 from discovery.tasks import cancel_task
+from tests.framework.schema import SCHEMA
+from tests.framework.server_rig import FakeMember, node_id
 from tests.framework.waiting import wait_until
-from tests.server.rig import FakeMember, node_id
-from tests.support.schema import SCHEMA
 
 TAGS = {"role": "consul", "dc": "dc1", "id": node_id(1), "port": "8300", "vsn": "2"}
 REAL = FakeMember(name="s1", address="10.0.0.1", tags=TAGS | {CAPABILITIES_TAG: SCHEMA.encode_capabilities()})

@@ -12,9 +12,9 @@ from discovery.daemon.errors import StartFailed
 from discovery.daemon.features import EnabledFeatures
 from discovery.features import FEATURES
 from discovery.model.feature import Feature
-from tests.cluster.agents import Agent
-from tests.config.helpers import BASE, load_options
+from tests.framework.agents import Agent
 from tests.framework.waiting import until
+from tests.unit.config.helpers import BASE, load_options
 
 pytestmark = pytest.mark.processes("other programs")
 

@@ -1,1 +1,1 @@
-"""Helpers that several test directories or the benchmarks share."""
+"""The test framework. The benchmarks use it too, and it imports no other test directory."""

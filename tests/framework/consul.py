@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from discovery.features.migration.snapshot.releases import Release
-from tests.cluster.agents import Agent
-from tests.transport.peers import find, read_consul_release
+from tests.framework.agents import Agent
+from tests.framework.installed_programs import find, read_consul_release
 
 CONSUL = find("consul")
 RELEASE = Release(*read_consul_release())

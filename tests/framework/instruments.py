@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import current_back_end
+from tests.framework.agents import current_back_end
 
 
 def count_descriptors() -> int:

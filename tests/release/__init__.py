@@ -1,3 +1,5 @@
+"""Tests of the packages and the documentation, and the runner of the release checks."""
+
 from typing import Final
 
 PREVIOUS_COMMIT: Final = "847c8c30"

@@ -1,4 +1,4 @@
-"""MkDocs hook that makes the search list the guide of a task first. tests/docs/searches.txt has the expected results."""
+"""MkDocs hook that makes the search list the guide of a task first. tests/release/docs/searches.txt has the expected results."""
 
 from pathlib import Path
 

@@ -4,7 +4,7 @@
 checks its access rule, and awaits its handler in `endpoints/`. A handler reads the request and calls the servers through
 `request/context.py`, and returns a `Reply` (`response/`).
 
-To add an endpoint, write a `@documented` coroutine, and add a `Route` to the `ROUTES` of its module. `tests/http/routes.txt`
+To add an endpoint, write a `@documented` coroutine, and add a `Route` to the `ROUTES` of its module. `tests/unit/http/routes.txt`
 lists the routes of the core with their rules. A feature's routes are imported in a thread, with the first request below its
 `paths`.
 """

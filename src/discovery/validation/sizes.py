@@ -6,7 +6,7 @@ KB and 5,000 checks, and so cause more than a gigabyte of work.
 
 The rule: every field has its own limit. By default a text may have `MAX_TEXT` characters, a list or map `MAX_ITEMS` elements, and
 all texts in one list or map together `MAX_JOINED_TEXT` characters. The tables below name the exceptions. So a new field is
-limited without any further code, unless it has the name of an exception. `tests/model/test_sizes.py` detects that case.
+limited without any further code, unless it has the name of an exception. `tests/unit/validation/test_sizes.py` detects that case.
 
 For example, a registration has a service tag of 5,000 characters:
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import run_agent
+from tests.framework.agents import run_agent
 from tests.framework.waiting import until
 
 

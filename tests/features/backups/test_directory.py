@@ -8,8 +8,8 @@ from discovery.base.errors import RequestFailed
 from discovery.features.backups.directory import BackupDirectory
 from discovery.state.store import StateStore
 from discovery.wire import archive
-from tests.support.archives import pack
-from tests.support.schema import SCHEMA
+from tests.framework.samples.archives import pack
+from tests.framework.schema import SCHEMA
 
 STATE = b"".join(StateStore(SCHEMA).capture().chunks())
 META = archive.ArchiveMeta(archive.VERSION, "1-1-1", 1, 1, None, {}, 1, len(STATE))

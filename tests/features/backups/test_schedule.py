@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running
-from tests.config.helpers import BASE, load_fragments, read_error
+from tests.framework.agents import SHORT_TIMEOUTS, Agent, Cluster, running
 from tests.framework.waiting import until
+from tests.unit.config.helpers import BASE, load_fragments, read_error
 
 
 def configure(directory: Path, settings: str) -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from discovery.features.callers import record, store
-from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.agents import Agent, Cluster, running
 from tests.framework.waiting import until
 
 ENABLED: Final = "-hcl=callers { enabled = true }"

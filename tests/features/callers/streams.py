@@ -4,8 +4,8 @@ from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 
 from discovery.features.mesh.agent import PROXYLESS_PATH
 from discovery.features.mesh.xds.messages import LISTENERS
-from tests.cluster.agents import Agent
-from tests.security.cost.grpc_client import Connection, pack
+from tests.agents.security.cost.grpc_client import Connection, pack
+from tests.framework.agents import Agent
 
 
 def open_grpc_client(agent: Agent, token: str, *names: str) -> Connection:

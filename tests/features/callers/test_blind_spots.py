@@ -11,8 +11,8 @@ from discovery.features.callers import agent as reporting
 from discovery.features.callers import answer, store
 from discovery.features.callers import record as r
 from discovery.features.callers.schema import ReportReply
-from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, running
-from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, running
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
 
 from .helpers import ENABLED, ask, list_lacking, list_uses, register, run_cluster, wait_for_reports

@@ -7,8 +7,8 @@ from contextlib import ExitStack, closing
 import pytest
 
 from discovery_client import Client
-from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework import command_line as programs
+from tests.framework.agents import HTTP_PORT, Agent
 from tests.framework.waiting import until
 
 from .helpers import run_cluster

@@ -16,9 +16,9 @@ import consul
 import pytest
 from dnslib import RCODE
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running
 from tests.features.mesh.xds.dataplanes import Dataplane, register, register_sidecar
-from tests.features.mesh.xds.proxies import ACL, MANAGEMENT_TOKEN, Mesh
+from tests.framework.agents import HTTP_PORT, Agent, Cluster, run_agent, running
+from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh
 from tests.framework.waiting import until
 
 from .helpers import ENABLED

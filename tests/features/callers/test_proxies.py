@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, run_agent, running
 from tests.features.mesh.xds.dataplanes import Dataplane, register, register_sidecar
-from tests.features.mesh.xds.proxies import ACL, MANAGEMENT_TOKEN, Mesh
 from tests.features.peering.clusters import run_peered
+from tests.framework.agents import Agent, Cluster, run_agent, running
+from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh
 from tests.framework.waiting import until
 
 from .helpers import ENABLED

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from tests.cluster.agents import BackEnd, Cluster, run_agent, running
+from tests.framework.agents import BackEnd, Cluster, run_agent, running
 from tests.framework.waiting import until
 
 from .helpers import ENABLED, ask, list_lacking, list_uses, register, run_cluster, wait_for_reports

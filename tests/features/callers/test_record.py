@@ -13,7 +13,7 @@ from discovery.features.callers import record as r
 from discovery.features.callers.counter import Counter
 from discovery.model.lookups import Use
 from discovery.tasks import runtime
-from tests.support.tiers import split_examples
+from tests.framework.plugins.tiers import split_examples
 
 DAY = 86400
 NOW = 1_800_000_000

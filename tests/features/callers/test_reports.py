@@ -18,9 +18,9 @@ from discovery.model.feature import Schema
 from discovery.model.rpc.methods import Method
 from discovery.tasks import runtime
 from discovery.transport.rpc.client import RpcPool
-from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, running, time_of_day
-from tests.cluster.virtual_agents import run_virtual_agents
-from tests.cluster.virtual_time import VirtualClock
+from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, running, time_of_day
+from tests.framework.virtual.agents import run_virtual_agents
+from tests.framework.virtual.event_loop import VirtualClock
 from tests.framework.waiting import until
 
 from .helpers import ENABLED, read_records, run_cluster, wait_for_reports

@@ -16,7 +16,7 @@ from discovery.cli import callers
 from discovery.features.callers import schema
 from discovery.features.callers.schema import Answer, Caller, Lack
 from discovery.model.read_purposes import COUNTING_HEADER
-from tests.cli.programs import FakeAgent
+from tests.framework.command_line import FakeAgent
 
 START, END = "2030-01-01T08:00:00Z", "2030-01-31T08:00:00Z"
 COVERAGE = f"The answer covers 30 d, since {START}."

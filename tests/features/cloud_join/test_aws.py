@@ -9,7 +9,7 @@ import pytest
 from aiohttp import test_utils
 
 from discovery.base.errors import RequestFailed
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 from tests.framework.waiting import until
 
 from .fake_aws import REGION, ROLE, SECRET, SESSION_TOKEN, FakeAws, Instance

@@ -12,8 +12,8 @@ from aiohttp import test_utils, web
 from kubernetes_asyncio.config import incluster_config
 
 from discovery.base.errors import RequestFailed
-from tests.framework.kubeconfig import write_kubeconfig
-from tests.transport.certificates import Authority
+from tests.framework.certificates import Authority
+from tests.framework.features.kubernetes.kubeconfig import write_kubeconfig
 
 from .lookups import find_addresses
 

@@ -8,10 +8,10 @@ from dnslib import DNSRecord
 
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from discovery.wire.protobuf import Field, Message, encode_message
-from tests.cluster.agents import Agent
+from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.features.login.providers import Signer
 from tests.features.login.sso import ROOT
-from tests.security.cost.grpc_client import Connection, pack
+from tests.framework.agents import Agent
 
 LOGIN: Final = "/hashicorp.consul.acl.ACLService/Login"
 LOGOUT: Final = "/hashicorp.consul.acl.ACLService/Logout"

@@ -1,4 +1,4 @@
-"""Messages and statuses of the servers' gRPC methods. `tests/security/test_grpc_access.py` has their access rules."""
+"""Messages and statuses of the servers' gRPC methods. `tests/agents/acl/test_grpc_access.py` has their access rules."""
 
 import asyncio
 import json
@@ -16,10 +16,10 @@ from discovery.features.dataplane.servers import TOKEN_CHECK_SECONDS
 from discovery.model.server_members import ALIVE
 from discovery.wire.grpc import Status
 from discovery.wire.protobuf import Field, Message, encode_map, encode_struct
-from tests.cluster.agents import Agent, BackEnd, Cluster, current_back_end, run_agent, running
-from tests.cluster.virtual_agents import VirtualBackEnd, run_virtual_agents
 from tests.features.login.providers import Signer
 from tests.features.login.sso import ACL, ROOT
+from tests.framework.agents import Agent, BackEnd, Cluster, current_back_end, run_agent, running
+from tests.framework.virtual.agents import VirtualBackEnd, run_virtual_agents
 from tests.framework.waiting import until
 
 from .client import (

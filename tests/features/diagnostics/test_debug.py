@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.programs import TIMEOUT_SECONDS, run_in_process, start
-from tests.cluster.agents import Agent, fresh_address
+from tests.framework.agents import Agent, fresh_address
+from tests.framework.command_line import TIMEOUT_SECONDS, run_in_process, start
 from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("child processes", "signals")

@@ -18,13 +18,13 @@ from discovery.features.diagnostics.doctor.cluster import _check_health
 from discovery.features.diagnostics.doctor.target import Target
 from discovery.gossip.keys import INSTALL, REMOVE, USE
 from discovery.gossip.serf_messages import UserEventMessage
-from tests.cli.programs import FakeAgent, run_in_process
-from tests.cluster.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running
-from tests.cluster.forged_packets import create_key_queries, send_packet
-from tests.cluster.pods import build_pod
-from tests.framework.doctor import KEY, OTHER_KEY, doctor, examine, list_errors
+from tests.framework.agents import DNS_PORT, HTTP_PORT, SERVER_PORT, SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running
+from tests.framework.certificates import Authority
+from tests.framework.command_line import FakeAgent, run_in_process
+from tests.framework.faults.forged_packets import create_key_queries, send_packet
+from tests.framework.features.kubernetes.pod_registrations import build_pod
+from tests.framework.operations.doctor import KEY, OTHER_KEY, doctor, examine, list_errors
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
 
 pytestmark = pytest.mark.processes("real clock", "signals")  # `doctor` runs its checks in threads.
 

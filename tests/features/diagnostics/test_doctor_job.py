@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running
-from tests.framework.doctor import doctor, examine, list_errors
+from tests.framework.agents import HTTP_PORT, Agent, Cluster, running
+from tests.framework.operations.doctor import doctor, examine, list_errors
 from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("real clock")  # `doctor` runs its checks in threads.

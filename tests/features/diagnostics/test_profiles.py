@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.agents import HTTP_PORT, Agent
 from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("other programs")

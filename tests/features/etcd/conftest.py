@@ -4,9 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, running
-
-from .helpers import Client, etcd_flag, run_etcd_agent, run_real_etcd
+from tests.framework.agents import SHORT_TIMEOUTS, Agent, Cluster, running
+from tests.framework.features.etcd.helpers import Client, etcd_flag, run_etcd_agent, run_real_etcd
 
 
 @pytest.fixture(scope="module")

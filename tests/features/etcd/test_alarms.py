@@ -4,9 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent
-
-from .helpers import Client, etcdctl, run_etcd_agent
+from tests.framework.agents import Agent
+from tests.framework.features.etcd.helpers import Client, etcdctl, run_etcd_agent
 
 
 @pytest.mark.effect_of("etcd.enabled", "etcd.quota_backend_bytes")

@@ -11,11 +11,10 @@ import pytest
 from discovery.cli.commands import operator_recover
 from discovery.features.etcd.state import operations as o
 from discovery.replication.peers_file import PEERS_FILE
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
+from tests.framework.features.etcd.helpers import Client, etcdctl, run_etcd_agent, write
+from tests.framework.server_rig import start_cluster
 from tests.framework.waiting import TIMEOUT_SECONDS, until
-from tests.server.rig import start_cluster
-
-from .helpers import Client, etcdctl, run_etcd_agent, write
 
 
 def run_snapshot_command(*words: str | Path) -> None:

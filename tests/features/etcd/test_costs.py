@@ -13,9 +13,9 @@ import pytest
 from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.ranges import find_stop
-from tests.server.rig import start_cluster
+from tests.framework.features.etcd.helpers import Client, write
+from tests.framework.server_rig import start_cluster
 
-from .helpers import Client, write
 from .state.helpers import Store, etcd_of
 
 EXISTS = o.Compare(b"k", o.TARGET_VERSION, o.GREATER, 0, range_end=b"l")

@@ -10,11 +10,10 @@ from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
-from tests.server import rig
-from tests.server.rig import start_cluster, unused_host
-from tests.support.schema import METHODS
-
-from .helpers import write
+from tests.framework import server_rig as rig
+from tests.framework.features.etcd.helpers import write
+from tests.framework.schema import METHODS
+from tests.framework.server_rig import start_cluster, unused_host
 
 
 @pytest.mark.parametrize(("datacenter", "error"), [("dc1", "only servers may forward"), ("dc2", "is not forwarded")])

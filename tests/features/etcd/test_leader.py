@@ -8,10 +8,9 @@ from discovery.features.etcd.rpc.compaction import Compactor
 from discovery.features.etcd.state import errors
 from discovery.features.etcd.state import operations as o
 from discovery.replication.disk_space import SpaceReserve
+from tests.framework.features.etcd.helpers import write
+from tests.framework.server_rig import start_cluster
 from tests.framework.waiting import wait_until
-from tests.server.rig import start_cluster
-
-from .helpers import write
 
 
 async def test_low_disk_space_refuses_only_new_data(tmp_path: Path) -> None:

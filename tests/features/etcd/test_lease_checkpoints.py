@@ -15,11 +15,10 @@ from discovery.features.etcd.rpc import leader as leader_module
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.leases import Lease
 from discovery.tasks import running_time
-from tests.cluster.virtual_time import ManualClock, in_virtual_time
+from tests.framework.features.etcd.helpers import write
+from tests.framework.server_rig import Cluster, start_cluster
+from tests.framework.virtual.event_loop import ManualClock, in_virtual_time
 from tests.framework.waiting import wait_until
-from tests.server.rig import Cluster, start_cluster
-
-from .helpers import write
 
 HOUR = 3600
 TTL, CHECKPOINT = 20, 10

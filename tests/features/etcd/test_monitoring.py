@@ -12,13 +12,13 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from discovery.features.etcd.api.monitoring.raft import RaftMeasurements
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running
-from tests.cluster.nemesis import KEEP_FAILED_SERVERS
+from tests.framework.agents import SHORT_TIMEOUTS, Agent, Cluster, fresh_address, running
+from tests.framework.faults.nemesis import KEEP_FAILED_SERVERS
+from tests.framework.features.etcd.helpers import ETCD_PORT, Client, etcd_flag, run_real_etcd
 from tests.framework.paths import ROOT
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 
-from .helpers import ETCD_PORT, Client, etcd_flag, run_real_etcd
-from .members import Member, run_members
+from .members.startup import Member, run_members
 
 METRICS_PORT = 2381
 QUOTA_BYTES = 500_000

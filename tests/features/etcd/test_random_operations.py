@@ -10,8 +10,7 @@ from msgspec.structs import asdict
 
 from discovery.features.etcd.state import operations as o
 from tests.features.etcd.state.helpers import RandomOperations
-
-from .helpers import Client, run_etcd_agent, run_real_etcd
+from tests.framework.features.etcd.helpers import Client, run_etcd_agent, run_real_etcd
 
 _REQUESTS: dict[type, str] = {
     o.Put: "request_put",

@@ -17,9 +17,17 @@ from discovery.features.etcd.api.export.buckets import StoreView, hash_buckets
 from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.store import EtcdStore
 from tests.features.etcd.state.helpers import RandomOperations, Store, etcd_of, finish
+from tests.framework.features.etcd.helpers import (
+    ALL_KEYS,
+    ETCD_PORT,
+    Client,
+    etcdctl,
+    etcdutl,
+    read_events,
+    run_etcd_agent,
+    run_real_etcd,
+)
 from tests.framework.waiting import TIMEOUT_SECONDS
-
-from .helpers import ALL_KEYS, ETCD_PORT, Client, etcdctl, etcdutl, read_events, run_etcd_agent, run_real_etcd
 
 
 def read_status(file: Path) -> Any:

@@ -10,10 +10,9 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.cluster.agents import Agent, Cluster
+from tests.framework.agents import Agent, Cluster
+from tests.framework.features.etcd.helpers import ETCD_PORT, Client, Stream, etcdctl_command, run_etcd_agent
 from tests.framework.waiting import TIMEOUT_SECONDS, until
-
-from .helpers import ETCD_PORT, Client, Stream, etcdctl_command, run_etcd_agent
 
 
 @pytest.fixture(scope="module")

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 
 
 def register(agent: Agent, definitions: dict[str, Any], **fields: object) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from discovery.features.external_checks.ping import PingProbe
-from tests.cluster.agents import Agent
 from tests.features.external_checks.helpers import read_checks, register
+from tests.framework.agents import Agent
 from tests.framework.waiting import until
 
 FLAGS = (

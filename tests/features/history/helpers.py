@@ -4,7 +4,7 @@ import sqlite3
 from contextlib import closing
 from typing import Any
 
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 from tests.framework.waiting import until
 
 HISTORY = '-hcl=history { retention = "30d" kv_prefixes = ["config/", "config/inner/"] }'

@@ -11,12 +11,12 @@ from typing import Any, Final
 import pytest
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
-from tests.cli.programs import Result, run_in_process
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, run_agent, running
-from tests.features.ranges.cluster import RangeCluster, run_ranges
-from tests.framework.acls import MANAGEMENT
-from tests.framework.datacenters import ACL as REPLICATED_ACL
-from tests.framework.datacenters import create_servers, run_datacenters
+from tests.framework.agents import HTTP_PORT, Agent, Cluster, background, run_agent, running
+from tests.framework.command_line import Result, run_in_process
+from tests.framework.features.ranges import RangeCluster, run_ranges
+from tests.framework.operations.acls import MANAGEMENT
+from tests.framework.operations.datacenters import ACL as REPLICATED_ACL
+from tests.framework.operations.datacenters import create_servers, run_datacenters
 from tests.framework.waiting import until
 
 HISTORY: Final = '-hcl=history { retention = "1d" kv_prefixes = ["k/"] }'

@@ -32,8 +32,8 @@ from discovery.model import commands as c
 from discovery.state import key_versions
 from discovery.state.change_feed import ChangeFeed
 from discovery.syntax.timestamp import Timestamp
-from tests.state.store_helpers import StoreHarness, encode_snapshot, kv_op
-from tests.support.tiers import split_examples
+from tests.framework.plugins.tiers import split_examples
+from tests.unit.state.store_helpers import StoreHarness, encode_snapshot, kv_op
 
 KEYS: Final = ("c/a", "c/d/b", "c/d/c")
 BOUND: Final = key_versions.Bound(16, 4000)

@@ -12,11 +12,11 @@ import pytest
 
 from discovery.features.history.records import SECOND
 from discovery.features.history.tables import FOREVER
-from tests.cli.programs import Result, run_in_process
-from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running
 from tests.features.history.helpers import HISTORY, select, wait_for
+from tests.framework.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running
+from tests.framework.command_line import Result, run_in_process
 from tests.framework.waiting import until
-from tests.storage.rig import small_disk
+from tests.unit.storage.rig import small_disk
 
 SERVER = ("-server", "-bootstrap", "-hcl=telemetry { disable_hostname = true }")
 ACL = '-hcl=acl { enabled = true default_policy = "deny" tokens { master = "root" } }'

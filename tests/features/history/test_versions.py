@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, current_back_end
-from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, run_ranges
+from tests.framework.agents import Agent, current_back_end
+from tests.framework.features.ranges import SETTLE_SECONDS, RangeCluster, kill_with_range_processes, run_ranges
 from tests.framework.waiting import until
 
 from .helpers import HISTORY, select, wait_for

@@ -10,13 +10,12 @@ import pytest
 from discovery.features.kubernetes_sync.api import connect
 from discovery.features.kubernetes_sync.mirror import Expired
 from discovery.features.kubernetes_sync.objects import Object, Service
-from tests.cluster.agents import Agent
-from tests.framework.metrics import METRICS, read_sync_metric
+from tests.framework.agents import Agent
+from tests.framework.features.kubernetes.manifests import endpoint, endpoints, service, wait_for_addresses
+from tests.framework.features.kubernetes.sync_api_server import run_api_server
+from tests.framework.installed_programs import needs
+from tests.framework.operations.metrics import METRICS, read_sync_metric
 from tests.framework.waiting import until
-from tests.transport.peers import needs
-
-from .api_server import run_api_server
-from .manifests import endpoint, endpoints, service, wait_for_addresses
 
 pytestmark = [pytest.mark.long, pytest.mark.processes("other programs"), needs("kube-apiserver"), needs("openssl")]
 

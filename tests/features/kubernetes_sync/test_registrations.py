@@ -14,10 +14,9 @@ from discovery.model.records import NodeService, ServiceAddress, ServicePort, We
 from discovery.server.leader.admission import judge_registration
 from discovery.state.catalog.services import with_defaults
 from discovery.state.store import StateStore
-from tests.config.helpers import load_options
-from tests.support.schema import SCHEMA
-
-from .manifests import Manifest, endpoint, endpoints, node, service
+from tests.framework.features.kubernetes.manifests import Manifest, endpoint, endpoints, node, service
+from tests.framework.schema import SCHEMA
+from tests.unit.config.helpers import load_options
 
 NODES = [node("node1", InternalIP="192.168.0.1", ExternalIP="203.0.113.1"), node("node2", InternalIP="192.168.0.2")]
 ONE_POD = endpoints("web", ["10.1.0.1"])

@@ -5,12 +5,11 @@ from pathlib import Path
 import pytest
 
 from discovery.features.kubernetes_sync import agent as feature
-from tests.cluster.agents import run_agent
-from tests.cluster.virtual_agents import run_virtual_agents
-from tests.config.helpers import BASE, load_fragments
+from tests.framework.agents import run_agent
+from tests.framework.features.kubernetes.manifests import FakeApi, Kubernetes, endpoints, node, service
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
-
-from .manifests import FakeApi, Kubernetes, endpoints, node, service
+from tests.unit.config.helpers import BASE, load_fragments
 
 SETTINGS = {
     "node_name": '"cluster-a"',

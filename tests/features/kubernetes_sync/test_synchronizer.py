@@ -20,10 +20,9 @@ from discovery.model.rpc.delegate import Delegate
 from discovery.state.containers.chunks import join_chunks
 from discovery.state.store import StateStore
 from discovery.telemetry import Metrics
-from tests.cluster.virtual_time import in_virtual_time
-from tests.support.schema import SCHEMA
-
-from .manifests import KINDS, FakeApi, Kubernetes, endpoint, endpoints, node, service
+from tests.framework.features.kubernetes.manifests import KINDS, FakeApi, Kubernetes, endpoint, endpoints, node, service
+from tests.framework.schema import SCHEMA
+from tests.framework.virtual.event_loop import in_virtual_time
 
 SETTLED_SECONDS = 50
 """Time in which a silent watch is noticed, and the catalog is read."""

@@ -6,14 +6,13 @@ from pathlib import Path
 import pytest
 
 from discovery.features.kubernetes_sync import agent as feature
-from tests.cluster.agents import Agent, Cluster, running
-from tests.cluster.virtual_agents import run_virtual_agents
-from tests.docs.pages import DOCS
 from tests.features.pods.stateful_set import PROBE_PORT, passes_probe
-from tests.framework.metrics import METRICS, read_sync_metric
+from tests.framework.agents import Agent, Cluster, running
+from tests.framework.features.kubernetes.manifests import FakeApi, Kubernetes, endpoints, service, wait_for_addresses
+from tests.framework.operations.metrics import METRICS, read_sync_metric
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
-
-from .manifests import FakeApi, Kubernetes, endpoints, service, wait_for_addresses
+from tests.release.docs.pages import DOCS
 
 ACL = '-hcl=acl { enabled = true default_policy = "deny" tokens { initial_management = "root" default = "root" } }'
 RULES = re.findall(r"```hcl\n(node .*?)```", (DOCS / "kubernetes-services.md").read_text(), re.DOTALL)[0]

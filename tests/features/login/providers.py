@@ -12,8 +12,8 @@ from aiohttp import web
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from tests.cluster.agents import time_of_day
-from tests.transport.certificates import Authority
+from tests.framework.agents import time_of_day
+from tests.framework.certificates import Authority
 
 HOST = "127.0.0.1"
 

@@ -20,9 +20,9 @@ import jwt
 import pytest
 from aiohttp import web
 
-from tests.cluster.agents import Agent
-from tests.support.namespaces import package_registries
-from tests.transport.certificates import Authority
+from tests.framework.agents import Agent
+from tests.framework.certificates import Authority
+from tests.framework.namespaces import package_registries
 
 from .providers import OidcProvider, Signer, serve
 

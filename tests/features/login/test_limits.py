@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, run_agent
-from tests.transport.certificates import Authority
+from tests.framework import command_line as programs
+from tests.framework.agents import HTTP_PORT, Agent, run_agent
+from tests.framework.certificates import Authority
 
 from .providers import Signer
 from .sso import ACL, ROOT, call

@@ -1,6 +1,6 @@
 """Requests of Nomad's workload identities, sent through a client agent. Nomad 1.7 and later are not part of CI.
 
-Source: a run of Nomad 1.11.3 with `nomad setup consul` and the jobs of `tests/programs`. Its auth method has a `JWKSURL` where
+Source: a run of Nomad 1.11.3 with `nomad setup consul` and the jobs of `tests/compatibility/integrations`. Its auth method has a `JWKSURL` where
 this one has the key itself.
 """
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.agents import Agent, Cluster, running
 from tests.framework.waiting import until
 
 from .providers import Signer

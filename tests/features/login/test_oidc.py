@@ -17,8 +17,8 @@ from discovery.features.login.methods.json_client import ProviderUnavailable
 from discovery.features.login.methods.pending_logins import PendingLogin, PendingLogins
 from discovery.model.acl import AuthMethod
 from discovery.syntax.duration import Duration
-from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, background, running
+from tests.framework import command_line as programs
+from tests.framework.agents import HTTP_PORT, Agent, Cluster, background, running
 from tests.framework.waiting import until
 
 from .providers import Signer

@@ -8,11 +8,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running
-from tests.consul_clients.go_suite import MODULE, has_suitable_go
+from tests.compatibility.consul_clients.go_suite import MODULE, has_suitable_go
+from tests.framework import command_line as programs
+from tests.framework.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running
+from tests.framework.namespaces import package_registries
 from tests.framework.waiting import until
-from tests.support.namespaces import package_registries
 
 from .sso import ACL, REDIRECT, ROOT, SECRET_PART, RealProvider, build_method, call, create_method, read_query, run_real_provider
 
@@ -85,7 +85,7 @@ def test_secondary_datacenter_uses_the_methods_where_its_tokens_are(
 
 
 @pytest.mark.skipif(
-    not has_suitable_go(), reason="go is not in PATH, or older than tests/consul_clients/go_client/go.mod requires"
+    not has_suitable_go(), reason="go is not in PATH, or older than tests/compatibility/consul_clients/go_client/go.mod requires"
 )
 def test_go_client_creates_the_method_and_logs_in(provider: RealProvider, tmp_path: Path) -> None:
     with package_registries():

@@ -23,8 +23,8 @@ from discovery.features.mesh.schema import (
 )
 from discovery.http.request.read_cache import ReadCache
 from discovery.model.rpc.requests import DCSpecificRequest
+from tests.framework.server_rig import start_cluster
 from tests.framework.waiting import wait_until
-from tests.server.rig import start_cluster
 
 TIMEOUT = 20.0
 

@@ -13,13 +13,12 @@ import pytest
 
 from discovery.features.mesh.commands.connect_redirect import REDIRECT_TRAFFIC
 from discovery.features.mesh.commands.redirect_rules import Redirection, build_script
-from tests.cluster.agents import HTTP_PORT, run_agent
-from tests.cluster.network import Network, can_create_namespaces, network
+from tests.framework.agents import HTTP_PORT, run_agent
+from tests.framework.features.mesh.envoy import ACL, Mesh
+from tests.framework.installed_programs import needs
+from tests.framework.namespaces import as_user, moved_into
+from tests.framework.network import Network, can_create_namespaces, network
 from tests.framework.waiting import TIMEOUT_SECONDS, until
-from tests.support.namespaces import as_user, moved_into
-from tests.transport.peers import needs
-
-from .xds.proxies import ACL, Mesh
 
 pytestmark = [needs("nft"), pytest.mark.processes("other programs")]
 

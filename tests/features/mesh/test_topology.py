@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.cluster.agents import Agent, run_agent
+from tests.framework.agents import Agent, run_agent
 from tests.framework.waiting import until
 
 _ROOT = "root-secret"

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.agents import Agent, Cluster, background, current_back_end, run_agent, running
+from tests.framework.agents import Agent, Cluster, background, current_back_end, run_agent, running
 from tests.framework.waiting import until
 
 _MANUAL = "/v1/internal/service-virtual-ip"

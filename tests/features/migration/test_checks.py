@@ -14,7 +14,7 @@ from discovery.features.migration.snapshot.conversion import Conversion
 from discovery.features.migration.snapshot.records import RecordType
 from discovery.model.agent import MemberInfo
 from tests.features.migration.snapshot.archives import PEERING, encode_entry
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
 
 from .snapshot.archives import build_archive, encode_record
 

@@ -4,8 +4,8 @@ import pytest
 
 from discovery.features.etcd.urls import parse_url
 from discovery.features.migration.from_etcd.plan import Member, Plan, _check_server
-from tests.cluster.agents import fresh_address
-from tests.features.etcd.members import load_command
+from tests.features.etcd.members.startup import load_command
+from tests.framework.agents import fresh_address
 
 
 @pytest.mark.parametrize(("scheme", "problems"), [("http", 0), ("https", 1)])

@@ -9,7 +9,7 @@ import pytest
 from discovery.cli.main import run_program
 from discovery.features import FEATURES
 from discovery.model.feature import Schema
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 
 from . import FEATURE
 

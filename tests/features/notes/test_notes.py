@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.agents import Agent, Cluster, running
 from tests.framework.waiting import until
 
 pytestmark = pytest.mark.processes("other programs")

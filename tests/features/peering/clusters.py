@@ -9,10 +9,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from tests.cluster.agents import Agent, Cluster, running
-from tests.framework.tls import files
+from tests.framework.agents import Agent, Cluster, running
+from tests.framework.certificates import Authority
+from tests.framework.operations.tls import files
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
 
 GRPC_TLS_PORT: Final = 8503
 

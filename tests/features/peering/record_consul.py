@@ -19,9 +19,9 @@ from typing import Any, Final
 
 from discovery.wire.grpc import MESSAGE_PREFIX
 from discovery.wire.http2.frames import DATA, HEAD_BYTES, PREFACE
-from tests.cluster.agents import Agent, fresh_address
+from tests.framework.agents import Agent, fresh_address
+from tests.framework.certificates import Authority
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
 
 RECORDING: Final = Path(__file__).with_name("consul-1.16.4.json")
 NAMES: Final = ("api", "db", "empty", "web", "web-sidecar-proxy")

@@ -13,11 +13,11 @@ import pytest
 from discovery.features.peering.token import Token, decode_token, encode_token
 from discovery.state.snapshot import read_rows
 from discovery.wire.archive import read_state
-from tests.cli.programs import run
-from tests.cluster.agents import HTTP_PORT, Agent, running
 from tests.features.mesh.fields.paths import list_marks
+from tests.framework.agents import HTTP_PORT, Agent, running
+from tests.framework.command_line import run
+from tests.framework.schema import SCHEMA
 from tests.framework.waiting import until
-from tests.support.schema import SCHEMA
 
 from .clusters import GRPC_TLS_PORT, Pair, Side, create_token, establish, run_sides
 

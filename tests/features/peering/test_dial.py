@@ -11,8 +11,8 @@ import pytest
 from discovery.features.peering.transport import dial
 from discovery.transport.grpc.calls import Router
 from discovery.wire.grpc import GrpcError, Status
-from tests.framework.grpc_calls import PATH, in_virtual_time, serve
-from tests.transport.certificates import Authority
+from tests.framework.certificates import Authority
+from tests.framework.operations.grpc_calls import PATH, in_virtual_time, serve
 
 NAME = "server.dc1.peering.west.consul"
 

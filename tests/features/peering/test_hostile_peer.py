@@ -18,11 +18,11 @@ from discovery.wire.grpc import MESSAGE_PREFIX, Status
 from discovery.wire.health_events import encode_instance
 from discovery.wire.http2 import frames
 from discovery.wire.protobuf import InvalidMessage, Message, encode_message
-from tests.cluster.agents import BackEnd, current_back_end
-from tests.cluster.virtual_agents import run_virtual_agents
+from tests.agents.security.cost.grpc_client import Connection, pack
+from tests.framework.agents import BackEnd, current_back_end
+from tests.framework.plugins.tiers import split_cases
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
-from tests.security.cost.grpc_client import Connection, pack
-from tests.support.tiers import split_cases
 
 from .clusters import Side, create_token, run_sides
 

@@ -13,9 +13,9 @@ from discovery.features.mesh.ca import certificates
 from discovery.features.mesh.ca.identity import ServerIdentity, agent_uri, gateway_uri, server_uri
 from discovery.transport.tls import Tls, TlsOptions
 from discovery.transport.tls_handshake import load_issued_certificate
-from tests.cluster.agents import SERVER_PORT, Agent, running
-from tests.cluster.virtual_agents import run_virtual_agents
-from tests.transport.certificates import Authority
+from tests.framework.agents import SERVER_PORT, Agent, running
+from tests.framework.certificates import Authority
+from tests.framework.virtual.agents import run_virtual_agents
 
 from .clusters import Side, establish
 

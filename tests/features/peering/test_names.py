@@ -7,10 +7,10 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.agents import BackEnd
-from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.agents import BackEnd
+from tests.framework.plugins.tiers import split_cases
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
-from tests.support.tiers import split_cases
 
 from .clusters import Side, run_peered
 

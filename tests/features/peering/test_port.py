@@ -16,12 +16,12 @@ from discovery.features.mesh.agent import XDS_PATH
 from discovery.features.peering import wire
 from discovery.features.peering.agent import CALLS_PER_SECOND, MAX_FIRST_BYTES
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
-from tests.cluster.agents import Agent, BackEnd, Cluster, current_back_end, run_agent, running
-from tests.cluster.virtual_agents import VirtualBackEnd, run_virtual_agents
+from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.features.dataplane import client as dataplane
+from tests.framework.agents import Agent, BackEnd, Cluster, current_back_end, run_agent, running
+from tests.framework.certificates import Authority
+from tests.framework.virtual.agents import VirtualBackEnd, run_virtual_agents
 from tests.framework.waiting import until
-from tests.security.cost.grpc_client import Connection, pack
-from tests.transport.certificates import Authority
 
 PORT: Final = 8503
 FLAGS: Final = (f"-grpc-tls-port={PORT}", "-hcl=connect { enabled = true }")

@@ -23,9 +23,9 @@ from discovery.model.records import CheckServiceNode, Connect, HealthCheck, Node
 from discovery.server.context import ServerContext
 from discovery.server.endpoints import catalog
 from discovery.server.execution.shared_results import MIN_ROWS
-from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, current_back_end, running
-from tests.cluster.virtual_agents import run_virtual_agents
 from tests.features.mesh.xds.dataplanes import Dataplane
+from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, background, current_back_end, running
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
 
 ROOT: Final = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"

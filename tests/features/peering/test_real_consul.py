@@ -17,8 +17,8 @@ from dnslib import RCODE
 from discovery.features.mesh.agent import XDS_PATH
 from discovery.features.peering.transport import dial
 from discovery.wire.grpc import GrpcError, Status
-from tests.cluster.agents import running
 from tests.features.dataplane import client as dataplane
+from tests.framework.agents import running
 from tests.framework.waiting import until
 
 from .clusters import Pair, Side, establish

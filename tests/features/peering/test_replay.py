@@ -13,9 +13,9 @@ import pytest
 
 from discovery.features.peering import transport, wire
 from discovery.wire.grpc import MESSAGE_PREFIX
-from tests.cluster.agents import Agent, BackEnd, current_back_end, run_agent
-from tests.cluster.virtual_agents import run_virtual_agents
-from tests.security.cost.grpc_client import Connection, pack
+from tests.agents.security.cost.grpc_client import Connection, pack
+from tests.framework.agents import Agent, BackEnd, current_back_end, run_agent
+from tests.framework.virtual.agents import run_virtual_agents
 
 from .record_consul import ACTIONS, RECORDING, ROLES, read_imports
 

@@ -8,8 +8,8 @@ import pytest
 
 from discovery.features.diagnostics.doctor.peerings import needs_new_token
 from discovery.features.mesh.ca.certificates import create_key
-from tests.cli.programs import run
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.agents import HTTP_PORT, Agent
+from tests.framework.command_line import run
 from tests.framework.waiting import until
 
 from .clusters import establish, run_peered, run_sides

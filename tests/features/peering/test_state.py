@@ -15,10 +15,10 @@ from discovery.state.containers.chunks import join_result
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import StateStore, verify_snapshot
 from discovery.validation.sizes import measure_bytes
-from tests.security.cost.counting import count_work
-from tests.state.store_helpers import StoreHarness, check, config_entry, encode_snapshot, service
-from tests.support.schema import SCHEMA
-from tests.support.tiers import split_cases
+from tests.agents.security.cost.counting import count_work
+from tests.framework.plugins.tiers import split_cases
+from tests.framework.schema import SCHEMA
+from tests.unit.state.store_helpers import StoreHarness, check, config_entry, encode_snapshot, service
 
 from .cases import DIALER, export, instance
 

@@ -10,10 +10,10 @@ from dnslib import RCODE
 
 from discovery.features.peering.leader import REFRESH_SECONDS
 from discovery.syntax.timestamp import Timestamp
-from tests.cluster.agents import SEEDS, BackEnd, time_of_day
-from tests.cluster.virtual_agents import current_links, run_virtual_agents
+from tests.framework.agents import SEEDS, BackEnd, time_of_day
+from tests.framework.certificates import Authority
+from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
 
 from .clusters import Side, create_token, establish, run_peered, run_sides
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, current_back_end
-from tests.cluster.virtual_agents import current_links
+from tests.framework.agents import SHORT_TIMEOUTS, Agent, current_back_end
+from tests.framework.virtual.agents import current_links
 
 PROBE_PORT: Final = 8510
 SERVICE: Final = "servers.test"

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from discovery.replication.replica import Replica
-from tests.cluster.agents import Agent, current_back_end
-from tests.cluster.virtual_agents import current_links, run_virtual_agents
+from tests.framework.agents import Agent, current_back_end
+from tests.framework.virtual.agents import current_links, run_virtual_agents
 from tests.framework.waiting import until
 
 from .stateful_set import StatefulSet, passes_probe

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, run_agent, running
-from tests.framework.acls import MANAGEMENT, call
+from tests.framework.agents import Agent, Cluster, run_agent, running
+from tests.framework.operations.acls import MANAGEMENT, call
 from tests.framework.waiting import until
 
 PATH = "discovery/prometheus"

@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.cluster.agents import HTTP_PORT, Cluster, fresh_address, running
-from tests.framework.acls import call
-from tests.framework.init_command import Start, init
-from tests.framework.init_command import start as start
-from tests.framework.metrics import query
+from tests.framework.agents import HTTP_PORT, Cluster, fresh_address, running
+from tests.framework.installed_programs import find, needs
+from tests.framework.operations.acls import call
+from tests.framework.operations.init_command import Start, init
+from tests.framework.operations.init_command import start as start
+from tests.framework.operations.metrics import query
 from tests.framework.waiting import until
-from tests.transport.peers import find, needs
 
 pytestmark = [pytest.mark.processes("other programs"), needs("prometheus")]
 

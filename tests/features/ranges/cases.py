@@ -13,7 +13,7 @@ from discovery.model import commands as c
 from discovery.model import records as m
 from discovery.model.rpc import requests as r
 from tests.features.cases import Case, FixedLog
-from tests.state.store_helpers import uuid
+from tests.unit.state.store_helpers import uuid
 
 ACCESS_CASES: Final = (
     Case(control.RANGE_LIST, r.DCSpecificRequest(), ("operator:read",)),

@@ -14,11 +14,11 @@ from discovery.model.rpc.methods import Method
 from discovery.transport.connection_types import CHILD_PROCESS, TLS
 from discovery.transport.dialer import Dialer
 from discovery.transport.tls import Tls, TlsOptions
-from tests.cluster.agents import SERVER_PORT, Agent
-from tests.features.ranges.cluster import SETTLE_SECONDS, RangeCluster
-from tests.framework.tls import SERVER_NAME, files
+from tests.framework.agents import SERVER_PORT, Agent
+from tests.framework.certificates import Authority
+from tests.framework.features.ranges import SETTLE_SECONDS, RangeCluster
+from tests.framework.operations.tls import SERVER_NAME, files
 from tests.framework.waiting import TIMEOUT_SECONDS, until
-from tests.transport.certificates import Authority
 
 PREFIX = "vault/"
 MANAGEMENT = "0c1f6a52-7c1d-4b39-a6e4-92d3c8b1f704"

@@ -10,8 +10,8 @@ from discovery.features.ranges.schema.spans import MAIN, span_of
 from discovery.features.ranges.state import State, create_range_store
 from discovery.model import commands as c
 from discovery.state.store import StateStore
-from tests.state.store_helpers import StoreHarness
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
+from tests.unit.state.store_helpers import StoreHarness
 
 SPAN = span_of("v/")
 PREFIX = s.RangedPrefix(prefix="v/", max_size=1 << 30)

@@ -9,12 +9,11 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from tests.cli.programs import FakeAgent
-from tests.cluster.agents import Agent, run_agent
-from tests.features.sql.agents import SQL_PORT
+from tests.framework.agents import Agent, run_agent
+from tests.framework.command_line import FakeAgent
+from tests.framework.features.ranges import RangeCluster, run_command, run_ranges
+from tests.framework.features.sql.agents import SQL_PORT
 from tests.framework.waiting import until
-
-from .cluster import RangeCluster, run_command, run_ranges
 
 
 def read_gauges(agent: Agent) -> dict[str, float]:

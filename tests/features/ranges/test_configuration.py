@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.config.helpers import BASE, load_fragments
+from tests.unit.config.helpers import BASE, load_fragments
 
 
 @pytest.mark.parametrize("is_server", [False, True])

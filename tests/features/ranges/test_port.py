@@ -36,8 +36,8 @@ from discovery.transport.rpc.batches import BATCH, BatchRequest
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import PortableTls, TlsOptions
 from discovery.wire import go_msgpack
+from tests.framework.server_rig import NO_SNAPSHOTS, PORT, RAFT, TIMEOUT, unused_host
 from tests.framework.waiting import wait_until
-from tests.server.rig import NO_SNAPSHOTS, PORT, RAFT, TIMEOUT, unused_host
 
 from .stores import MOVE, PREFIX, start_move
 

@@ -32,13 +32,10 @@ from discovery.transport.connection_types import RAFT
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import NoReply, RpcError, RpcPool
 from discovery.transport.tls import Tls, TlsOptions
-from tests.cluster.agents import SERVER_PORT, Agent
-from tests.cluster.raft_attacks import encode_hello
-from tests.framework.tls import SERVER_NAME
-from tests.framework.waiting import TIMEOUT_SECONDS, until
-from tests.transport.certificates import Authority
-
-from .cluster import (
+from tests.framework.agents import SERVER_PORT, Agent
+from tests.framework.certificates import Authority
+from tests.framework.faults.raft_attacks import encode_hello
+from tests.framework.features.ranges import (
     SETTLE_SECONDS,
     RangeCluster,
     kill_with_range_processes,
@@ -46,6 +43,9 @@ from .cluster import (
     list_replica_directories,
     run_ranges,
 )
+from tests.framework.operations.tls import SERVER_NAME
+from tests.framework.waiting import TIMEOUT_SECONDS, until
+
 from .secure_cluster import MANAGEMENT, PREFIX, SecureCluster, list_process_addresses
 
 

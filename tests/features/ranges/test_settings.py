@@ -7,11 +7,10 @@ from unittest import mock
 
 import pytest
 
-from tests.cluster.agents import SEEDS, BackEnd
-from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.agents import SEEDS, BackEnd
+from tests.framework.features.ranges import RangeCluster, list_range_processes, run_ranges
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
-
-from .cluster import RangeCluster, list_range_processes, run_ranges
 
 PREFIXES = ("a/", "b/")
 

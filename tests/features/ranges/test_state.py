@@ -20,8 +20,8 @@ from discovery.state.store import StateStore
 from discovery.transport.rpc.client import RpcError
 from discovery.transport.rpc.forwarder import convert_error
 from tests.features.ranges.stores import Group, Transfer
-from tests.state.store_helpers import kv_op, uuid
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
+from tests.unit.state.store_helpers import kv_op, uuid
 
 OUT = s.Move(id=2, source=MAIN, target=1, prefix="v/", span=span_of("v/"))
 BACK = replace(OUT, id=3, source=1, target=MAIN)

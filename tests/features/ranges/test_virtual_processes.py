@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import SEEDS, Agent, BackEnd
-from tests.cluster.virtual_agents import current_links, list_children, run_virtual_agents
+from tests.framework.agents import SEEDS, Agent, BackEnd
+from tests.framework.features.ranges import RangeCluster, run_ranges
 from tests.framework.instruments import count_descriptors
+from tests.framework.virtual.agents import current_links, list_children, run_virtual_agents
 from tests.framework.waiting import until
 
-from .cluster import RangeCluster, run_ranges
 from .secure_cluster import PREFIX, SecureCluster
 
 

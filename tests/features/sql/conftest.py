@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cli.conftest import address, agent, fake_agent, loopback_address
+from tests.agents.cli.conftest import address, agent, fake_agent, loopback_address
+from tests.framework.features.sql.agents import SqlAgent, run_secure_agent, run_sql_agent
 
-from .agents import SqlAgent, run_secure_agent, run_sql_agent
 from .postgres import postgres
 
 __all__ = ["address", "agent", "fake_agent", "loopback_address", "postgres"]

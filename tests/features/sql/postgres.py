@@ -10,8 +10,8 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from discovery.features.sql.tables import TABLES
-from tests.support.ports import free_port
-from tests.transport.peers import find
+from tests.framework.installed_programs import find
+from tests.framework.ports import free_port
 
 INITDB = find("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
 NOT_ROOT = ("unshare", "--user", "--map-user=65534", "--map-group=65534")

@@ -5,7 +5,7 @@ import ssl
 import struct
 from typing import Self
 
-from .agents import SqlAgent
+from tests.framework.features.sql.agents import SqlAgent
 
 SSL_REQUEST = struct.pack("!ii", 8, 80877103)
 GSS_REQUEST = struct.pack("!ii", 8, 80877104)

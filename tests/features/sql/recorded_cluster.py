@@ -24,7 +24,7 @@ from discovery.features.sql.tables import Instance
 from discovery.features.sql.tables.definitions import CATALOG_TABLES as LIVE_TABLES
 from discovery.model import commands as c
 from discovery.model.rpc.requests import QueryOptions
-from tests.state.store_helpers import StoreHarness, encode_snapshot
+from tests.unit.state.store_helpers import StoreHarness, encode_snapshot
 
 RETENTION_SECONDS = 86_400
 

@@ -12,7 +12,7 @@ from discovery.features.sql.errors import SqlError
 from discovery.features.sql.results import Result
 from discovery.features.sql.session import Session
 from discovery.features.sql.tables import Instances
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 
 HTTP_PORT = 8500
 

@@ -12,8 +12,8 @@ import pytest
 
 from discovery.features.sql import commands
 from discovery.features.sql.tables import TABLES
-from tests.cli.programs import FakeAgent, Result, run_in_process
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
+from tests.framework.command_line import FakeAgent, Result, run_in_process
 from tests.framework.paths import ROOT
 
 TEXT = 'ä,"b"\n\x1b[2J'

@@ -7,9 +7,9 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from tests.features.sql.protocol.wire import FIVE, WRONG, converse
+from tests.framework.features.sql.agents import SQL_PORT, SqlAgent
 from tests.framework.waiting import until
 
-from .agents import SQL_PORT, SqlAgent
 from .protocol.wire import SYNC, bind, describe, execute, parse, query, run
 from .sessions import observe
 

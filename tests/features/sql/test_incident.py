@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.model.authors import Author
-from tests.state.store_helpers import check, intention, serf, service
+from tests.unit.state.store_helpers import check, intention, serf, service
 
 from .examples import PAGE, SERVICE_VARIABLE, ago, expand_panel, lasting
 from .recorded_cluster import RecordedCluster, Tables, run_cluster

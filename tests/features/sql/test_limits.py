@@ -15,11 +15,11 @@ import psycopg
 import pytest
 
 from discovery.features.sql.process.server import LOGIN_SECONDS, MAX_LOGINS, MAX_RUNNING_STATEMENTS
+from tests.framework.certificates import Authority
+from tests.framework.features.sql.agents import ACLS, CERTIFICATE_NAME, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent
+from tests.framework.ports import free_port
 from tests.framework.waiting import until
-from tests.support.ports import free_port
-from tests.transport.certificates import Authority
 
-from .agents import ACLS, CERTIFICATE_NAME, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent
 from .raw_client import STARTUP, RawClient, encode, find_state
 from .sessions import observe
 

@@ -5,9 +5,9 @@ import struct
 import psycopg
 import pytest
 
+from tests.framework.features.sql.agents import SqlAgent
 from tests.framework.waiting import until
 
-from .agents import SqlAgent
 from .raw_client import GSS_REQUEST, SSL_REQUEST, STARTUP, RawClient, encode, encode_body, encode_execute, find_state
 
 

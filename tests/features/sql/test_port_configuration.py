@@ -11,9 +11,8 @@ from discovery.config.sizes import parse_size
 from discovery.config.sources.tree import ConfigError
 from discovery.daemon.preflight import check_configuration
 from discovery.features import FEATURES
-from tests.config.helpers import BASE
-
-from .agents import SqlAgent
+from tests.framework.features.sql.agents import SqlAgent
+from tests.unit.config.helpers import BASE
 
 PORT = "ports { sql = 8432 }"
 ACLS = 'acl { enabled = true default_policy = "deny" }'

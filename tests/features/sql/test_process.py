@@ -9,12 +9,12 @@ import psycopg
 import pytest
 
 from discovery.daemon.children.child import NICENESS, OOM_SCORE_ADJUSTMENT
-from tests.cluster.agents import Agent, run_agent
-from tests.framework.tls import SERVER_NAME, files
+from tests.framework.agents import Agent, run_agent
+from tests.framework.certificates import Authority
+from tests.framework.features.sql.agents import ACLS, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent
+from tests.framework.operations.tls import SERVER_NAME, files
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
 
-from .agents import ACLS, MANAGEMENT_TOKEN, SqlAgent, run_sql_agent
 from .raw_client import SSL_REQUEST, RawClient, encode, find_state
 
 

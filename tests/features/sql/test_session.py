@@ -8,8 +8,8 @@ import pytest
 from discovery.features.sql.errors import SqlError
 from discovery.features.sql.statements.lexer import split_statements
 from discovery.features.sql.statements.settings import Settings
+from tests.framework.features.sql.agents import SqlAgent
 
-from .agents import SqlAgent
 from .sessions import observe
 
 SCRIPT = """

@@ -7,7 +7,8 @@ from typing import Any
 import psycopg
 import pytest
 
-from .agents import SqlAgent
+from tests.framework.features.sql.agents import SqlAgent
+
 from .sessions import observe
 
 Pair = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]

@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 
-from tests.cluster.settings.tls_table import Case, Table, list_cases
+from tests.agents.config_keys.tls_table import Case, Table, list_cases
+from tests.framework.features.sql.agents import SqlAgent, run_sql_agent
 
-from .agents import SqlAgent, run_sql_agent
 from .raw_client import SSL_REQUEST, STARTUP, RawClient
 
 

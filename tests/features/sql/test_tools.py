@@ -13,9 +13,9 @@ import sqlalchemy
 from psycopg.types import TypeInfo
 
 from discovery.features.sql.tables import TABLES
+from tests.framework.features.sql.agents import SQL_PORT, SqlAgent
 from tests.framework.waiting import until
 
-from .agents import SQL_PORT, SqlAgent
 from .postgres import build_psql_command, run_psql
 from .postgres import reference as reference
 

@@ -8,10 +8,9 @@ from pathlib import Path
 
 import psycopg
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Cluster, running
+from tests.framework.agents import SHORT_TIMEOUTS, Cluster, running
+from tests.framework.features.sql.agents import SqlAgent, run_sql_agent
 from tests.framework.waiting import until
-
-from .agents import SqlAgent, run_sql_agent
 
 CLIENTS = 8
 ACCOUNTS = 5

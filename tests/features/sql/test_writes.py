@@ -11,8 +11,8 @@ import pytest
 from discovery.api_client.client import Client, Params, RequestError, Response, StatusError
 from discovery.features.sql.session import Session
 from discovery.features.sql.statements import transaction
+from tests.framework.features.sql.agents import SqlAgent
 
-from .agents import SqlAgent
 from .sessions import find_state, get_endpoint, observe, open_session, run
 
 REFERENCE_TABLE = """CREATE TEMPORARY TABLE kv (

@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.cli import programs
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, BackEnd, background
-from tests.framework.acls import MANAGEMENT, call
+from tests.framework import command_line as programs
+from tests.framework.agents import SHORT_TIMEOUTS, Agent, BackEnd, background
+from tests.framework.operations.acls import MANAGEMENT, call
 from tests.framework.waiting import until
 
 

@@ -10,8 +10,8 @@ from discovery.model import commands as c
 from discovery.model.records import HealthCheck, NodeService, Proxy
 from discovery.model.rpc.requests import DeregisterRequest, RegisterRequest
 from discovery.state.store import StateStore
-from tests.state.reads import finish, register
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
+from tests.unit.state.reads import finish, register
 
 NOON = "2030-01-31T12:00:00Z"
 LATER = "2030-01-31T13:00:00Z"

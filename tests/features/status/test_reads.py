@@ -15,8 +15,8 @@ from discovery.model.records import Proxy
 from discovery.model.rpc.requests import DeregisterRequest
 from discovery.state.change_feed import CAPACITY
 from discovery.state.store import StateStore
-from tests.state.reads import finish, register
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
+from tests.unit.state.reads import finish, register
 
 
 def as_sidecar(command: c.Register, destination: str, destination_id: str = "") -> c.Register:

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, run_agent, running
+from tests.framework import command_line as programs
+from tests.framework.agents import HTTP_PORT, Agent, Cluster, run_agent, running
 from tests.framework.waiting import until
 
 _ROOT = "root-secret"

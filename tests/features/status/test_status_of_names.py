@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from dnslib import QTYPE, RCODE
 
-from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, current_back_end, run_agent
+from tests.framework import command_line as programs
+from tests.framework.agents import HTTP_PORT, Agent, current_back_end, run_agent
 from tests.framework.waiting import until
 
 _ROOT = "root-secret"

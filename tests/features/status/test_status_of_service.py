@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from dnslib import QTYPE
 
-from tests.cli import programs
-from tests.cluster.agents import HTTP_PORT, Agent, run_agent
+from tests.framework import command_line as programs
+from tests.framework.agents import HTTP_PORT, Agent, run_agent
 from tests.framework.waiting import until
 
 _ROOT = "root-secret"

@@ -2,7 +2,7 @@
 
 from playwright.sync_api import ConsoleMessage, Locator, Page, expect
 
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.agents import HTTP_PORT, Agent
 from tests.framework.paths import ROOT
 
 _AXE = ROOT / "scripts/support/ui-packages/node_modules/axe-core/axe.min.js"

@@ -7,15 +7,15 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import BrowserContext, expect, sync_playwright
 
-from tests.cluster.agents import Agent, run_agent
-from tests.cluster.protections import storing_protections
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.mesh.protections import storing_protections
+from tests.framework.features.ui.example import fail_database, fill_shop
+from tests.framework.features.ui.example_mesh import fill_mesh
+from tests.framework.features.ui.past import Past, run_shop_with_past
+from tests.framework.namespaces import package_registries
 from tests.framework.paths import ROOT
-from tests.support.namespaces import package_registries
 
 from .browser import Tab
-from .example import fail_database, fill_shop
-from .example_mesh import fill_mesh
-from .past import Past, run_shop_with_past
 
 _TIMEOUT_MS = 60_000
 _FLAGS = ["--disable-gpu", "--disable-software-rasterizer"]

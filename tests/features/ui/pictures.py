@@ -10,14 +10,14 @@ from tempfile import TemporaryDirectory
 
 from playwright.sync_api import sync_playwright
 
-from tests.cluster.agents import Agent, run_agent
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.ui.example import fail_database, fill_shop
+from tests.framework.features.ui.example_mesh import fill_mesh
+from tests.framework.features.ui.past import HISTORY, MINUTE, Past, write_past
 from tests.framework.paths import ROOT
 from tests.framework.waiting import until
 
 from .browser import Tab
-from .example import fail_database, fill_shop
-from .example_mesh import fill_mesh
-from .past import HISTORY, MINUTE, Past, write_past
 
 _SETTINGS = "-hcl=connect { enabled = true }"
 

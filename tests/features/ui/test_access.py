@@ -7,10 +7,10 @@ from datetime import datetime, timedelta
 import pytest
 from playwright.sync_api import expect
 
-from tests.cluster.agents import Agent, run_agent
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.ui.example import instance
 
 from .browser import Tab
-from .example import instance
 
 _ROOT = "root-secret"
 _READ = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'

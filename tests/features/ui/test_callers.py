@@ -4,7 +4,7 @@ from pathlib import Path
 
 from playwright.sync_api import expect
 
-from tests.cluster.agents import Agent, run_agent
+from tests.framework.agents import Agent, run_agent
 from tests.framework.waiting import until
 
 from .browser import Tab

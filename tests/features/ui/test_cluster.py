@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 from discovery import __version__
-from tests.cluster.agents import HTTP_PORT, Cluster, running
+from tests.framework.agents import HTTP_PORT, Cluster, running
 
 from .browser import Tab
 

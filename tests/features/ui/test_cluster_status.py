@@ -8,9 +8,9 @@ import pytest
 from playwright.sync_api import Locator, expect
 
 from discovery import __version__
-from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.agents import Agent, Cluster, running
+from tests.framework.certificates import Authority
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
 
 from .browser import Tab
 

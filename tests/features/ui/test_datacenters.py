@@ -4,11 +4,11 @@ from pathlib import Path
 
 from playwright.sync_api import Route, expect
 
-from tests.cluster.agents import Agent, run_agent
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.ui.example import instance, register
 from tests.framework.waiting import until
 
 from .browser import Tab
-from .example import instance, register
 
 _RECORD_MESSAGES = """
     window.shownMessages = new Set();

@@ -7,11 +7,11 @@ from typing import Any
 from playwright.sync_api import expect
 
 from discovery.features.mesh.entries.kinds import KINDS
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
+from tests.framework.features.ui.example import instance, register
+from tests.framework.features.ui.example_mesh import sidecar
 
 from .browser import Tab
-from .example import instance, register
-from .example_mesh import sidecar
 
 _HOSTILE = "a/b <i>\"'ü?#%"
 _READ_EXAMPLES = """async () => {

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from playwright.sync_api import expect
 
-from tests.cluster.agents import Agent, run_agent
-from tests.features.etcd.helpers import ETCD_PORT, etcd_flag
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.etcd.helpers import ETCD_PORT, etcd_flag
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 from .browser import Tab

@@ -4,10 +4,10 @@ from typing import Any
 
 from playwright.sync_api import expect
 
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
+from tests.framework.features.ui.example import instance, register
 
 from .browser import Tab
-from .example import instance, register
 
 
 def write_entry(agent: Agent, name: str, *sources: dict[str, Any]) -> None:

@@ -6,12 +6,12 @@ from contextlib import closing
 
 from playwright.sync_api import expect
 
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
+from tests.framework.features.ui.example import instance, register
+from tests.framework.features.ui.past import Past
 from tests.framework.waiting import until
 
 from .browser import Tab
-from .example import instance, register
-from .past import Past
 
 _EDIT = """async (cases) => {
     const main = document.querySelector("script[type=module]").src;

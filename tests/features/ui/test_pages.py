@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Route, expect
 
-from tests.cluster.agents import Agent, run_agent
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.ui.example import TIMEOUT_OUTPUT, instance, register
 from tests.framework.paths import ROOT
 
 from .browser import Tab
-from .example import TIMEOUT_OUTPUT, instance, register
 
 _PAGES = {
     "services": "3 services are degraded.",

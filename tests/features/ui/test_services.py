@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Route, expect
 
-from tests.cluster.agents import Agent, run_agent
-from tests.cluster.pods import VIRTUAL_NODE, build_pod
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.kubernetes.pod_registrations import VIRTUAL_NODE, build_pod
+from tests.framework.features.ui.example import instance, register
 from tests.framework.waiting import until
 
 from .browser import Tab
-from .example import instance, register
 
 
 def test_rows_change_at_once_but_move_only_when_idle(tab: Tab, agent: Agent) -> None:

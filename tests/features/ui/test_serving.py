@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from discovery.features.ui.serving import FEATURES_FOLDER
-from tests.cluster.agents import HTTP_PORT, Agent, run_agent
+from tests.framework.agents import HTTP_PORT, Agent, run_agent
 
 _SERVER = ("s1", "-server", "-bootstrap")
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import BrowserContext, expect
 
-from tests.cluster.agents import HTTP_PORT, Agent, Cluster, running
 from tests.features.login.sso import ACL, RealProvider, build_method, call, create_method, read_query, run_real_provider
+from tests.framework.agents import HTTP_PORT, Agent, Cluster, running
 
 from .browser import Tab
 

@@ -8,13 +8,13 @@ from urllib.parse import quote
 from playwright.sync_api import Route, expect
 
 from discovery.features.history.records import SECOND
-from tests.cluster.agents import Agent, run_agent
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.ui.example import TIMEOUT_OUTPUT, instance, register
+from tests.framework.features.ui.example_mesh import PROXY_OUTPUT, sidecar
+from tests.framework.features.ui.past import DAY, HISTORY, HOUR, MINUTE, Past, write_short_failures
 from tests.framework.waiting import until
 
 from .browser import Tab
-from .example import TIMEOUT_OUTPUT, instance, register
-from .example_mesh import PROXY_OUTPUT, sidecar
-from .past import DAY, HISTORY, HOUR, MINUTE, Past, write_short_failures
 
 _DAY = r"(\d+ \w+ )?"
 """Times before midnight have their day."""

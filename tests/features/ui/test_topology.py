@@ -6,11 +6,11 @@ from urllib.parse import quote
 
 from playwright.sync_api import expect
 
-from tests.cluster.agents import Agent, run_agent
+from tests.framework.agents import Agent, run_agent
+from tests.framework.features.ui.example import instance, register
+from tests.framework.features.ui.example_mesh import PROXY_OUTPUT, sidecar
 
 from .browser import Tab
-from .example import instance, register
-from .example_mesh import PROXY_OUTPUT, sidecar
 
 
 def test_sidecars_are_parts_of_their_instances_on_all_pages(tab: Tab, mesh: Agent) -> None:

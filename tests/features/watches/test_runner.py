@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from discovery.model.watches import WATCH_TYPES
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 pytestmark = pytest.mark.processes("child processes")

@@ -6,7 +6,7 @@ grown by a quarter, however small they are. So we let Python collect only the tw
 the full collections, when the memory in use has grown.
 
 The rows of the stores are invisible to the collector (`gc=False`), which keeps the pause short. Cycles in our own code are still
-faults, because they hold memory until the next full collection. `tests/cluster/test_memory.py` finds them.
+faults, because they hold memory until the next full collection. `tests/agents/limits/test_reference_cycles.py` finds them.
 """
 
 import asyncio

@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import SHORT_TIMEOUTS
-
-from .servers import Server, run_discovery, run_etcd
+from tests.framework.agents import SHORT_TIMEOUTS
+from tests.framework.features.etcd.servers import Server, run_discovery, run_etcd
 
 
 def run_servers(folder: Path, *flags: str) -> AbstractContextManager[list[Server]]:

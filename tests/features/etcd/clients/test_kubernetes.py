@@ -9,11 +9,10 @@ from typing import Any
 
 import pytest
 
+from tests.framework.features.etcd.servers import Server, find_leader
+from tests.framework.features.kubernetes.api_server import ApiServer
+from tests.framework.installed_programs import needs
 from tests.framework.waiting import until
-from tests.transport.peers import needs
-
-from .api_server import ApiServer
-from .servers import Server, find_leader
 
 pytestmark = [needs("kube-apiserver"), needs("openssl")]
 

@@ -6,13 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.consul_clients.go_suite import has_suitable_go
-from tests.features.etcd.users import PASSWORD, TLS_PORT, run_protected_agent
-from tests.support.namespaces import package_registries
-from tests.transport.certificates import Authority
-
-from .programs import GO_MODULE, PYTHON_CLIENTS, install_python_client, run
-from .servers import Server, find_leader
+from tests.compatibility.consul_clients.go_suite import has_suitable_go
+from tests.features.etcd.security.users import PASSWORD, TLS_PORT, run_protected_agent
+from tests.framework.certificates import Authority
+from tests.framework.features.etcd.programs import GO_MODULE, PYTHON_CLIENTS, install_python_client, run
+from tests.framework.features.etcd.servers import Server, find_leader
+from tests.framework.namespaces import package_registries
 
 needs_go = pytest.mark.skipif(not has_suitable_go(GO_MODULE), reason="go is not in PATH, or older than go_client/go.mod requires")
 

@@ -9,14 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.agents import fresh_address
-from tests.features.etcd.helpers import Client
-from tests.features.etcd.users import PASSWORD, add_user, enable_authentication
+from tests.features.etcd.security.users import PASSWORD, add_user, enable_authentication
+from tests.framework.agents import fresh_address
+from tests.framework.features.etcd.helpers import Client
+from tests.framework.features.etcd.programs import install_python_client, run, run_in_background
+from tests.framework.features.etcd.servers import Server, find_leader
+from tests.framework.installed_programs import find
 from tests.framework.waiting import until
-from tests.transport.peers import find
-
-from .programs import install_python_client, run, run_in_background
-from .servers import Server, find_leader
 
 TIMEOUT_SECONDS = 120.0
 REST_PORT = 8008

@@ -4,12 +4,11 @@ import contextlib
 import http.client
 from pathlib import Path
 
-from tests.cluster.agents import fresh_address
+from tests.framework.agents import fresh_address
+from tests.framework.features.etcd.programs import run_in_background
+from tests.framework.features.etcd.servers import Server, encode
+from tests.framework.installed_programs import find, needs
 from tests.framework.waiting import until
-from tests.transport.peers import find, needs
-
-from .programs import run_in_background
-from .servers import Server, encode
 
 PORT = 8080
 

@@ -8,8 +8,8 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
 
 from discovery.wire.grpc import MESSAGE_PREFIX, Status
-from tests.cluster.agents import Agent
-from tests.features.etcd.helpers import ETCD_PORT, find_method
+from tests.framework.agents import Agent
+from tests.framework.features.etcd.helpers import ETCD_PORT, find_method
 
 _STREAM_ID = 1
 

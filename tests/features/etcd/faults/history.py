@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal, NamedTuple, TypeAlias
 
-from tests.simulation.linearizability import SearchExhausted, is_linearizable
+from tests.framework.workloads.linearizability import SearchExhausted, is_linearizable
 
 
 class Pair(NamedTuple):

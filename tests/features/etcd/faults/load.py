@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Self
 
-from tests.cluster.agents import Agent
-from tests.cluster.load import PAUSE, Load
+from tests.framework.agents import Agent
 from tests.framework.waiting import TIMEOUT_SECONDS, until
+from tests.framework.workloads.kv_load import PAUSE, Load
 
 from .calls import call, stream
 from .history import Condition, Pair, Pairs, Step, Transaction, check_history

@@ -1,4 +1,4 @@
-"""Transactions, watches and leases under the faults of `tests/cluster/test_nemesis.py`.
+"""Transactions, watches and leases under the faults of `tests/robustness/nemesis/test_nemesis.py`.
 
 `ETCD_FAULT_ROUNDS=N` selects the long run: N rounds on five servers, with failures of zones, and the planted bugs.
 """
@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import nemesis
-from tests.features.etcd.helpers import etcd_flag
+from tests.framework.faults import nemesis
+from tests.framework.features.etcd.helpers import etcd_flag
 from tests.framework.waiting import until
 
 from .load import EtcdLoad

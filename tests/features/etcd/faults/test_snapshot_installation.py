@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Agent, Cluster, running
-from tests.cluster.nemesis import KEEP_FAILED_SERVERS
-from tests.features.etcd.helpers import Client, Stream, etcd_flag
+from tests.framework.agents import Agent, Cluster, running
+from tests.framework.faults.nemesis import KEEP_FAILED_SERVERS
+from tests.framework.features.etcd.helpers import Client, Stream, etcd_flag
 from tests.framework.waiting import until
 
 from .load import select_prefix

@@ -18,9 +18,9 @@ from discovery.model.commands import RestoreChunk
 from discovery.model.snapshot_rows import ScopeRow
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.state.store import StateStore
-from tests.features.etcd.helpers import ALL_KEYS, Client, etcdctl, read_events, run_real_etcd
 from tests.features.etcd.state.helpers import Store, etcd_of, finish
-from tests.support.schema import SCHEMA
+from tests.framework.features.etcd.helpers import ALL_KEYS, Client, etcdctl, read_events, run_real_etcd
+from tests.framework.schema import SCHEMA
 
 from .databases import SAMPLE, Content, add_digest, build_file, encode_put, encode_revision, restore
 

@@ -12,9 +12,9 @@ import grpc
 import pytest
 
 from discovery.features.etcd.files.folder import EtcdFolder, UnusableFolder
-from tests.cluster.agents import Agent, fresh_address, run_agent
-from tests.features.etcd.helpers import ETCD_PORT, Client, etcdctl, etcdutl, run_etcd_agent, run_real_etcd
-from tests.features.etcd.members import Member, run_members
+from tests.features.etcd.members.startup import Member, run_members
+from tests.framework.agents import Agent, fresh_address, run_agent
+from tests.framework.features.etcd.helpers import ETCD_PORT, Client, etcdctl, etcdutl, run_etcd_agent, run_real_etcd
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 
 from .databases import add_digest, build_file, encode_put

@@ -8,9 +8,9 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
-from tests.features.etcd.clients.api_server import ApiServer
-from tests.features.etcd.clients.programs import run_in_background
-from tests.features.etcd.helpers import require
+from tests.framework.features.etcd.helpers import require
+from tests.framework.features.etcd.programs import run_in_background
+from tests.framework.features.kubernetes.api_server import ApiServer
 from tests.framework.waiting import until
 
 from .hosts import TIMEOUT_SECONDS

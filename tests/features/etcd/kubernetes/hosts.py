@@ -17,11 +17,11 @@ from pathlib import Path
 
 import yaml
 
-from tests.cluster.network import Network, network
-from tests.features.etcd.clients.programs import run
-from tests.features.etcd.helpers import require
+from tests.framework.features.etcd.helpers import require
+from tests.framework.features.etcd.programs import run
+from tests.framework.namespaces import moved_into
+from tests.framework.network import Network, network
 from tests.framework.waiting import until
-from tests.support.namespaces import moved_into
 
 SIZE = 3
 TIMEOUT_SECONDS = 180

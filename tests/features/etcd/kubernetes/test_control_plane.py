@@ -16,10 +16,10 @@ from typing import NamedTuple
 import httpx
 import pytest
 
-from tests.docs.pages import DOCS, needs_namespaces
-from tests.features.etcd.clients.api_server import ApiServer
+from tests.framework.features.kubernetes.api_server import ApiServer
+from tests.framework.installed_programs import needs
 from tests.framework.waiting import until
-from tests.transport.peers import needs
+from tests.release.docs.pages import DOCS, needs_namespaces
 
 from .controllers import PROGRAMS, Controllers
 from .hosts import TIMEOUT_SECONDS, Host, run_hosts

@@ -11,7 +11,7 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from tests.features.etcd.clients.programs import CACHE, run
+from tests.framework.features.etcd.programs import CACHE, run
 
 from .results import Results, read_known_failures
 

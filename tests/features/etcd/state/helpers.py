@@ -10,7 +10,7 @@ from discovery.features.etcd.state import operations as o
 from discovery.features.etcd.state.errors import EtcdError
 from discovery.features.etcd.state.store import EtcdStore
 from discovery.state.store import StateStore
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
 
 KEYS = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a\xff", b"b", b"c" * 130, b"d", b"e", b"\xff", b"\xff\xff"]
 VALUES = [b"", b"1", b"\xff", b"x" * 200]

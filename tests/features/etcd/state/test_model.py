@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from discovery.features.etcd.state import history, key_index, keyspace, ranges
 from discovery.features.etcd.state import operations as o
 from discovery.model import commands as c
-from tests.support.tiers import split_examples
+from tests.framework.plugins.tiers import split_examples
 
 from .helpers import RandomOperations, Store, count_keys, etcd_of, finish
 from .model import Model, encode

@@ -15,7 +15,7 @@ from discovery.model import commands as c
 from discovery.model.snapshot_rows import ScopeRow
 from discovery.state.snapshot import InvalidSnapshot, Snapshot
 from discovery.syntax.varint import encode_varint
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
 
 from .helpers import Store, command, count_keys, etcd_of, finish
 

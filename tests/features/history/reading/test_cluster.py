@@ -12,7 +12,7 @@ from discovery.features.history.reading.reader import HistoryReader
 from discovery.features.history.schema import HistoryReply, HistoryRequest
 from discovery.features.history.store import HistoryStore
 from discovery.model.server_members import ALIVE
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent, Cluster, run_agent, running
+from tests.framework.agents import SHORT_TIMEOUTS, Agent, Cluster, run_agent, running
 from tests.framework.waiting import until
 
 ROOT: Final = "5a1d2f6e-7b3c-4d58-9e21-0c4b8f7a6d13"

@@ -13,8 +13,8 @@ from discovery.api_client.client import Params
 from discovery.features.history.commands import rollback
 from discovery.features.history.commands.reader import Reader, Row
 from discovery.features.history.commands.timeline import merge
-from tests.cli.programs import Result, run_in_process
-from tests.cluster.agents import HTTP_PORT, Agent, run_agent
+from tests.framework.agents import HTTP_PORT, Agent, run_agent
+from tests.framework.command_line import Result, run_in_process
 from tests.framework.waiting import until
 
 HOSTILE: Final = "a\x1b[2J\nb"

@@ -1,3 +1,3 @@
 """Fixture with an HTTP server whose agent and servers are fakes."""
 
-from tests.http.conftest import api as api
+from tests.unit.http.conftest import api as api

@@ -7,8 +7,8 @@ import pytest
 from discovery.features.mesh.schema import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_LIST
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import IndexedConfigEntries
-from tests.http.conftest import ApiHarness
-from tests.http.fakes import META
+from tests.unit.http.conftest import ApiHarness
+from tests.unit.http.fakes import META
 
 
 @pytest.fixture(autouse=True)

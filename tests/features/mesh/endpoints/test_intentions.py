@@ -16,8 +16,8 @@ from discovery.features.mesh.schema import (
     Intention,
     IntentionCheckResponse,
 )
-from tests.http.conftest import ApiHarness
-from tests.http.fakes import META
+from tests.unit.http.conftest import ApiHarness
+from tests.unit.http.fakes import META
 
 ID = "11111111-2222-3333-4444-555555555555"
 A_TO_B = Intention(id=ID, source_ns="default", source_name="a", destination_name="b", action="deny", precedence=9)

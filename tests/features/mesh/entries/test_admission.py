@@ -17,8 +17,8 @@ from discovery.model.commands import RestoreChunk
 from discovery.model.rpc.requests import ConfigEntryRequest
 from discovery.tasks import Pauses
 from discovery.validation.problems import Problem, Problems
-from tests.server.rig import Node, start_cluster
-from tests.state.store_helpers import StoreHarness, config_entry
+from tests.framework.server_rig import Node, start_cluster
+from tests.unit.state.store_helpers import StoreHarness, config_entry
 
 Request = ConfigEntryRequest | schema.IntentionRequest
 

@@ -12,8 +12,8 @@ from discovery.features.mesh import schema
 from discovery.features.mesh.entries.rules import normalize_config_entry
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.requests import ConfigEntryRequest
-from tests.server.rig import Node, start_cluster
-from tests.state.store_helpers import config_entry
+from tests.framework.server_rig import Node, start_cluster
+from tests.unit.state.store_helpers import config_entry
 
 Change = tuple[str, str, dict[str, Any] | None]
 """Kind, name and fields. None deletes the entry."""

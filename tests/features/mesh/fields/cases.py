@@ -6,7 +6,7 @@ from itertools import product
 from typing import Any, Final, NamedTuple
 
 from discovery.validation.unsupported_fields import RAW_OVERRIDES
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
 
 from .observing import PROXY_ID, read_api, read_bootstrap, read_resources
 from .paths import SERVICE, join

@@ -16,9 +16,9 @@ from google.protobuf.json_format import MessageToDict
 from discovery.features.mesh.agent import XDS_PATH
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, ROUTES, SECRETS
 from discovery.wire.grpc import MESSAGE_PREFIX
-from tests.cli.programs import run
-from tests.cluster.agents import HTTP_PORT, Agent
-from tests.security.cost.grpc_client import Connection, pack
+from tests.agents.security.cost.grpc_client import Connection, pack
+from tests.framework.agents import HTTP_PORT, Agent
+from tests.framework.command_line import run
 
 PROXY_ID: Final = "proxy"
 _LABELS: Final = {CLUSTERS: "cluster", ENDPOINTS: "endpoints", SECRETS: "secret", LISTENERS: "listener", ROUTES: "routes"}

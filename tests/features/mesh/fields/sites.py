@@ -5,11 +5,11 @@ from typing import Any, Final
 
 import pytest
 
-from tests.cluster.agents import Agent, BackEnd, current_back_end, run_agent
-from tests.cluster.virtual_agents import run_virtual_agents
 from tests.features.mesh.fields.cases import EMPTY, Situation
 from tests.features.mesh.fields.observing import PROXY_ID
 from tests.features.mesh.fields.paths import SERVICE
+from tests.framework.agents import Agent, BackEnd, current_back_end, run_agent
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
 
 _WARNING_HEADER: Final = "X-Discovery-Warning"

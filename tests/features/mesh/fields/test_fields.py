@@ -12,8 +12,8 @@ from typing import Any, Final
 import pytest
 
 from discovery.features.mesh.entries.kinds import KINDS
-from tests.support.effects import find_marked_tests
-from tests.transport.certificates import Authority
+from tests.framework.certificates import Authority
+from tests.framework.plugins.effects import find_marked_tests
 
 from .cases import (
     API_GATEWAY,

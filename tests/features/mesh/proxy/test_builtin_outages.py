@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.cluster.agents import Cluster, running
+from tests.framework.agents import Cluster, running
+from tests.framework.features.mesh.builtin_proxy import Host, always, fresh_port
 from tests.framework.waiting import until
-
-from .builtin import Host, always, fresh_port
 
 ROOT = "root-secret"
 SETTINGS = f"""

@@ -17,11 +17,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from discovery.__main__ import main
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.agents import HTTP_PORT, Agent
+from tests.framework.features.mesh.builtin_proxy import ECHO_PORT, Host, Proxy, always, create_context, echoes, fresh_port
+from tests.framework.installed_programs import find, needs
 from tests.framework.waiting import TIMEOUT_SECONDS, until
-from tests.transport.peers import find, needs
-
-from .builtin import ECHO_PORT, Host, Proxy, always, create_context, echoes, fresh_port
 
 TO_API, TO_IMPOSTOR = fresh_port(), fresh_port()
 

@@ -12,7 +12,7 @@ from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.features.mesh.state.api_gateways import list_hosts
 from discovery.model.rpc.requests import ConfigEntryRequest
-from tests.state.store_helpers import StoreHarness
+from tests.unit.state.store_helpers import StoreHarness
 
 HTTP = {"Name": "http", "Port": 80, "Protocol": "http", "Hostname": "*.example.com"}
 TCP = {"Name": "tcp", "Port": 81, "Protocol": "tcp"}

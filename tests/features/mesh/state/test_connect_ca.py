@@ -7,7 +7,7 @@ from discovery.features.mesh.schema import CaAuthority, CaChange, CaRoot, CaSeri
 from discovery.features.mesh.state import State as MeshState
 from discovery.state.store import StateStore
 from discovery.syntax.timestamp import Timestamp
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
 
 AUTHORITY = CaAuthority(cluster_id="c", provider="consul", config={"LeafCertTTL": "72h"}, private_key="secret key")
 FIRST, SECOND = CaRoot(id="b", active=True), CaRoot(id="a", active=True)

@@ -5,7 +5,7 @@ import pytest
 from discovery.features.mesh.schema import Intention, IntentionChange, IntentionRequest
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
-from tests.state.store_helpers import LeaderHarness, StoreHarness, intention, uuid
+from tests.unit.state.store_helpers import LeaderHarness, StoreHarness, intention, uuid
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from discovery.features.mesh.entries.admission import list_rules
 from discovery.features.mesh.entry_sizes import find_oversized
 from discovery.features.mesh.state import State as MeshState
 from discovery.validation.problems import refuse_added
-from tests.state.store_helpers import StoreHarness, config_entry
+from tests.unit.state.store_helpers import StoreHarness, config_entry
 
 CHAINS: Final = [
     ("service-router", {"Routes": [{"Match": {"HTTP": {"PathPrefix": 5}}}]}),

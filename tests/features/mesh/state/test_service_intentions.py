@@ -7,8 +7,8 @@ import pytest
 from discovery.features.mesh.schema import ConfigEntryChange
 from discovery.features.mesh.state import State as MeshState
 from discovery.state.store import StateStore
-from tests.state.store_helpers import LeaderHarness, StoreHarness, config_entry, intention, uuid
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
+from tests.unit.state.store_helpers import LeaderHarness, StoreHarness, config_entry, intention, uuid
 
 KIND = "service-intentions"
 PERMISSIONS = [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]

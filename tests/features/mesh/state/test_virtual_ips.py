@@ -16,8 +16,8 @@ from discovery.model.records import Connect, NodeService, Proxy, ServiceAddress
 from discovery.model.rpc import requests as r
 from discovery.state.digest import compute_digests
 from discovery.state.store import StateStore
-from tests.support.schema import SCHEMA
-from tests.support.tiers import split_cases
+from tests.framework.plugins.tiers import split_cases
+from tests.framework.schema import SCHEMA
 
 NAMES = ("a", "A", "b", "c", "d", "e")
 GATEWAYS = ("out", "exit")

@@ -8,12 +8,11 @@ from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
 from discovery.features.mesh.agent import XDS_PATH
 from discovery.features.mesh.xds.messages import TYPES
 from discovery.wire.grpc import Status
-from tests.cluster.agents import Agent
+from tests.agents.security.cost.grpc_client import Connection, pack
 from tests.features.mesh.fields.observing import decode_lines, take_responses
+from tests.framework.agents import Agent
+from tests.framework.features.mesh.envoy import Mesh
 from tests.framework.waiting import until
-from tests.security.cost.grpc_client import Connection, pack
-
-from .proxies import Mesh
 
 NODE: Final = "k8s-virtual"
 

@@ -15,13 +15,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from discovery.features.mesh.ca.certificates import create_signing_request
 from discovery.features.mesh.ca.identity import service_uri
-from tests.cluster.agents import Agent
-from tests.cluster.network import Network
+from tests.framework.agents import Agent
+from tests.framework.features.mesh.envoy import REFUSED, Mesh, new_port, request
+from tests.framework.installed_programs import find
+from tests.framework.namespaces import as_user, moved_into
+from tests.framework.network import Network
 from tests.framework.waiting import TIMEOUT_SECONDS, until
-from tests.support.namespaces import as_user, moved_into
-from tests.transport.peers import find
-
-from .proxies import REFUSED, Mesh, new_port, request
 
 APPLICATION_USER = 1002
 """User of all clients and services. Envoy runs as root."""

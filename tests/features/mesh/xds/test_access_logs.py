@@ -13,11 +13,10 @@ from envoy.config.listener.v3.listener_pb2 import Listener
 from google.protobuf.json_format import MessageToDict
 
 from discovery.features.mesh.xds.messages import LISTENERS
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
+from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh, new_port, subscribe
+from tests.framework.installed_programs import find, needs
 from tests.framework.waiting import until
-from tests.transport.peers import find, needs
-
-from .proxies import ACL, MANAGEMENT_TOKEN, Mesh, new_port, subscribe
 
 pytestmark = needs("envoy")
 

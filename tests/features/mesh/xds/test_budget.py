@@ -14,11 +14,10 @@ from discovery.features.mesh.entries.replies import convert_chain
 from discovery.features.mesh.xds import budget, reads
 from discovery.features.mesh.xds.messages import CLUSTERS
 from discovery.features.mesh.xds.queries import QuerySet
-from tests.cluster.agents import run_agent
+from tests.framework.agents import run_agent
+from tests.framework.features.mesh.envoy import Mesh, subscribe
 from tests.framework.waiting import until
-from tests.local.helpers import simulate
-
-from .proxies import Mesh, subscribe
+from tests.unit.local.helpers import simulate
 
 CHAIN = Chain(service_name="", namespace="", datacenter="", protocol="", start_node="", nodes={}, targets={})
 

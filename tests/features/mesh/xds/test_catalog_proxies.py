@@ -11,14 +11,14 @@ import pytest
 from discovery.features.mesh.xds.queries import Query
 from discovery.features.mesh.xds.sources import CatalogSource, CatalogStreams
 from discovery.wire.grpc import Status
-from tests.cluster.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running
-from tests.cluster.unapplied_entries import failing_to_apply
-from tests.cluster.virtual_agents import current_links, disk_of, run_virtual_agents
+from tests.framework.agents import SEEDS, Agent, BackEnd, Cluster, background, run_agent, running
+from tests.framework.faults.unapplied_entries import failing_to_apply
+from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh
 from tests.framework.instruments import record_instances
+from tests.framework.virtual.agents import current_links, disk_of, run_virtual_agents
 from tests.framework.waiting import until
 
 from .dataplanes import NODE, Dataplane, register, register_sidecar
-from .proxies import ACL, MANAGEMENT_TOKEN, Mesh
 
 Connect = Callable[..., Dataplane]
 LONG = pytest.mark.long

@@ -5,11 +5,11 @@ import subprocess
 from pathlib import Path
 
 from discovery.features.mesh.envoy.bootstrap import Bootstrap, build_bootstrap, parse_address
-from tests.cluster.agents import run_agent
-from tests.transport.peers import find, needs
+from tests.framework.agents import run_agent
+from tests.framework.features.mesh.envoy import ACL, Mesh, new_port
+from tests.framework.installed_programs import find, needs
 
 from .dataplanes import NODE, register
-from .proxies import ACL, Mesh, new_port
 
 pytestmark = needs("envoy")
 

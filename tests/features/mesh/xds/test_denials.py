@@ -16,12 +16,11 @@ from pathlib import Path
 import pytest
 
 from discovery.features.mesh.ca.identity import service_host, service_uri
-from tests.cluster.agents import run_agent
-from tests.cluster.protections import storing_protections
+from tests.framework.agents import run_agent
+from tests.framework.features.mesh.envoy import REFUSED, Mesh, new_port
+from tests.framework.features.mesh.protections import storing_protections
+from tests.framework.installed_programs import needs
 from tests.framework.waiting import TIMEOUT_SECONDS, until
-from tests.transport.peers import needs
-
-from .proxies import REFUSED, Mesh, new_port
 
 pytestmark = needs("envoy")
 

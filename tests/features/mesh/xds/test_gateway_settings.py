@@ -8,11 +8,10 @@ import pytest
 from google.protobuf.json_format import MessageToJson
 
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
-from tests.cluster.agents import Agent
+from tests.framework.agents import Agent
+from tests.framework.features.mesh.envoy import Mesh, add_external, new_port, subscribe
+from tests.framework.installed_programs import needs
 from tests.framework.waiting import until
-from tests.transport.peers import needs
-
-from .proxies import Mesh, add_external, new_port, subscribe
 
 OTHER = {"other": {"Address": "127.0.0.9", "Port": 9}}
 

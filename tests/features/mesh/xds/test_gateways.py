@@ -14,13 +14,12 @@ from pathlib import Path
 import pytest
 
 from discovery.features.mesh.ca.identity import service_host
-from tests.cluster.agents import Cluster, running
-from tests.cluster.protections import storing_protections
+from tests.framework.agents import Cluster, running
+from tests.framework.certificates import Authority
+from tests.framework.features.mesh.envoy import ACL, REFUSED, Mesh, add_external, new_port, request
+from tests.framework.features.mesh.protections import storing_protections
+from tests.framework.installed_programs import needs
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
-from tests.transport.peers import needs
-
-from .proxies import ACL, REFUSED, Mesh, add_external, new_port, request
 
 pytestmark = needs("envoy")
 

@@ -12,10 +12,11 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.cluster.agents import Cluster, running
-from tests.cluster.network import Network, can_create_namespaces, network
+from tests.framework.agents import Cluster, running
+from tests.framework.features.mesh.envoy import MANAGEMENT_TOKEN, REFUSED
+from tests.framework.installed_programs import needs
+from tests.framework.network import Network, can_create_namespaces, network
 from tests.framework.waiting import until
-from tests.transport.peers import needs
 
 from .hosts import (
     FLAGS,
@@ -29,7 +30,6 @@ from .hosts import (
     repeating,
     wait_for,
 )
-from .proxies import MANAGEMENT_TOKEN, REFUSED
 
 pytestmark = [needs("envoy"), pytest.mark.long, pytest.mark.timeout(600)]
 

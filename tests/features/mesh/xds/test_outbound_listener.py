@@ -10,9 +10,8 @@ from google.protobuf.json_format import MessageToDict
 from discovery.features.mesh.entries.defaults import ExternalDestination
 from discovery.features.mesh.envoy.transparent import list_destination_addresses
 from discovery.features.mesh.xds.messages import ENDPOINTS, LISTENERS
-from tests.cluster.agents import Agent
-
-from .proxies import Mesh, subscribe
+from tests.framework.agents import Agent
+from tests.framework.features.mesh.envoy import Mesh, subscribe
 
 OUTSIDE, CLOSED = "original-destination", "closed"
 PROXY = "web-sidecar-proxy"

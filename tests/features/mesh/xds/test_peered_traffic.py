@@ -24,11 +24,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from discovery.features.mesh.ca.certificates import create_key
 from discovery.features.mesh.ca.identity import exported_host, gateway_uri, service_host, service_uri
 from tests.features.peering.clusters import Side, establish, run_sides
+from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, REFUSED, Mesh, new_port, request
+from tests.framework.installed_programs import needs
 from tests.framework.waiting import TIMEOUT_SECONDS, until
-from tests.transport.peers import needs
 
 from .hosts import FLAGS, INTENTIONS, READ_NODES, READ_SERVICES, allow, grant, wait_for
-from .proxies import ACL, MANAGEMENT_TOKEN, REFUSED, Mesh, new_port, request
 
 pytestmark = [needs("envoy"), pytest.mark.timeout(600)]
 

@@ -15,16 +15,16 @@ from discovery.features.mesh.xds import reads
 from discovery.model.capabilities import CapabilityUnavailable
 from discovery.model.records import CheckServiceNode, Connect, Node, NodeService, PeerMeta
 from discovery.model.rpc.requests import IndexedCheckServiceNodes
-from tests.cli.programs import run
-from tests.cluster.agents import HTTP_PORT, BackEnd
-from tests.cluster.virtual_agents import run_virtual_agents
 from tests.features.mesh.fields.paths import list_marks
 from tests.features.peering.clusters import Side, establish, run_sides
+from tests.framework.agents import HTTP_PORT, BackEnd
+from tests.framework.command_line import run
+from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
 
 from .dataplanes import Dataplane, register, register_sidecar
 from .hosts import FLAGS, INTENTIONS, READ_NODES, READ_SERVICES, create_root_settings, grant
-from .proxies import ACL, MANAGEMENT_TOKEN, Mesh
 
 GATEWAY_RULES = (grant("write", "gateway"), READ_SERVICES, READ_NODES)
 NO_IMPORTS = "envoy_gateway_no_imported_services"

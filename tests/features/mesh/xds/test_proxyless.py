@@ -29,16 +29,15 @@ from discovery.features.mesh.xds.proxyless import MAX_LISTENERS, _Session, parse
 from discovery.features.mesh.xds.reads import DnsRules
 from discovery.transport.grpc.calls import Metadata
 from discovery.wire.grpc import GrpcError
-from tests.cluster.agents import Agent, Cluster, running
-from tests.consul_clients.go_suite import has_suitable_go
-from tests.framework.grpc_calls import NO_PROXY
-from tests.framework.tls import files
+from tests.compatibility.consul_clients.go_suite import has_suitable_go
+from tests.framework.agents import Agent, Cluster, running
+from tests.framework.certificates import Authority
+from tests.framework.features.mesh.envoy import ACL, Mesh
+from tests.framework.features.mesh.grpc_clients import GRPCIO, PROGRAMS, GrpcClient, add_instance
+from tests.framework.namespaces import package_registries
+from tests.framework.operations.grpc_calls import NO_PROXY
+from tests.framework.operations.tls import files
 from tests.framework.waiting import TIMEOUT_SECONDS, until
-from tests.support.namespaces import package_registries
-from tests.transport.certificates import Authority
-
-from .grpc_clients import GRPCIO, PROGRAMS, GrpcClient, add_instance
-from .proxies import ACL, Mesh
 
 READ_ALL = 'service_prefix "" { policy = "read" } node_prefix "" { policy = "read" }'
 GRPC_GO = pytest.param("grpc-go", marks=[pytest.mark.long, pytest.mark.timeout(600)])
@@ -49,7 +48,7 @@ def program(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     if request.param == "grpcio":
         return GRPCIO
     if not has_suitable_go(PROGRAMS):
-        pytest.skip("go is not in PATH, or older than tests/consul_clients/grpc_client/go.mod requires")
+        pytest.skip("go is not in PATH, or older than tests/framework/features/mesh/grpc_client/go.mod requires")
     path = tmp_path_factory.mktemp("go") / "client"
     with package_registries():
         subprocess.run(["go", "build", "-o", path], cwd=PROGRAMS, check=True)

@@ -16,16 +16,16 @@ from pathlib import Path
 import pytest
 from dnslib import RCODE, DNSRecord
 
-from tests.cluster.agents import START_SECONDS, Agent, Cluster, running
-from tests.cluster.network import Network, network
-from tests.cluster.pods import VIRTUAL_NODE, build_pod
 from tests.features.login.providers import Signer
+from tests.framework.agents import START_SECONDS, Agent, Cluster, running
+from tests.framework.certificates import Authority
+from tests.framework.features.kubernetes.pod_registrations import VIRTUAL_NODE, build_pod
+from tests.framework.features.mesh.envoy import ACL, REFUSED
+from tests.framework.installed_programs import find, needs
+from tests.framework.network import Network, network
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
-from tests.transport.peers import find, needs
 
 from .hosts import INTENTIONS, HostedMesh, allow, repeating, wait_for
-from .proxies import ACL, REFUSED
 
 PROGRAM = os.environ.get("CONSUL_DATAPLANE_PROGRAM", "")
 pytestmark = [

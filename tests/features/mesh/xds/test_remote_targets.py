@@ -8,10 +8,9 @@ import pytest
 from google.protobuf.json_format import MessageToJson
 
 from discovery.features.mesh.xds.messages import ENDPOINTS
-from tests.cluster.agents import run_agent
+from tests.framework.agents import run_agent
+from tests.framework.features.mesh.envoy import Mesh, subscribe
 from tests.framework.waiting import until
-
-from .proxies import Mesh, subscribe
 
 
 def register(mesh: Mesh, name: str, status: str = "passing", **fields: object) -> None:

@@ -12,12 +12,11 @@ from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
 
 from discovery.features.mesh.commands.connect_envoy import ENVOY
 from discovery.features.mesh.xds.messages import CLUSTERS, ENDPOINTS, LISTENERS, SECRETS
-from tests.cluster.agents import Agent
-from tests.cluster.protections import storing_protections
+from tests.framework.agents import Agent
+from tests.framework.features.mesh.envoy import ACL, MANAGEMENT_TOKEN, Mesh, subscribe
+from tests.framework.features.mesh.protections import storing_protections
+from tests.framework.installed_programs import find, needs
 from tests.framework.waiting import until
-from tests.transport.peers import find, needs
-
-from .proxies import ACL, MANAGEMENT_TOKEN, Mesh, subscribe
 
 WEB = "web-sidecar-proxy"
 WITHOUT_EXTRA = "import sys, runpy; sys.modules.update(envoy=None, xds=None); runpy.run_module('discovery', run_name='__main__')"

@@ -13,9 +13,9 @@ from discovery.features.mesh.entries.gateways import IngressGateway
 from discovery.features.mesh.entries.kinds import KINDS
 from discovery.features.mesh.entries.route_conversion import convert_match
 from discovery.features.mesh.entries.stored import convert_entry, to_record
-from tests.cluster.agents import Agent, BackEnd, current_back_end, run_agent
-from tests.cluster.virtual_agents import run_virtual_agents
 from tests.features.mesh.fields.observing import PROXY_ID, read_resources
+from tests.framework.agents import Agent, BackEnd, current_back_end, run_agent
+from tests.framework.virtual.agents import run_virtual_agents
 
 UPSTREAMS = [{"DestinationName": "api", "LocalBindPort": 1001}, {"DestinationName": "db", "LocalBindPort": 1002}]
 SIDECAR = {"Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web", "LocalServicePort": 80, "Upstreams": UPSTREAMS}}

@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 from dnslib import DNSRecord
 
-from tests.cluster.agents import Cluster, running
-from tests.cluster.network import can_create_namespaces, network
+from tests.framework.agents import Cluster, running
+from tests.framework.certificates import Authority
+from tests.framework.features.mesh.envoy import ACL, REFUSED
+from tests.framework.installed_programs import needs
+from tests.framework.network import can_create_namespaces, network
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
-from tests.transport.peers import needs
 
 from .hosts import (
     FLAGS,
@@ -32,7 +33,6 @@ from .hosts import (
     repeating,
     wait_for,
 )
-from .proxies import ACL, REFUSED
 
 pytestmark = [needs("envoy"), needs("nft"), pytest.mark.long, pytest.mark.timeout(600)]
 

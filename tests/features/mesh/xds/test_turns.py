@@ -14,12 +14,12 @@ from discovery.features.mesh.xds.collector import Collector
 from discovery.features.mesh.xds.queries import QuerySet
 from discovery.features.mesh.xds.reads import Caller
 from discovery.server.execution.dispatch import Dispatcher
-from tests.cluster.agents import SEEDS, run_agent
-from tests.cluster.virtual_agents import run_virtual_agents
+from tests.framework.agents import SEEDS, run_agent
+from tests.framework.features.mesh.envoy import ACL, Mesh
+from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
 
 from .dataplanes import Dataplane, register_sidecar
-from .proxies import ACL, Mesh
 
 STREAMS = 24
 RESUMED = 16

@@ -23,15 +23,14 @@ from grpc import insecure_channel
 from discovery.features.mesh.ca.certificates import create_signing_request
 from discovery.features.mesh.ca.identity import service_uri
 from discovery.features.mesh.xds.messages import LISTENERS, SECRETS
-from tests.cluster.agents import Agent, Cluster, running
-from tests.cluster.protections import storing_protections
-from tests.framework.grpc_calls import NO_PROXY, is_serving
-from tests.framework.tls import files
+from tests.framework.agents import Agent, Cluster, running
+from tests.framework.certificates import Authority
+from tests.framework.features.mesh.envoy import ACL, REFUSED, Mesh, new_port, request, subscribe
+from tests.framework.features.mesh.protections import storing_protections
+from tests.framework.installed_programs import needs
+from tests.framework.operations.grpc_calls import NO_PROXY, is_serving
+from tests.framework.operations.tls import files
 from tests.framework.waiting import until
-from tests.transport.certificates import Authority
-from tests.transport.peers import needs
-
-from .proxies import ACL, REFUSED, Mesh, new_port, request, subscribe
 
 pytestmark = needs("envoy")
 

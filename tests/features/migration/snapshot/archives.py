@@ -9,7 +9,7 @@ import msgpack
 
 from discovery.features.migration.snapshot.records import RecordType, split_records
 from discovery.wire import archive
-from tests.support.archives import pack as pack_archive
+from tests.framework.samples.archives import pack as pack_archive
 
 PLAIN = Path(__file__).parent / "recorded" / "consul-1.8.7.snap"
 PROTECTED = PLAIN.with_name("consul-1.8.7-acl-connect.snap")

@@ -19,8 +19,8 @@ from discovery.model.snapshot_rows import ServiceRow
 from discovery.state.snapshot import Snapshot
 from discovery.syntax.timestamp import Timestamp
 from discovery.wire import archive
-from tests.support.archives import pack
-from tests.support.schema import SCHEMA
+from tests.framework.samples.archives import pack
+from tests.framework.schema import SCHEMA
 
 OLD, NEW = Release(1, 8, 7), Release(1, 16, 4)
 INDEX = 5000

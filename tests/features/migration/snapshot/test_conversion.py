@@ -18,7 +18,7 @@ from discovery.state.containers.chunks import join_result
 from discovery.state.snapshot import InvalidSnapshot, SnapshotReader
 from discovery.state.store import StateStore
 from discovery.syntax.timestamp import Timestamp
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
 
 from .archives import MESH, PEERING, build_archive, encode_entry, encode_record, pack, read_records
 

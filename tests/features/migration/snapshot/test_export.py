@@ -1,4 +1,4 @@
-"""Export of our snapshots to Consul's format. `tests/peers/test_return.py` gives them to a real Consul server."""
+"""Export of our snapshots to Consul's format. `tests/features/migration/real_clusters/test_back_to_consul.py` gives them to a real Consul server."""
 
 import io
 from pathlib import Path
@@ -25,8 +25,8 @@ from discovery.model.snapshot_rows import ServiceRow, TopicRow
 from discovery.state.config_entries import entry_topic
 from discovery.syntax.timestamp import Timestamp
 from discovery.wire import archive
-from tests.cli.programs import run_in_process
-from tests.support.schema import SCHEMA
+from tests.framework.command_line import run_in_process
+from tests.framework.schema import SCHEMA
 
 from .archives import MESH, PLAIN, PROTECTED
 from .states import INDEX, NEW, OLD, Generator, Sections, build_own_archive, encode_state

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from tests.cluster.agents import Agent, Cluster, running
+from tests.framework.agents import Agent, Cluster, running
 from tests.framework.waiting import until
 
 from .archives import PLAIN, PROTECTED

@@ -12,8 +12,8 @@ import time
 import traceback
 from pathlib import Path
 
-from tests.cluster.nemesis import KEEP_FAILED_SERVERS
-from tests.features.ranges.cluster import SETTLE_SECONDS
+from tests.framework.faults.nemesis import KEEP_FAILED_SERVERS
+from tests.framework.features.ranges import SETTLE_SECONDS
 from tests.framework.waiting import until
 
 from .cluster import KEY_GROUPS, PREFIX, ZonedCluster, run_zones

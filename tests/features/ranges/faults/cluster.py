@@ -7,9 +7,9 @@ from typing import Any
 
 import psutil
 
-from tests.cluster.agents import SHORT_TIMEOUTS, Agent
-from tests.cluster.network import Network, network
-from tests.features.ranges.cluster import SETTLE_SECONDS, ZONES, RangeCluster, list_range_processes
+from tests.framework.agents import SHORT_TIMEOUTS, Agent
+from tests.framework.features.ranges import SETTLE_SECONDS, ZONES, RangeCluster, list_range_processes
+from tests.framework.network import Network, network
 from tests.framework.waiting import until
 
 SERVERS = 5

@@ -13,12 +13,12 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from tests.cluster.agents import Agent
-from tests.cluster.load import TIMEOUT, Load
-from tests.features.ranges.cluster import SETTLE_SECONDS
 from tests.features.ranges.simulation.history import Operation, Values
+from tests.framework.agents import Agent
+from tests.framework.features.ranges import SETTLE_SECONDS
 from tests.framework.waiting import until
-from tests.simulation.linearizability import is_linearizable
+from tests.framework.workloads.kv_load import TIMEOUT, Load
+from tests.framework.workloads.linearizability import is_linearizable
 
 from .cluster import KEY_GROUPS, PREFIX
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 
 import psutil
 
-from tests.cluster.agents import Agent
-from tests.features.ranges.cluster import list_range_processes
+from tests.framework.agents import Agent
+from tests.framework.features.ranges import list_range_processes
 
 from .cluster import ZonedCluster, crash
 from .load import RangeLoad

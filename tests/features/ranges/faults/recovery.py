@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
 
-from tests.cluster.agents import Agent
-from tests.features.ranges.cluster import SETTLE_SECONDS, list_range_processes
+from tests.framework.agents import Agent
+from tests.framework.features.ranges import SETTLE_SECONDS, list_range_processes
 from tests.framework.waiting import until
 
 from .cluster import KEY_GROUPS, ZonedCluster, crash, run_zones

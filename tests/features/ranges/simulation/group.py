@@ -12,7 +12,7 @@ from discovery.features.ranges.state import State, create_range_store
 from discovery.model.commands import encode_block
 from discovery.model.query_results import Topic
 from discovery.state.store import StateStore
-from tests.support.schema import SCHEMA
+from tests.framework.schema import SCHEMA
 
 from .environment import Environment, Violation
 from .scheduler import Future

@@ -3,7 +3,7 @@
 import math
 from dataclasses import dataclass, field
 
-from tests.simulation.linearizability import is_linearizable
+from tests.framework.workloads.linearizability import is_linearizable
 
 from .environment import Violation
 from .keys import DATA_KEYS

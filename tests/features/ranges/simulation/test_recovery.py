@@ -16,7 +16,7 @@ from discovery.features.ranges.logic.routes import Routes
 from discovery.features.ranges.schema.spans import MAIN, Span, span_of
 from discovery.model import commands as c
 from discovery.state.kv import entry_size
-from tests.support.tiers import split_cases
+from tests.framework.plugins.tiers import split_cases
 
 from .environment import Environment
 from .group import Group

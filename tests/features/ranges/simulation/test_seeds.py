@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from tests.framework.paths import ROOT
-from tests.support.tiers import split_cases
+from tests.framework.plugins.tiers import split_cases
 
 from .__main__ import simulate
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from ..agents import SQL_PORT
+from tests.framework.features.sql.agents import SQL_PORT
+
 from .conftest import Account
 
 FOLDER = Path(__file__).parent

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
-from ..agents import SqlAgent
+from tests.framework.features.sql.agents import SqlAgent
 
 
 class Account(NamedTuple):

@@ -9,7 +9,8 @@ from decimal import Decimal
 import asyncpg
 import pytest
 
-from ..agents import SQL_PORT
+from tests.framework.features.sql.agents import SQL_PORT
+
 from .conftest import Account
 
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from tests.features.etcd.clients.programs import install_python_client, run, run_in_background
 from tests.features.sql.postgres import reference, run_psql
+from tests.framework.features.etcd.programs import install_python_client, run, run_in_background
+from tests.framework.installed_programs import find, needs
+from tests.framework.ports import free_port
 from tests.framework.waiting import until
-from tests.support.ports import free_port
-from tests.transport.peers import find, needs
 
 from ..postgres import NOT_ROOT
 from .conftest import Account

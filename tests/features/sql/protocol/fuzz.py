@@ -1,6 +1,6 @@
 """Random mutations of valid messages: `python -m tests.features.sql.protocol.fuzz [MESSAGES] [SEED]`.
 
-Unlike `scripts/fuzz sql_messages`, which checks the same properties, this needs no Atheris and counts messages.
+Unlike `scripts/dev/fuzz sql_messages`, which checks the same properties, this needs no Atheris and counts messages.
 """
 
 import argparse
@@ -8,8 +8,8 @@ import faulthandler
 import random
 import time
 
-from tests.fuzz.target import SEPARATOR
-from tests.fuzz.targets.sql_messages import FLOWS, TARGET
+from tests.robustness.fuzz.target import SEPARATOR
+from tests.robustness.fuzz.targets.sql_messages import FLOWS, TARGET
 
 _MESSAGES = [message for name, flow in FLOWS.items() if name != "startup" for message in flow.split(SEPARATOR)]
 _VALUES = [example for name, example in TARGET.examples.items() if name not in FLOWS]

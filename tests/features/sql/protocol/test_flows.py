@@ -3,7 +3,8 @@
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from ..agents import SQL_PORT, SqlAgent
+from tests.framework.features.sql.agents import SQL_PORT, SqlAgent
+
 from .wire import FIVE, FLUSH, SYNC, WRONG, bind, close, converse, describe, encode, execute, parse, query, run
 
 ONE = "SELECT 1 AS a"

@@ -16,8 +16,8 @@ from discovery.features.sql.tables.catalog_copy import CatalogCopy
 from discovery.features.sql.tables.history import HistoryCopy
 from discovery.features.sql.tables.records import Change, Node, Service
 from discovery.features.sql.tables.stream import Batch, parse_batches
-from tests.cli.programs import FakeAgent
-from tests.cluster.agents import HTTP_PORT, Agent
+from tests.framework.agents import HTTP_PORT, Agent
+from tests.framework.command_line import FakeAgent
 
 MEMORY_BYTES = 2**28
 

@@ -14,10 +14,9 @@ from typing import Any
 import pytest
 
 from discovery.features.sql.tables import TABLES
+from tests.framework.features.sql.agents import SqlAgent, run_sql_agent
+from tests.framework.features.sql.comparison import CALLERS, HISTORY
 from tests.framework.waiting import until
-
-from ..agents import SqlAgent, run_sql_agent
-from .comparison import CALLERS, HISTORY
 
 NUMBERS = (2**63 - 1, -(2**63) - 1, -(2**63), -1, 2**16, 2**31, 2**64 - 1, 2**64, 1e308, float("nan"))
 TEXTS = ("a\0b", "", "\ud800", "\udcff", "\uffff\U0010ffff", "'\"\\{,\n", "NULL", "İ" * 200, "[::", "a..b", "%s{0}")

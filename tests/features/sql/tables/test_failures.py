@@ -16,8 +16,8 @@ from discovery.features.sql.tables import TABLES, failures
 from discovery.features.sql.tables.history import CREATE_FOLD, NEVER
 from tests.features.history.reading.rig import ALL_NODES, identify
 from tests.features.sql.examples import ago, expand_panel, run
-from tests.state.store_helpers import check, serf, service
-from tests.support.tiers import split_cases
+from tests.framework.plugins.tiers import split_cases
+from tests.unit.state.store_helpers import check, serf, service
 
 from ..recorded_cluster import RETENTION_SECONDS, RecordedCluster, Tables, run_cluster
 

@@ -14,15 +14,15 @@ import pytest
 from discovery.api_client.client import Client
 from discovery.api_client.endpoint import Endpoint
 from discovery.features.sql.tables import TABLES
-from tests.cli.programs import FakeAgent
-from tests.cluster.agents import Agent, run_agent
+from tests.framework.agents import Agent, run_agent
+from tests.framework.command_line import FakeAgent
+from tests.framework.features.sql import comparison
+from tests.framework.features.sql.agents import MANAGEMENT_TOKEN, SqlAgent, run_secure_agent, run_sql_agent
+from tests.framework.features.sql.comparison import CATALOG, QUERIES, wait_for_equality
 from tests.framework.paths import ROOT
 from tests.framework.waiting import TIMEOUT_SECONDS, until
 
-from ..agents import MANAGEMENT_TOKEN, SqlAgent, run_secure_agent, run_sql_agent
 from ..sessions import find_state, open_session
-from . import comparison
-from .comparison import CATALOG, QUERIES, wait_for_equality
 
 READ_ALL = 'node_prefix "" { policy = "read" }\nservice_prefix "" { policy = "read" }\n'
 

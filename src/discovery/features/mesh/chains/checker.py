@@ -13,7 +13,7 @@ Whether a target is valid depends only on its service and its subset, not on its
 3. The other 49 routes reuse that result, and so do the chains of other services that route to `api`.
 
 The checker visits the entries in the same order as the compiler, so it finds the same first error.
-`tests/features/mesh/state/test_chain_check.py` compares the checker with the compiler.
+`tests/features/mesh/chains/test_checker.py` compares the checker with the compiler.
 """
 
 from collections.abc import Iterator, Mapping

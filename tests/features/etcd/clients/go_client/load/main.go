@@ -1,4 +1,4 @@
-// Load generator of benchmarks/etcd.py. Each client has a connection of its own and one call in progress.
+// Load generator of benchmarks/parts/etcd.py. Each client has a connection of its own and one call in progress.
 //
 // It prints the number of calls, their rate, and the 99th percentile of their latency in milliseconds. It fails if any call fails.
 package main

@@ -1,0 +1,1 @@
+"""Benchmarks of single parts. Run one with `.venv/bin/python -m benchmarks.parts.NAME`; `--help` lists its options."""

@@ -1,0 +1,1 @@
+"""Recorded results, and the charts that are drawn from them."""

@@ -1,0 +1,1 @@
+"""Load generators and probes that the benchmarks share."""

@@ -1,0 +1,1 @@
+"""ACL enforcement and the ACL API."""

@@ -1,0 +1,1 @@
+"""Behaviour that the HTTP and gRPC endpoints have in common."""

@@ -1,0 +1,1 @@
+"""Blocking queries, and the streamed views that answer them on client agents."""

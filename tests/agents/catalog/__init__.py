@@ -1,0 +1,1 @@
+"""Registration and health of nodes and services."""

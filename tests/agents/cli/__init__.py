@@ -1,0 +1,1 @@
+"""The CLI, against real and fake agents."""

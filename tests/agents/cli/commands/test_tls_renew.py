@@ -1,0 +1,38 @@
+"""Tests of the files that `tls cert renew` finds by itself."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.framework.certificates import Authority
+from tests.framework.command_line import run_in_process
+
+
+def run(*arguments: str) -> str:
+    result = run_in_process("tls", *arguments, address="", variables={})
+    assert result.code == 0, result.err
+    return result.err
+
+
+@pytest.mark.parametrize("has_new_authority", [False, True])
+def test_each_certificate_is_renewed_or_named(has_new_authority: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    run("ca", "create")
+    run("cert", "create", "-cli")
+    run("cert", "create", "-client")
+    Path("host/tls").mkdir(parents=True)
+    Path("host/tls/ca.pem").write_bytes(Path("consul-agent-ca.pem").read_bytes())
+    Path("dc1-client-consul-0.pem").rename("host/moved.crt")
+    Path("with-key.pem").write_text(Path("dc1-cli-consul-0.pem").read_text() + Path("dc1-cli-consul-0-key.pem").read_text())
+    Path("browser.p12").write_bytes(b"\x30\x82")
+    Authority(tmp_path, "other").issue("foreign", "server.dc1.consul")
+    if has_new_authority:
+        Path("consul-agent-ca.pem").unlink()
+        Path("consul-agent-ca-key.pem").unlink()
+        run("ca", "create")
+    before = {path: path.read_bytes() for path in Path().rglob("*.*")}
+
+    named = [line.split()[3] for line in run("cert", "renew").splitlines()]
+
+    assert named == ["browser.p12", "foreign.pem", "with-key.pem"]
+    assert {str(path) for path, data in before.items() if path.read_bytes() != data} == {"dc1-cli-consul-0.pem", "host/moved.crt"}

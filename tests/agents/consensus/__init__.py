@@ -1,0 +1,1 @@
+"""Leader elections, replication and consistent reads."""

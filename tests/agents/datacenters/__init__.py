@@ -1,0 +1,1 @@
+"""Federated datacenters, and replication from the primary datacenter."""

@@ -1,0 +1,1 @@
+"""Agents whose disks are full, slow, corrupt or lost."""

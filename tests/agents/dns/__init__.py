@@ -1,0 +1,1 @@
+"""DNS of running agents, with real resolvers and during outages."""

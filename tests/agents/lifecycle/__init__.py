@@ -1,0 +1,1 @@
+"""Startup, reload and shutdown of an agent."""

@@ -1,0 +1,1 @@
+"""Rate limits, and the use of memory, file descriptors and the event loop."""

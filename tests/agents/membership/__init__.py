@@ -1,0 +1,1 @@
+"""Agents that join, leave and return to a cluster."""

@@ -1,0 +1,1 @@
+"""What applications see while the network, a process or the clock fails."""

@@ -1,0 +1,1 @@
+"""TLS on each port, and the distribution and rotation of certificates."""

@@ -1,1 +1,0 @@
-"""Effects of configuration keys that no test of another subject observes (`tests/support/effects.py`)."""

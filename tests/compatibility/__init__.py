@@ -1,0 +1,1 @@
+"""Tests against Consul, its clients and tools, and our own previous release."""

@@ -1,0 +1,79 @@
+"""Requests through a client agent whose server has the other release."""
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from dnslib import RCODE
+
+from tests.framework.agents import Cluster, running
+from tests.framework.waiting import until
+from tests.framework.workloads.service_watchers import watch_one_change
+
+from .releases import Release
+
+
+@pytest.fixture(scope="module", params=["older server", "older client"])
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, previous: Release) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path_factory.mktemp("mixed"), 1, clients=1, flags=['-hcl=history { retention = "1h" }'])
+    server, client = cluster.agents
+    (client if request.param == "older client" else server).prefix = previous.prefix
+    with running(cluster):
+        yield cluster
+        assert "Traceback" not in server.log() + client.log()
+
+
+def test_mesh_data_and_autopilot_keep_our_bodies(cluster: Cluster) -> None:
+    """These methods are translated for Consul only."""
+    server, client = cluster.agents
+    assert client.http("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "db", "ConnectTimeout": "7s"}) is True
+    assert client.http("GET", "/v1/config/service-resolver/db")["ConnectTimeout"] == "7s"
+    assert len(client.http("GET", "/v1/config/service-resolver")) == 1
+    client.http("POST", "/v1/connect/intentions", {"SourceName": "web", "DestinationName": "db", "Action": "deny"})
+    [intention] = client.http("GET", "/v1/connect/intentions")
+    assert intention["CreatedAt"] == server.http("GET", "/v1/connect/intentions")[0]["CreatedAt"]
+    health = until(lambda: client.http("GET", "/v1/operator/autopilot/health"), "a healthy server")
+    assert health["Servers"][0]["SerfStatus"] == "alive"
+    assert [each["Name"] for each in client.http("GET", "/v1/operator/autopilot/state")["Servers"].values()] == [server.name]
+
+
+def test_previous_release_is_not_reported(cluster: Cluster) -> None:
+    assert [agent.name for agent in cluster.agents if "too old" in agent.log()] == []
+
+
+def test_member_of_an_earlier_release_is_reported(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1, clients=1)
+    server, client = cluster.agents
+    code = "import discovery; discovery.__version__ = '0.1.0'; from discovery.__main__ import main; raise SystemExit(main())"
+    client.program = [sys.executable, "-c", code]
+    with running(cluster):
+        line = until(lambda: next((each for each in server.log().splitlines() if "too old" in each), ""), "the report")
+    assert "[ERROR]" in line
+    assert f"member={client.name} release=0.1.0" in line
+
+
+def test_client_subscribes_to_the_other_release(cluster: Cluster) -> None:
+    server, client = cluster.agents
+    until(lambda: watch_one_change(client, server) == "streaming", "a change from a subscription")
+
+
+def test_agents_execute_commands_of_the_other_release(cluster: Cluster) -> None:
+    for sender, receiver in (cluster.agents, cluster.agents[::-1]):
+        sender.http("PUT", f"/v1/agent-command/{receiver.name}", {"Action": "enable-maintenance"})
+        assert "_node_maintenance" in receiver.http("GET", "/v1/agent/checks")
+
+
+def test_client_reads_the_history_of_the_other_release(cluster: Cluster) -> None:
+    server, client = cluster.agents
+    server.http("PUT", "/v1/catalog/register", {"Node": "recorded", "Address": "192.0.2.1", "Check": {"Name": "up"}})
+    until(lambda: client.http("GET", "/v1/history/checks?node=recorded")["Rows"], "the recorded check")
+
+
+def test_client_understands_errors_of_the_other_release(cluster: Cluster) -> None:
+    _, client = cluster.agents
+    assert client.status_of("GET", "/v1/query/unknown/execute")[::2] == (404, b"Query not found")
+    assert client.dns("web.service.unknown.consul").header.rcode == RCODE.NXDOMAIN
+    status, _, text = client.status_of("PUT", "/v1/session/create", {"Checks": ["nothing"]})
+    assert status == 500
+    assert text.endswith(b"Missing check 'nothing' registration")

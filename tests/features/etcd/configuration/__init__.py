@@ -1,0 +1,1 @@
+"""The `etcd` block, and etcd's own flags and configuration file."""

@@ -1,0 +1,1 @@
+"""Creation of a cluster, and changes of its members."""

@@ -1,0 +1,1 @@
+"""The gRPC transport and the JSON gateway."""

@@ -1,0 +1,1 @@
+"""Authentication and the protection of ports."""

@@ -1,0 +1,1 @@
+"""Migrations from real Consul and etcd clusters, and back to Consul."""

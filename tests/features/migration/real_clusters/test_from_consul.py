@@ -1,0 +1,180 @@
+"""`migrate consul` with real Consul clusters under load. Run with `-s` to see the failed requests and the interruptions."""
+
+import contextlib
+import re
+import signal
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.framework.agents import SHORT_TIMEOUTS, Agent, fresh_address
+from tests.framework.consul import IS_OLD, ConsulAgent
+from tests.framework.installed_programs import needs
+from tests.framework.waiting import until
+
+from .migration import ACL, ENCRYPT, TOKEN, Job, MigrationRun, running_jobs, start_runs, wait_for_output
+
+pytestmark = needs("consul")
+
+
+@pytest.fixture
+def stack() -> Iterator[contextlib.ExitStack]:
+    with contextlib.ExitStack() as exits:
+        yield exits
+
+
+class ConsulCluster:
+    """Three servers and two clients. Each client has a service, and a lock that depends on its check."""
+
+    def __init__(self, folder: Path, stack: contextlib.ExitStack, *flags: str) -> None:
+        addresses = [fresh_address() for _ in range(3)]
+        self.flags = [*flags, *(f"-retry-join={address}" for address in addresses)]
+        server_flags = ["-server", "-bootstrap-expect=3", *self.flags]
+        server_flags += [f'-hcl=acl {{ tokens {{ master = "{TOKEN}" }} }} performance {{ raft_multiplier = 2 }}']
+        self.servers = {
+            name: ConsulAgent(folder, name, *server_flags, f"-pid-file={folder / name}.pid", address=address)
+            for name, address in zip(("old1", "old2", "old3"), addresses, strict=True)
+        }
+        self.clients = [ConsulAgent(folder, "real", *self.flags), Agent(folder, "ours", *self.flags, "-retry-interval=1s")]
+        self.stop_command = f"-stop-command=kill $(cat {folder}/{{name}}.pid)"
+        self.sessions: dict[str, str] = {}
+        for server in self.servers.values():
+            stack.callback(server.start().kill)
+        # Clients would cache that their token does not exist yet.
+        until(lambda: len(self.servers["old1"].http("GET", "/v1/catalog/service/consul")) == 3, "Consul's servers", 60)
+        for client in self.clients:
+            stack.callback(client.start().kill)
+        for client in self.clients:
+            self.add_service_and_lock(client)
+
+    def add_service_and_lock(self, agent: Agent) -> None:
+        service = {"Name": "web", "Check": {"TCP": f"{self.clients[0].address}:8500", "Interval": "60s", "Status": "passing"}}
+        until(lambda: agent.put("ready", b""), "Consul to accept writes", 60)
+        until(lambda: agent.exchange("PUT", "/v1/agent/service/register", service), "the registration")
+        body = {"TTL": "300s", "Checks": ["serfHealth", "service:web"]}
+        session = self.sessions[agent.name] = until(lambda: agent.http("PUT", "/v1/session/create", body), "a session")["ID"]
+        assert agent.http("PUT", f"/v1/kv/locks/{agent.name}?acquire={session}", b"") is True
+
+    @contextlib.contextmanager
+    def under_load(self) -> Iterator[None]:
+        """Use the cluster during the block, and check afterwards that nothing is lost."""
+        real, ours = self.clients
+        writers = {client: create_writer(client) for client in self.clients}
+        locks = until(lambda: real.http("GET", "/v1/kv/locks?recurse"), "the locks")
+
+        def finds_services(_: int) -> bool:
+            return {"real", "ours"} <= {each["Node"]["Node"] for each in real.http("GET", "/v1/health/service/web?passing&stale")}
+
+        with running_jobs(*writers.values(), Job("stale reads", finds_services)):
+            yield
+        keys = set(until(lambda: ours.http("GET", "/v1/kv/?keys"), "the keys"))
+        assert {f"{client.name}/{number}" for client, job in writers.items() for number in job.succeeded} - keys == set()
+        assert {key.partition("/")[0] for key in keys} == {"ready", "locks", "real", "ours"}
+        assert ours.http("GET", "/v1/kv/locks?recurse") == locks
+        assert {each["Node"]["Node"] for each in ours.http("GET", "/v1/health/service/web?passing")} == set(self.sessions)
+        for session in self.sessions.values():
+            assert ours.http("PUT", f"/v1/session/renew/{session}")[0]["ID"] == session
+
+
+def create_writer(client: Agent) -> Job:
+    return Job(f"writes through {client.name}", lambda number: client.put(f"{client.name}/{number}", b"x"))
+
+
+def create_runs(folder: Path, consul: ConsulCluster, size: int, *flags: str) -> list[MigrationRun]:
+    """Return the runs for new servers with addresses of their own."""
+    folder.mkdir()
+    addresses = [fresh_address() for _ in range(size)]
+    common = ["-server", f"-bootstrap-expect={size}", "-yes", f"-http-addr={consul.clients[0].address}:8500", *consul.flags]
+    common += [SHORT_TIMEOUTS, *flags, *(f"-retry-join={address}" for address in addresses)]
+    return [MigrationRun(folder, f"new{number}", *common, address=address) for number, address in enumerate(addresses, 1)]
+
+
+def check_refusal(folder: Path, consul: ConsulCluster) -> None:
+    (run,) = create_runs(folder, consul, 1, "-node=real", "-datacenter=dc2", ENCRYPT, ACL, f"-data-dir={folder.parent}")
+    run.start()
+    run.finish(1)
+    for problem in ("is not empty", 'set it to "dc1"', "same node_name", "gossip is not encrypted", "acl.enabled differs"):
+        assert problem in run.log()
+
+
+def check_refusal_for_gateway(folder: Path, consul: ConsulCluster) -> None:
+    service = {"Kind": "mesh-gateway", "Service": "gateway", "Port": 443, "Meta": {"consul-wan-federation": "1"}}
+    proxy = {"Config": {"envoy_public_listener_json": "{}"}}
+    gateway = {"Node": "edge", "Address": "192.0.2.1", "Service": {**service, "Proxy": proxy}}
+    consul.clients[0].http("PUT", "/v1/catalog/register", gateway)
+    for server in consul.servers.values():
+        until(partial(server.http, "GET", "/v1/catalog/service/gateway?stale"), "the gateway to be replicated")
+    for status, flag in ((1, "-accept-losses"), (0, "-accept-broken-agents")):
+        (run,) = create_runs(folder / flag.lstrip("-"), consul, 1, "-dry-run", flag)
+        run.start()
+        run.finish(status)
+        assert ("Connect them directly: gateway on edge" in run.log()) == bool(status)
+        assert re.search(r"envoy_public_listener_json is not supported.*\s+It is set in: gateway on edge", run.log())
+    consul.clients[0].http("PUT", "/v1/catalog/deregister", {"Node": "edge"})
+    for server in consul.servers.values():
+        until(partial(has_no_gateway, server), "the removal to be replicated")
+
+
+def has_no_gateway(server: Agent) -> bool:
+    return not server.http("GET", "/v1/catalog/service/gateway?stale")
+
+
+def undo_before_last_step(folder: Path, consul: ConsulCluster, stack: contextlib.ExitStack) -> None:
+    runs = create_runs(folder, consul, 2)
+    start_runs(stack, runs)
+    stopped = []
+    for consequence in ("Consul continues", "Writes are interrupted"):
+        stopped.append(consul.servers[wait_for_output(runs, rf"NOW STOP Consul on (\w+) .* {consequence}")[1]])
+        stopped[-1].kill()
+    coordinator, _ = wait_for_output(runs, "can no longer be undone")
+    coordinator.signal(signal.SIGINT)
+    wait_for_output([coordinator], "NOW START Consul again")
+    for server in stopped:
+        server.start()
+    for run in runs:
+        run.finish(1)
+        assert "The migration is undone" in run.log()
+        assert not list(run.data_dir.iterdir())
+    until(lambda: stopped[0].http("GET", "/v1/operator/autopilot/health")["FailureTolerance"] == 1, "three voters", 60)
+
+
+@pytest.mark.long
+def test_migration_to_new_addresses_is_undone_then_loses_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
+    consul = ConsulCluster(tmp_path, stack)
+    check_refusal(tmp_path / "refused", consul)
+    check_refusal_for_gateway(tmp_path, consul)
+    undo_before_last_step(tmp_path / "undone", consul, stack)
+    runs = create_runs(tmp_path / "new", consul, 3, consul.stop_command)
+    with consul.under_load():
+        start_runs(stack, runs)
+        for run in runs:
+            run.finish()
+    assert sorted(runs[0].http("GET", "/v1/status/peers")) == sorted(f"{run.address}:8300" for run in runs)
+    # The mesh is off by default in Consul 1.8.7, and on in 1.16.
+    assert ("connect { enabled = false }" in runs[0].log()) == IS_OLD
+    assert runs[0].status_of("GET", "/v1/connect/ca/roots")[0] == (500 if IS_OLD else 200)
+
+
+def test_migration_on_same_addresses_with_acls_loses_nothing(tmp_path: Path, stack: contextlib.ExitStack) -> None:
+    consul = ConsulCluster(tmp_path, stack, ENCRYPT, ACL)
+    leader = next(server for server in consul.servers.values() if server.address == server.leader())
+    consul.add_service_and_lock(leader)
+    node_ids = {node["Node"]: node["ID"] for node in leader.http("GET", "/v1/catalog/nodes")}
+    folder = tmp_path / "new"
+    folder.mkdir()
+    flags = ["-server", "-yes", f"-token={TOKEN}", consul.stop_command, *consul.flags]
+    runs = [
+        MigrationRun(folder, name, *flags, f"-http-addr={old.address}:8500", address=old.address)
+        for name, old in consul.servers.items()
+    ]
+    with consul.under_load():
+        start_runs(stack, runs)
+        for run in runs:
+            run.finish()
+    assert list(leader.http("GET", "/v1/agent/services")) == ["web"]
+    until(lambda: {node["Node"]: node["ID"] for node in leader.http("GET", "/v1/catalog/nodes")} == node_ids, "all nodes")
+    peers = {f"{run.address}:8300" for run in runs}
+    until(lambda: set(leader.http("GET", "/v1/status/peers")) == peers, "the configured ports in the Raft configuration")
+    assert TOKEN not in "".join(run.log() for run in runs)

@@ -1,0 +1,1 @@
+"""Placement of replicas on servers."""

@@ -1,0 +1,1 @@
+"""Backups of ranges, and recovery from lost files and servers."""

@@ -1,0 +1,1 @@
+"""Routing of requests to the range that owns their keys."""

@@ -1,0 +1,1 @@
+"""Faults and attacks that tests inject into running agents."""

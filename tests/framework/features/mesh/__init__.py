@@ -1,0 +1,1 @@
+"""Proxies and gRPC clients for the service mesh."""

@@ -1,0 +1,1 @@
+"""Agents with a SQL port, and a comparison of their tables with the HTTP API."""

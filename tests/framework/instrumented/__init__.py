@@ -1,0 +1,1 @@
+"""Entry points that run an agent process with a probe or a fault built in."""

@@ -1,0 +1,1 @@
+"""Shortcuts that configure agents, operate them and read their state."""

@@ -1,0 +1,1 @@
+"""Plugins and marks for pytest that select, schedule and report tests."""

@@ -1,0 +1,1 @@
+"""The artifacts that `scripts/release` builds, installed as a user would install them."""

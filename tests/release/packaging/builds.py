@@ -1,0 +1,61 @@
+"""The build of a release, and the systems that it is installed in."""
+
+import os
+import platform
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.framework.namespaces import package_registries
+from tests.framework.paths import ROOT
+
+from .debian_root import bootstrap, find_mirror, run
+
+PACKAGING = ROOT / "packaging"
+PROGRAM = Path(sys.executable).with_name("discovery")
+IMAGE_REPOSITORY = "registry.example/team/discovery"
+RELEASE_PYTHON = (shutil.which("python3.11") or "python3") if Path(sys.base_prefix, "conda-meta").exists() else sys.executable
+"""Interpreter for a release. `.ci/run` may choose conda's for the tests, but `scripts/release` refuses its libraries."""
+
+
+def require(*programs: str) -> None:
+    for program in programs:
+        if not shutil.which(program):
+            pytest.skip(f"{program} is not installed")
+
+
+def prepare_targets(build: Path, suite: str, mirror: str) -> None:
+    """Create a Debian system in `root`. The one in `installers` also has Python, rpm, and the agent's libraries in `/wheels`."""
+    bootstrap(build / "root", suite, mirror)
+    bootstrap(build / "installers", suite, mirror, "python3-venv", "rpm")
+    lock = ROOT / "requirements/agent.lock"
+    run(sys.executable, "-m", "pip", "wheel", "--requirement", lock, "--wheel-dir", build / "installers/wheels")
+
+
+def require_debian() -> tuple[str, str]:
+    """Return the suite and the mirror for `bootstrap`, or skip the test if this machine cannot create a Debian system."""
+    require("mmdebstrap", "unshare")
+    if os.getuid() != 0 or subprocess.run(["unshare", "--mount", "true"], check=False).returncode:
+        pytest.skip("mmdebstrap needs root and mount namespaces")
+    suite = platform.freedesktop_os_release().get("VERSION_CODENAME", "stable")
+    return suite, find_mirror(suite) or pytest.skip("apt has no Debian mirror")
+
+
+def build_release(folder: Path) -> None:
+    """Put the release into `dist`, next to the results of `prepare_targets`."""
+    require("helm", "objdump", "rpmbuild")
+    suite, mirror = require_debian()
+    with package_registries(), ThreadPoolExecutor() as threads:
+        targets = threads.submit(prepare_targets, folder, suite, mirror)
+        run(
+            "env",
+            f"PYTHON={RELEASE_PYTHON}",
+            f"IMAGE_REPOSITORY={IMAGE_REPOSITORY}",
+            ROOT / "scripts/release",
+            folder / "dist",
+        )
+        targets.result()

@@ -1,0 +1,62 @@
+"""The script of the chart's Job that creates the token of the catalog sync, with a real server."""
+
+import os
+import subprocess
+from pathlib import Path
+from typing import Final
+
+from tests.framework.agents import HTTP_PORT, Agent, run_agent
+from tests.framework.installed_programs import needs
+from tests.framework.paths import ROOT
+from tests.framework.waiting import until
+
+pytestmark = [needs("curl"), needs("jq")]
+
+SCRIPT: Final = ROOT / "packaging/helm/discovery/files/sync-token.sh"
+ROOT_TOKEN, FIRST, SECOND = (f"00000000-0000-4000-8000-00000000000{digit}" for digit in "123")
+SETTINGS: Final = f"""acl {{
+  enabled = true
+  default_policy = "deny"
+  tokens {{
+    initial_management = "{ROOT_TOKEN}"
+  }}
+}}
+"""
+
+
+def run_job(server: Agent, folder: Path, secret: str) -> str:
+    """Run the script without TLS, and with `folder` in place of the mounted secrets. Return its output."""
+    files = {"server/acl.hcl": SETTINGS, "sync/token": secret, "tls/ca.pem": "", "tls/agent.pem": "", "tls/agent-key.pem": ""}
+    for name, content in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(content)
+    script = SCRIPT.read_text().replace("/etc/discovery", str(folder))
+    script = script.replace("https://$SERVERS:8501", f"http://{server.address}:{HTTP_PORT}")
+    variables = os.environ | {"RULES": 'node_prefix "" { policy = "read" }', "TMPDIR": str(folder)}
+    done = subprocess.run(["bash", "-c", script], env=variables, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def has_token(server: Agent, secret: str) -> bool:
+    return server.status_of("GET", f"/v1/acl/token/self?token={secret}")[0] == 200
+
+
+def test_job_does_not_create_a_deleted_token_again(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "s1", "-dev", f"-hcl={SETTINGS}") as server:
+        until(lambda: has_token(server, ROOT_TOKEN), "the management token")
+        run_job(server, tmp_path, FIRST)
+        token = server.http("GET", f"/v1/acl/token/self?token={FIRST}")
+        assert [policy["Name"] for policy in token["Policies"]] == ["kubernetes-sync"]
+        assert "exists" in run_job(server, tmp_path, FIRST)
+
+        server.http("DELETE", f"/v1/acl/token/{token['AccessorID']}?token={ROOT_TOKEN}")
+        # Each run writes the policy, and must keep the record in it for the next one.
+        for _ in range(2):
+            output = run_job(server, tmp_path, FIRST)
+            assert not has_token(server, FIRST)
+            assert "has been deleted" in output
+
+        run_job(server, tmp_path, SECOND)
+        assert has_token(server, SECOND)
+        assert not has_token(server, FIRST)

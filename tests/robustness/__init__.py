@@ -1,0 +1,1 @@
+"""Searches for bugs with generated inputs, injected faults and long runs."""

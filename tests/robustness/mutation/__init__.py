@@ -1,0 +1,1 @@
+"""Mutation testing, which finds changes of the source that no test notices."""

@@ -1,0 +1,1 @@
+"""Linearizability while servers are killed, paused and partitioned."""

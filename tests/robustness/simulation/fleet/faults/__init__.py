@@ -1,0 +1,1 @@
+"""Parts of the simulation that inject faults or act as operators."""

@@ -1,0 +1,1 @@
+"""Parts of the simulation with several datacenters or peered clusters."""

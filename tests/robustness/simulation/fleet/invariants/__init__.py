@@ -1,0 +1,1 @@
+"""Models and rules that the answers and states of a fleet must satisfy."""

@@ -1,0 +1,1 @@
+"""Parts of the simulation that use one API and check its answers."""

@@ -1,0 +1,43 @@
+"""The soak runs, and its verdict tells growth from noise."""
+
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from tests.robustness.soak.trends import DESCRIPTORS, DISK, MEMORY, RESOURCES, TASKS, Resource, find_trend
+
+
+@pytest.mark.parametrize(
+    ("resource", "value_at", "keeps_growing"),
+    [
+        pytest.param(MEMORY, lambda minute: 100 + min(minute, 25), False, id="cache that fills"),
+        pytest.param(MEMORY, lambda minute: 100 + 0.16 * (minute - 30), False, id="4.8 %"),
+        pytest.param(MEMORY, lambda minute: 100 + 0.17 * (minute - 30), True, id="5.1 %"),
+        pytest.param(MEMORY, lambda minute: 150 if minute == 60 else 100, False, id="peak at the end"),
+        pytest.param(MEMORY, lambda minute: 200 if minute == 30 else 100 + minute, True, id="leak behind a peak"),
+        pytest.param(MEMORY, lambda minute: 100 + 2 * (minute // 4), True, id="leak with each new leader"),
+        pytest.param(DESCRIPTORS, lambda minute: 30 + minute // 2, True, id="unclosed files"),
+        pytest.param(TASKS, lambda minute: 45 if minute > 45 else 30, False, id="follower becomes leader"),
+        pytest.param(DISK, lambda minute: 20 + 3 * (minute % 4), False, id="log between snapshots"),
+        pytest.param(DISK, lambda minute: minute + 3 * (minute % 4), True, id="old snapshots remain"),
+        pytest.param(DISK, lambda _: 0, False, id="no files"),
+    ],
+)
+def test_verdict_tells_growth_from_noise(resource: Resource, value_at: Callable[[int], float], keeps_growing: bool) -> None:
+    assert find_trend([(minute, value_at(minute)) for minute in range(1, 61)]).exceeds(resource) == keeps_growing
+
+
+def test_short_soak_writes_tables_and_picture(tmp_path: Path) -> None:
+    """The agents still load modules during such a short run, so both verdicts are valid."""
+    command = [sys.executable, "-m", "tests.robustness.soak", "0.05", "--output", str(tmp_path)]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert "Report, picture and logs are in" in result.stdout, result.stdout + result.stderr
+    report = (tmp_path / "report.txt").read_text()
+    assert all(resource.title in report for resource in RESOURCES)
+    assert result.returncode == ("FAILED" in report)
+    lines = ElementTree.parse(tmp_path / "report.svg").findall(".//{*}polyline")
+    assert len(lines) == 5 * (len(RESOURCES) - 1) + 3, "servers share one for tasks"

@@ -1,1 +1,0 @@
-"""Helpers and plugins of pytest that the whole suite uses, and their own tests."""

@@ -1,0 +1,1 @@
+"""Tests of single packages. The directories mirror `src/discovery`."""

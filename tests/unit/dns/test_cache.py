@@ -1,0 +1,280 @@
+"""Tests of the cache of encoded responses: when responses are cached, and for how long."""
+
+import struct
+from typing import Final
+
+import dns.edns
+import pytest
+
+from discovery.dns.cache import (
+    LONG_RESPONSE_BYTES,
+    MAX_AGE_SECONDS,
+    MAX_LONG_VARIANTS,
+    MAX_VARIANTS,
+    VARIANT_AGE_SECONDS,
+    CachedResponse,
+    ResponseCache,
+)
+from discovery.dns.options import DnsOptions
+from tests.framework.waiting import wait_until
+from tests.unit.dns.catalog import FakeCatalog, FakeWatch, reference_catalog
+from tests.unit.dns.helpers import running_server
+
+KEY: Final = b"query"
+
+
+class NumberedResponses:
+    """Response builder whose responses contain consecutive numbers."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def __call__(self) -> bytes:
+        self.count += 1
+        return b"id" + struct.pack("!I", self.count)
+
+
+def cached_response(
+    build: NumberedResponses,
+    watch: FakeWatch | None = None,
+    *,
+    has_variants: bool = True,
+    leader_only: bool = False,
+    example: bytes = b"abcd",
+) -> CachedResponse:
+    return CachedResponse(
+        build,
+        example,
+        watch=watch or FakeWatch(),
+        has_variants=has_variants,
+        leader_only=leader_only,
+        valid_until=MAX_AGE_SECONDS,
+    )
+
+
+def make_cache(*, holds_lease: bool = True, max_entries: int = 4, max_bytes: int = 1 << 20) -> ResponseCache:
+    return ResponseCache(lambda: holds_lease, max_entries=max_entries, max_bytes=max_bytes)
+
+
+def next_numbers(cache: ResponseCache, count: int, now: float) -> list[int]:
+    return [int.from_bytes(cached.next_variant(now)) for _ in range(count) if (cached := cache.get(KEY, now))]
+
+
+def test_cache_rotates_variants_and_renews_them() -> None:
+    cache, build = make_cache(), NumberedResponses()
+    cache.add(KEY, cached_response(build))
+    first = next_numbers(cache, MAX_VARIANTS, 0.5)
+    assert first == list(range(1, MAX_VARIANTS + 1))
+    assert sorted(next_numbers(cache, MAX_VARIANTS, 1.0)) == first
+    assert next_numbers(cache, 1, 0.5 + VARIANT_AGE_SECONDS) == [MAX_VARIANTS + 1]
+
+
+def test_long_responses_have_fewer_variants() -> None:
+    cache, build = make_cache(), NumberedResponses()
+    cache.add(KEY, cached_response(build, example=b"x" * (LONG_RESPONSE_BYTES + 1)))
+    assert sorted(set(next_numbers(cache, 100, 0.5))) == list(range(1, MAX_LONG_VARIANTS + 1))
+
+
+def test_response_without_variants_is_encoded_once() -> None:
+    cache, build = make_cache(), NumberedResponses()
+    cache.add(KEY, cached_response(build, has_variants=False, example=build()))
+    assert next_numbers(cache, 5, 0.5) + next_numbers(cache, 5, 0.5 + VARIANT_AGE_SECONDS) == [1] * 10
+
+
+def test_fired_watch_invalidates_response() -> None:
+    cache, watch = make_cache(), FakeWatch()
+    cache.add(KEY, cached_response(NumberedResponses(), watch))
+    assert cache.get(KEY, 0.0) is not None
+    watch.fired = True
+    assert cache.get(KEY, 0.0) is None
+    assert len(cache) == 0
+    cache.add(KEY, cached_response(NumberedResponses(), watch))
+    assert len(cache) == 0
+
+
+def test_response_expires_after_maximum_age() -> None:
+    cache = make_cache()
+    cache.add(KEY, cached_response(NumberedResponses()))
+    assert cache.get(KEY, MAX_AGE_SECONDS - 0.1) is not None
+    assert cache.get(KEY, MAX_AGE_SECONDS) is None
+
+
+@pytest.mark.parametrize("holds_lease", [False, True])
+def test_leader_only_response_requires_lease(holds_lease: bool) -> None:
+    cache = make_cache(holds_lease=holds_lease)
+    cache.add(KEY, cached_response(NumberedResponses(), leader_only=True))
+    assert (cache.get(KEY, 0.0) is not None) == holds_lease
+
+
+def test_cache_evicts_least_recently_used_response() -> None:
+    cache = make_cache(max_entries=2)
+    for key in (b"a", b"b"):
+        cache.add(key, cached_response(NumberedResponses()))
+    assert cache.get(b"a", 0.0)
+    cache.add(b"c", cached_response(NumberedResponses()))
+    assert cache.get(b"b", 0.0) is None
+    assert cache.get(b"a", 0.0)
+    assert cache.get(b"c", 0.0)
+
+
+def test_cache_size_in_bytes_is_limited() -> None:
+    example = b"x" * 100
+    entry_bytes = cached_response(NumberedResponses(), example=example).memory_bytes
+    cache = make_cache(max_entries=1000, max_bytes=10 * entry_bytes)
+    for index in range(100):
+        cache.add(b"%d" % index, cached_response(NumberedResponses(), example=example))
+    assert len(cache) == 9
+    cache.add(b"large", cached_response(NumberedResponses(), example=b"x" * 200))
+    assert cache.get(b"large", 0.0) is None
+    assert len(cache) == 9
+
+
+# --- Cache in the server ---------------------------------------------------------------------------------------------
+
+
+async def test_repeated_query_reads_catalog_only_after_change() -> None:
+    catalog = reference_catalog()
+    async with running_server(catalog) as client:
+        for _ in range(5):
+            assert len((await client.query("web.service.consul")).answer) == 2
+        assert len(catalog.calls) == 1
+        assert client.server.hits == 4
+        catalog.add_service(catalog.nodes[0], "web", 82, address="10.1.2.4")
+        assert len((await client.query("web.service.consul")).answer) == 3
+        catalog.remove("web")
+        assert (await client.query("web.service.consul")).rcode == "NXDOMAIN"
+        catalog.add_service(catalog.nodes[0], "web", 83)
+        assert (await client.query("web.service.consul")).rcode == "NOERROR"
+
+
+@pytest.mark.parametrize(
+    ("name", "record_type"),
+    [("web.service.consul", "SRV"), ("node1.node.consul", "A"), ("nope.service.consul", "A"), ("consul", "SOA")],
+)
+async def test_responses_are_cached(name: str, record_type: str) -> None:
+    async with running_server() as client:
+        first = await client.query(name, record_type)
+        again = await client.query(name, record_type)
+        assert client.server.hits == 1
+        assert (first.rcode, first.answer, first.authority) == (again.rcode, again.answer, again.authority)
+        assert first.message.id != again.message.id
+
+
+async def test_different_queries_have_separate_cache_entries() -> None:
+    async with running_server() as client:
+        assert (await client.query("web.service.consul")).edns is None
+        assert (await client.query("web.service.consul", edns=1232)).edns == 1232
+        assert (await client.query("web.service.consul", edns=600)).edns == 600
+        assert len((await client.query("big.service.consul", tcp=True)).answer) == 12
+        assert len((await client.query("big.service.consul")).answer) == 3
+        assert client.server.hits == 0
+
+
+@pytest.mark.parametrize("tcp", [False, True])
+async def test_spellings_of_name_share_cached_response(tcp: bool) -> None:
+    async with running_server() as client:
+        for index, name in enumerate(("WeB.seRVice.CONSUL", "web.service.consul", "WEB.SERVICE.CONSUL")):
+            response = await client.query(name, "SRV", tcp=tcp)
+            assert all(line.startswith(f"{name}. ") for line in response.answer)
+            assert any(line.endswith(" 80 node1.node.dc1.consul.") for line in response.answer)
+            assert any(line.startswith("node1.node.dc1.consul. ") for line in response.additional)
+            assert client.server.hits == index
+
+
+async def test_owner_names_without_compression_match_query_spelling() -> None:
+    async with running_server(options=DnsOptions(disable_compression=True)) as client:
+        for name in ("WeB.service.consul", "web.service.consul", "WeB.service.consul"):
+            assert all(line.startswith(f"{name}. ") for line in (await client.query(name)).answer)
+        assert client.server.hits == 1
+
+
+async def test_queries_with_different_cookies_share_cached_response() -> None:
+    async with running_server() as client:
+        for index in range(3):
+            cookie = dns.edns.GenericOption(dns.edns.OptionType.COOKIE, bytes((index,)) * 8)
+            response = await client.query("web.service.consul", edns=1232, options=[cookie])
+            assert (len(response.answer), response.edns, response.message.options) == (2, 1232, ())
+        assert client.server.hits == 2
+        for _ in range(2):
+            subnet = dns.edns.ECSOption("192.0.2.0", 24)
+            response = await client.query("web.service.consul", edns=1232, options=[subnet])
+            assert [option.to_text() for option in response.message.options] == ["ECS 192.0.2.0/24 scope/0"]
+        assert client.server.hits == 2
+
+
+async def test_prepared_queries_and_aliases_are_not_cached() -> None:
+    async with running_server() as client:
+        for name in ("webq.query.consul", "cnamesvc.service.consul"):
+            await client.query(name)
+            await client.query(name)
+        assert client.server.hits == 0
+
+
+async def test_alias_response_reflects_change_of_target() -> None:
+    catalog = reference_catalog()
+    async with running_server(catalog) as client:
+        assert len((await client.query("cnamesvc.service.consul")).answer) == 3
+        catalog.add_service(catalog.nodes[0], "web", 82, address="10.1.2.4")
+        assert len((await client.query("cnamesvc.service.consul", edns=1232)).answer) == 4
+
+
+async def test_replies_without_watch_are_not_cached() -> None:
+    catalog = reference_catalog()
+    catalog.returns_watches = False
+    async with running_server(catalog, DnsOptions(allow_stale=False)) as client:
+        for _ in range(3):
+            await client.query("web.service.consul")
+        assert len(catalog.calls) == 3
+        assert client.server.hits == 0
+
+
+async def test_repeated_lookups_on_remote_server_are_cached() -> None:
+    catalog = reference_catalog()
+    catalog.returns_watches = False
+    async with running_server(catalog) as client:
+        for _ in range(10):
+            assert len((await client.query("web.service.consul", edns=1232)).answer) == 2
+        assert client.server.hits == 8
+        await wait_until(lambda: catalog.blocked_queries == 1, "the blocking query", pause_seconds=0)
+        catalog.add_service(catalog.nodes[0], "web", 82, address="10.1.2.4")
+        await wait_until(lambda: catalog.blocked_queries == 1, "the blocking query", pause_seconds=0)
+        for _ in range(2):
+            assert len((await client.query("web.service.consul", edns=1232)).answer) == 3
+        assert client.server.hits == 9
+        catalog.remove("web")
+        await wait_until(lambda: catalog.blocked_queries == 1, "the blocking query", pause_seconds=0)
+        assert (await client.query("web.service.consul")).rcode == "NXDOMAIN"
+
+
+async def test_reconfiguration_clears_cache() -> None:
+    async with running_server() as client:
+        assert (await client.query("web.service.consul")).message.answer[0].ttl == 0
+        client.server.reconfigure(DnsOptions(service_ttl={"*": 3}))
+        assert (await client.query("web.service.consul")).message.answer[0].ttl == 3
+
+
+async def test_consistent_responses_are_cached_only_on_leader() -> None:
+    catalog = reference_catalog()
+    async with running_server(catalog, DnsOptions(allow_stale=False)) as client:
+        await client.query("web.service.consul")
+        await client.query("web.service.consul")
+        assert (len(catalog.calls), catalog.calls[0][1].allow_stale) == (1, False)
+        catalog.is_leader = False
+        await client.query("web.service.consul")
+        assert len(catalog.calls) == 2
+
+
+async def test_reply_older_than_max_stale_is_read_from_leader() -> None:
+    catalog = reference_catalog()
+    catalog.last_contact = 11 * 10**9
+    async with running_server(catalog, DnsOptions(max_stale=10)) as client:
+        await client.query("web.service.consul")
+        assert [request.allow_stale for _, request in catalog.calls] == [True, False]
+
+
+async def test_stale_queries_are_counted() -> None:
+    catalog = FakeCatalog()
+    catalog.last_contact = 6 * 10**9
+    async with running_server(catalog) as client:
+        await client.query("web.service.consul")
+        assert client.server._metrics.dns_stale_queries.count == 1

@@ -1,0 +1,43 @@
+"""Tests of clients that send more lookups than the agent has time for."""
+
+import asyncio
+
+import dns.message
+import dns.rcode
+import pytest
+
+from discovery.dns import server as server_module
+from discovery.tasks import get_scheduler
+from tests.framework.waiting import wait_until
+from tests.unit.dns.catalog import reference_catalog
+from tests.unit.dns.helpers import running_server
+
+FLOODER, OTHER = "10.0.1", "10.0.2"
+"""Networks of the clients."""
+
+
+@pytest.mark.parametrize("addresses", [1, 2, 5, 20])
+async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: pytest.MonkeyPatch, addresses: int) -> None:
+    monkeypatch.setattr(server_module, "MAX_IN_FLIGHT", 40)
+    scheduler, has_turn = get_scheduler(), asyncio.Event()
+    # The real scheduler would resume the flood while the test looks at it.
+    monkeypatch.setattr(scheduler, "has_time", lambda: False)
+    monkeypatch.setattr(scheduler, "wait", lambda is_long=False: has_turn.wait())
+    codes: dict[str, list[int]] = {FLOODER: [], OTHER: []}
+    query = dns.message.make_query("web.service.consul", "A").to_wire()
+    async with running_server(reference_catalog()) as client:
+
+        async def send(network: str, number: int) -> None:
+            address = f"{network}.{number % addresses}"
+            client.server.handle_query(query, address, lambda response: codes[network].append(response[3] & 15), tcp=False)
+            await asyncio.sleep(0)
+
+        for number, network in enumerate([FLOODER] * 100 + [OTHER]):
+            await send(network, number)
+        assert codes == {FLOODER: [dns.rcode.SERVFAIL] * 80, OTHER: []}
+        has_turn.set()
+        await wait_until(
+            lambda: len(codes[FLOODER]) == 100 and bool(codes[OTHER]), "the responses to both clients", pause_seconds=0
+        )
+        assert codes[FLOODER][80:] + codes[OTHER] == [dns.rcode.NOERROR] * 21
+        assert not client.server._waiting
