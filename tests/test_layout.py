@@ -49,3 +49,14 @@ def test_no_file_imports_a_test_file() -> None:
             names = list_imports_of_tests(path.read_text(), ".".join(relative.parent.parts))
             violations += [f"{relative} imports {name}" for name in names]
     assert not violations, "move these definitions to a helper module next to the tests, or to tests/framework"
+
+
+@pytest.mark.parametrize("directory", ["tests/framework", "benchmarks"])
+def test_framework_and_benchmarks_import_no_other_test_directory(directory: str) -> None:
+    violations = []
+    for path in sorted((ROOT / directory).rglob("*.py")):
+        relative = path.relative_to(ROOT)
+        for name in list_imported_names(path.read_text(), ".".join(relative.parent.parts)):
+            if name.startswith("tests.") and not name.startswith("tests.framework."):
+                violations.append(f"{relative} imports {name}")
+    assert not violations, "move these definitions to tests/framework"

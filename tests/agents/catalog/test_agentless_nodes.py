@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, current_back_end, run_agent
 from tests.framework.features.kubernetes.pod_registrations import VIRTUAL_NODE, build_pod
 
@@ -23,7 +23,7 @@ def register(server: Agent, *bodies: dict[str, Any]) -> None:
 
 
 def run(server: Agent, *arguments: str) -> str:
-    result = programs.run(*arguments, address=f"{server.address}:{HTTP_PORT}")
+    result = command_line.run(*arguments, address=f"{server.address}:{HTTP_PORT}")
     return result.out + result.err
 
 

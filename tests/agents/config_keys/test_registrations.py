@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, SEEDS, Agent, BackEnd, run_agent
 from tests.framework.certificates import Authority
 from tests.framework.operations.tls import files
@@ -387,8 +387,8 @@ def test_definitions_in_files_get_the_warnings(agent: Agent, tmp_path: Path) -> 
           connect { sidecar_service { check { ttl = "1h" method = "PUT" } } }
         }
         check { name = "node" ttl = "1h" timeout = "1s" }""")
-    validated = programs.run("validate", str(file))
-    registered = programs.run("services", "register", str(file), address=f"{agent.address}:{HTTP_PORT}")
+    validated = command_line.run("validate", str(file))
+    registered = command_line.run("services", "register", str(file), address=f"{agent.address}:{HTTP_PORT}")
     for text in ("Body has no effect", "Method has no effect", "namespace has no effect"):
         assert text in validated.out + validated.err
         assert text in registered.err

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import Agent, Cluster, fresh_address, run_agent, running
 from tests.framework.waiting import until
 
@@ -72,7 +72,7 @@ def test_server_warns_if_it_advertises_a_closed_server_port(tmp_path: Path, list
     ]:
         (tmp_path / "a.hcl").write_text(server)
         (tmp_path / "b.hcl").write_text(settings)
-        result = programs.run("validate", str(tmp_path / "a.hcl"), str(tmp_path / "b.hcl"))
+        result = command_line.run("validate", str(tmp_path / "a.hcl"), str(tmp_path / "b.hcl"))
         assert result.code == 0, result.err
         assert (f"{advertised} is {other}, but the server port" in result.err) is is_closed
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, Cluster, run_agent, running
 from tests.framework.features.mesh.protections import storing_protections
 from tests.framework.waiting import until
@@ -27,8 +27,8 @@ def client(cluster: Cluster) -> Agent:
     return cluster.agents[-1]
 
 
-def run(agent: Agent, *words: str, stdin: str = "") -> programs.Result:
-    return programs.run(*words, address=f"{agent.address}:{HTTP_PORT}", stdin=stdin)
+def run(agent: Agent, *words: str, stdin: str = "") -> command_line.Result:
+    return command_line.run(*words, address=f"{agent.address}:{HTTP_PORT}", stdin=stdin)
 
 
 def list_registrations(name: str, **fields: Any) -> list[tuple[str, Any]]:
@@ -215,7 +215,7 @@ def test_secondary_datacenter_refuses_what_its_primary_one_would_store(tmp_path:
 def test_bootstrap_entry_with_a_protection_is_an_invalid_configuration(tmp_path: Path) -> None:
     entry = 'kind = "proxy-defaults" name = "global" config { envoy_local_cluster_json = "{}" }'
     (file := tmp_path / "server.hcl").write_text(f"server = true config_entries {{ bootstrap {{ {entry} }} }}")
-    result = programs.run("validate", "-partial", str(file))
+    result = command_line.run("validate", "-partial", str(file))
     assert result.code == 1
     assert "config_entries.bootstrap[0]: Config.envoy_local_cluster_json is not supported" in result.err
 

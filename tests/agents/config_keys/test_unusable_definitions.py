@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, run_agent
 from tests.framework.waiting import until
 
@@ -114,7 +114,7 @@ def test_file_gets_the_warnings_from_validate_the_log_and_services_register(tmp_
         assert "payments-api.v2" in agent.http("GET", "/v1/agent/services")
         texts = [agent.log()]
         for words in (("validate", "-partial"), ("services", "register")):
-            result = programs.run_in_process(*words, str(file), address=address, variables={})
+            result = command_line.run_in_process(*words, str(file), address=address, variables={})
             assert result.code == 0
             texts.append(result.err)
         until(lambda: agent.log().count("a part of a registration cannot work") == 2, "the log of the registration")

@@ -1,4 +1,7 @@
-"""Use of a new capability while a server is down. `tests/compatibility/upgrade` has clusters with servers of the previous release."""
+"""Use of a new capability while a server is down.
+
+`tests/compatibility/upgrade` has clusters with servers of the previous release.
+"""
 
 from functools import partial
 from pathlib import Path

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from discovery.__main__ import main
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import Agent
 from tests.framework.certificates import Authority
 from tests.framework.operations.tls import HTTPS_PORT, SERVER_NAME, files
@@ -15,7 +15,7 @@ from tests.framework.waiting import until
 
 
 def run(*arguments: str) -> str:
-    result = programs.run(*arguments)
+    result = command_line.run(*arguments)
     return result.out + result.err
 
 

@@ -26,7 +26,10 @@ RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
 OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers|health_service")
 OF_OTHER_CLUSTERS = re.compile("replication_(lag|primary)|peering_")
-"""Series that need a secondary datacenter or a peer. `tests/agents/datacenters/test_replaced_primary.py` and `test_silence.py` read them."""
+"""Series that need a secondary datacenter or a peer.
+
+`tests/agents/datacenters/test_replaced_primary.py` and `test_silence.py` read them.
+"""
 
 
 @needs("promtool")

@@ -251,7 +251,10 @@ def test_row_10_agent_self_has_fields_that_clients_read(agent: Agent) -> None:
 
 
 def test_row_11_registration_is_visible_without_periodic_sync(agent: Agent) -> None:
-    """The periodic sync comes only once a minute. `tests/unit/local/test_anti_entropy.py` shows in virtual time that there is no delay."""
+    """The periodic sync comes only once a minute.
+
+    `tests/unit/local/test_anti_entropy.py` shows in virtual time that there is no delay.
+    """
     for name in ("prompt-1", "prompt-2"):
         assert register(agent, name)["Service"]["Service"] == name
 

@@ -1,7 +1,7 @@
 """Comparison of the results of one step, and the list of intended differences.
 
-IDs, indexes, times and the texts of errors are not compared. A missing field equals an empty one: `tests/compatibility/conformance` compares
-the exact form of responses, and this test compares what they mean.
+IDs, indexes, times and the texts of errors are not compared. A missing field equals an empty one:
+`tests/compatibility/conformance` compares the exact form of responses, and this test compares what they mean.
 """
 
 import json

@@ -1,7 +1,8 @@
 """Each read, with each of its parameters, gives the same result in mixed clusters and in clusters of one program.
 
-Our server and a real Consul server get the same data. The result of our server is the expected one: `tests/compatibility/conformance`
-compares it with the recorded responses of Consul 1.16.4. `READS_SEED` selects other combinations of parameters.
+Our server and a real Consul server get the same data. The result of our server is the expected one:
+`tests/compatibility/conformance` compares it with the recorded responses of Consul 1.16.4. `READS_SEED` selects other
+combinations of parameters.
 """
 
 import json

@@ -166,7 +166,10 @@ NEWER_STEPS: Final = (
     Step("", "GET config/service-intentions/db", '"PathPrefix":"/a"'),
     Step("", "DELETE connect/intentions/exact?source=a&destination=db", "true"),
 )
-"""Steps that Consul 1.8.7 lacks. `test_hand_built_messages.py` and `tests/unit/server/test_consul_grpc.py` have their messages too."""
+"""Steps that Consul 1.8.7 lacks.
+
+`test_hand_built_messages.py` and `tests/unit/server/test_consul_grpc.py` have their messages too.
+"""
 LAST_STEPS: Final = (
     Step("ACL.RoleDelete", "DELETE acl/role/<role>", "true"),
     Step("ACL.PolicyDelete", "DELETE acl/policy/<policy>", "true"),

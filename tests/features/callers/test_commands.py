@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, run_agent
 from tests.framework.waiting import until
 
@@ -18,8 +18,8 @@ ACL = f"""-hcl=acl {{
 ENABLED = "-hcl=callers { enabled = true }"
 
 
-def run(agent: Agent, command: str, token: str = ROOT) -> programs.Result:
-    return programs.run(*command.split(), address=f"{agent.address}:{HTTP_PORT}", variables={"CONSUL_HTTP_TOKEN": token})
+def run(agent: Agent, command: str, token: str = ROOT) -> command_line.Result:
+    return command_line.run(*command.split(), address=f"{agent.address}:{HTTP_PORT}", variables={"CONSUL_HTTP_TOKEN": token})
 
 
 def put(agent: Agent, path: str, body: object) -> Any:
@@ -34,7 +34,7 @@ def list_callers(agent: Agent) -> list[tuple[str, int]]:
     return sorted((each["Service"], each["Count"]) for each in agent.http("GET", f"/v1/callers?token={ROOT}")["Callers"])
 
 
-def list_warned(result: programs.Result) -> list[str]:
+def list_warned(result: command_line.Result) -> list[str]:
     assert result.code == 0, result
     return [line.split()[1] for line in result.err.splitlines()]
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from discovery_client import Client
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent
 from tests.framework.waiting import until
 
@@ -50,9 +50,9 @@ def configure_watches(agent: Agent, *watches: object) -> None:
 
 def test_commands_for_operators_are_no_callers(agent: Agent) -> None:
     address = f"{agent.address}:{HTTP_PORT}"
-    assert "resolves consul.service.consul" in programs.run_in_process("doctor", address=address).out
+    assert "resolves consul.service.consul" in command_line.run_in_process("doctor", address=address).out
     for command in ("status web", "services zombies", "maint -enable -service=web", "catalog nodes -service=db"):
-        result = programs.run_in_process(*command.split(), address=address)
+        result = command_line.run_in_process(*command.split(), address=address)
         assert result.code == 0, result
     # A report has all earlier lookups of its agent, so this last one shows that there were no others.
     expect(agent, {("db", "http", "", False)})
@@ -69,7 +69,7 @@ def test_watches_and_proxies_are_open_until_they_end(agent: Agent) -> None:
             "watch -type=service -service=web true",
             f"connect proxy -service=shop -upstream=db:{agent.address}:9000",
         ):
-            process = stack.enter_context(programs.start(*command.split(), address=address))
+            process = stack.enter_context(command_line.start(*command.split(), address=address))
             stack.callback(process.kill)
         client = stack.enter_context(Client(address))
         assert client.services.instances("mail")

@@ -10,7 +10,7 @@ from discovery.features.etcd.state import costs, errors
 from discovery.features.etcd.state import operations as o
 from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
-from tests.framework import server_rig as rig
+from tests.framework import server_rig
 from tests.framework.features.etcd.helpers import write
 from tests.framework.schema import METHODS
 from tests.framework.server_rig import start_cluster, unused_host
@@ -31,7 +31,7 @@ async def test_etcd_calls_of_other_hosts_are_refused(tmp_path: Path, datacenter:
 @pytest.mark.parametrize(("count", "size"), [(1, 32 << 20), (80, 1 << 20)])
 async def test_follower_forwards_large_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int, size: int) -> None:
     # The servers share one event loop, which these writes occupy for longer than the usual timeouts.
-    monkeypatch.setattr(rig, "RAFT", msgspec.structs.replace(rig.RAFT, raft_multiplier=10, lease_timeout=0.3))
+    monkeypatch.setattr(server_rig, "RAFT", msgspec.structs.replace(server_rig.RAFT, raft_multiplier=10, lease_timeout=0.3))
     async with start_cluster(tmp_path, 2, rpc_hold_time=60.0) as cluster:
         (await cluster.leader()).server._rpc.buffers._max_total = 70 << 20
         backend = await (await cluster.followers())[0].server.context.load_feature("etcd")

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, run_agent
 from tests.framework.certificates import Authority
 
@@ -94,8 +94,8 @@ def test_reviewer_token_needs_acl_write(agent: Agent, tmp_path: Path) -> None:
     assert secret in str(call(agent, "GET", "acl/auth-method/k8s", token=ROOT))
 
 
-def run(agent: Agent, command: str) -> programs.Result:
-    return programs.run(*command.split(), address=f"{agent.address}:{HTTP_PORT}", variables={"CONSUL_HTTP_TOKEN": ROOT})
+def run(agent: Agent, command: str) -> command_line.Result:
+    return command_line.run(*command.split(), address=f"{agent.address}:{HTTP_PORT}", variables={"CONSUL_HTTP_TOKEN": ROOT})
 
 
 def test_commands_print_no_control_characters_of_others(agent: Agent) -> None:

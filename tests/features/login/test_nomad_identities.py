@@ -1,7 +1,7 @@
 """Requests of Nomad's workload identities, sent through a client agent. Nomad 1.7 and later are not part of CI.
 
-Source: a run of Nomad 1.11.3 with `nomad setup consul` and the jobs of `tests/compatibility/integrations`. Its auth method has a `JWKSURL` where
-this one has the key itself.
+Source: a run of Nomad 1.11.3 with `nomad setup consul` and the jobs of `tests/compatibility/integrations`. Its auth method has a
+`JWKSURL` where this one has the key itself.
 """
 
 from collections.abc import Iterator

@@ -17,7 +17,7 @@ from discovery.features.login.methods.json_client import ProviderUnavailable
 from discovery.features.login.methods.pending_logins import PendingLogin, PendingLogins
 from discovery.model.acl import AuthMethod
 from discovery.syntax.duration import Duration
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, Cluster, background, running
 from tests.framework.waiting import until
 
@@ -340,7 +340,9 @@ def test_secret_needs_acl_write(agent: Agent, provider: FakeProvider) -> None:
 def test_command_ignores_foreign_redirects(agent: Agent, provider: FakeProvider, tmp_path: Path) -> None:
     flags = ("-type=oidc", "-method=sso", "-token-sink-file=sink", "-oidc-callback-listen-addr=localhost:0")
     variables = {"BROWSER": f"sh -c 'echo \"$0\" >{tmp_path}/new && mv {tmp_path}/new {tmp_path}/url' %s"}
-    with programs.start("login", *flags, address=f"{agent.address}:{HTTP_PORT}", folder=tmp_path, variables=variables) as command:
+    with command_line.start(
+        "login", *flags, address=f"{agent.address}:{HTTP_PORT}", folder=tmp_path, variables=variables
+    ) as command:
         try:
             url = until((tmp_path / "url").read_text, "the browser").strip()
             own, foreign = provider.authorize(url), begin(agent, provider)
@@ -367,7 +369,7 @@ def test_logs_and_archives_have_no_secret_or_code(cluster: Cluster, agent: Agent
 
     def record() -> str:
         """Return the content of an archive, or nothing if a busy machine has completed no login in its second."""
-        with programs.start("debug", *flags, address=f"{server.address}:{HTTP_PORT}") as command:
+        with command_line.start("debug", *flags, address=f"{server.address}:{HTTP_PORT}") as command:
             until(lambda: log_in(command), "the archive")
             assert command.returncode == 0, command.communicate()
         with tarfile.open(path := next(tmp_path.glob("debug*.gz"))) as archive:

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from tests.compatibility.consul_clients.go_suite import MODULE, has_suitable_go
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, SHORT_TIMEOUTS, Agent, Cluster, run_agent, running
 from tests.framework.namespaces import package_registries
 from tests.framework.waiting import until
@@ -28,7 +28,7 @@ def provider(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealProvider]
 def log_in(agent: Agent, provider: RealProvider, person: str, sink: Path, meanwhile: Callable[[], object] = str) -> str:
     """Log in with the command. Return its error, or an empty string."""
     flags = ("-type=oidc", "-method=sso", f"-token-sink-file={sink}")
-    with programs.start("login", *flags, address=f"{agent.address}:{HTTP_PORT}", variables={"BROWSER": "true"}) as command:
+    with command_line.start("login", *flags, address=f"{agent.address}:{HTTP_PORT}", variables={"BROWSER": "true"}) as command:
         try:
             assert command.stderr is not None
             redirect = provider.log_in(next(line for line in command.stderr if "https://" in line).strip(), person)
@@ -61,7 +61,7 @@ def test_command_logs_in_through_a_client_and_a_new_leader(provider: RealProvide
         for file in (tmp_path / "first", sink):
             token = call(client, "GET", "acl/token/self", token=file.read_text())[1]
             assert (token["Roles"][0]["Name"], token["Description"]) == ("ops", "token created via OIDC login of ann@example.com")
-        assert programs.run("logout", f"-token-file={sink}", address=f"{client.address}:{HTTP_PORT}").code == 0
+        assert command_line.run("logout", f"-token-file={sink}", address=f"{client.address}:{HTTP_PORT}").code == 0
         assert not any(SECRET_PART in agent.log() for agent in cluster.agents)
 
 
@@ -92,7 +92,7 @@ def test_go_client_creates_the_method_and_logs_in(provider: RealProvider, tmp_pa
         subprocess.run(["go", "build", "-o", tmp_path / "oidc", "./oidc"], cwd=MODULE, check=True)
     with run_agent(tmp_path, "s1", "-dev", ACL) as agent:
         create_method(agent, method := build_method(*provider))
-        variables = programs.environment(f"{agent.address}:{HTTP_PORT}", {"CONSUL_HTTP_TOKEN": ROOT})
+        variables = command_line.environment(f"{agent.address}:{HTTP_PORT}", {"CONSUL_HTTP_TOKEN": ROOT})
         with subprocess.Popen(tmp_path / "oidc", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=variables) as go:
             print(json.dumps(method["Config"]), file=go.stdin, flush=True)
             assert go.stdout is not None

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent
 from tests.framework.operations.acl_api import SETTINGS, call
 from tests.framework.operations.acls import MANAGEMENT
@@ -47,7 +47,7 @@ def server(tmp_path_factory: pytest.TempPathFactory, folder: Path) -> Iterator[A
 
 def run(server: Agent, command: str, *arguments: str, stdin: str = "") -> str:
     words = [*command.split(), f"-http-addr={server.address}:{HTTP_PORT}", f"-token={MANAGEMENT}", *arguments]
-    result = programs.run(*words, stdin=stdin)
+    result = command_line.run(*words, stdin=stdin)
     assert result.code == 0, result.err
     return result.out
 

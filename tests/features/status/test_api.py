@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import SHORT_TIMEOUTS, Agent, BackEnd, background
 from tests.framework.operations.acls import MANAGEMENT, call
 from tests.framework.waiting import until
@@ -129,7 +129,7 @@ def add_service(agent: Agent, name: str) -> None:
 def test_cli_reaches_an_agent_in_another_datacenter(agents: Agents) -> None:
     def run(command: str, *arguments: str) -> str:
         flags = (f"-http-addr={agents.remote.address}:8500", f"-token={MANAGEMENT}", "-datacenter=dc1", "-node=client")
-        result = programs.run(*command.split(), *flags, *arguments)
+        result = command_line.run(*command.split(), *flags, *arguments)
         assert result.code == 0, result.err
         return result.out
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, Cluster, run_agent, running
 from tests.framework.waiting import until
 
@@ -24,8 +24,8 @@ def register(agent: Agent, node: str, service: str, status: str = "passing", out
     agent.http("PUT", f"/v1/catalog/register?token={token}", body)
 
 
-def status(agent: Agent, *flags: str) -> programs.Result:
-    return programs.run("status", *flags, address=f"{agent.address}:{HTTP_PORT}")
+def status(agent: Agent, *flags: str) -> command_line.Result:
+    return command_line.run("status", *flags, address=f"{agent.address}:{HTTP_PORT}")
 
 
 def read_report(agent: Agent) -> dict[str, Any]:
@@ -92,7 +92,7 @@ def test_status_is_unknown_if_acls_could_hide_a_failure(tmp_path: Path) -> None:
     services, nodes = 'service_prefix "" { policy = "read" }', 'node_prefix "" { policy = "read" }'
     with run_agent(tmp_path, "s1", "-server", "-bootstrap", acl) as server:
 
-        def run_with(name: str, rules: str) -> programs.Result:
+        def run_with(name: str, rules: str) -> command_line.Result:
             server.http("PUT", f"/v1/acl/policy?token={_ROOT}", {"Name": name, "Rules": rules})
             token = server.http("PUT", f"/v1/acl/token?token={_ROOT}", {"Policies": [{"Name": name}]})
             return status(server, f"-token={token['SecretID']}")
@@ -119,5 +119,5 @@ def test_status_watch_prints_each_change_once(tmp_path: Path, monkeypatch: pytes
             steps.pop(0)()
 
         monkeypatch.setattr("discovery.features.status.commands.time", SimpleNamespace(sleep=run_step))
-        result = programs.run_in_process("status", "-watch", "-format=json", address=f"{server.address}:{HTTP_PORT}")
+        result = command_line.run_in_process("status", "-watch", "-format=json", address=f"{server.address}:{HTTP_PORT}")
     assert [json.loads(line)["Status"] for line in result.out.splitlines()] == ["well", "down", "unknown"]

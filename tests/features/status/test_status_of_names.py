@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from dnslib import QTYPE, RCODE
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, current_back_end, run_agent
 from tests.framework.waiting import until
 
@@ -65,8 +65,8 @@ class Site:
         body = {"Datacenter": datacenter, "Node": node, "Address": _NODES[node], "Service": service, "Check": check}
         self.call("PUT", "catalog/register", body, datacenter)
 
-    def status(self, *arguments: str, token: str = _ROOT) -> programs.Result:
-        return programs.run("status", f"-token={token}", *arguments, address=f"{self.client.address}:{HTTP_PORT}")
+    def status(self, *arguments: str, token: str = _ROOT) -> command_line.Result:
+        return command_line.run("status", f"-token={token}", *arguments, address=f"{self.client.address}:{HTTP_PORT}")
 
     def resolves(self, name: str) -> bool:
         """Return whether a lookup gives an address, or an alias that the client can follow. DNS picks one of several aliases."""
@@ -192,7 +192,7 @@ def test_names_that_lead_to_hidden_data_look_like_missing_ones(site: Site) -> No
     site.call("POST", "query", {"Name": "q", "Service": {"Service": "web"}})
     names = ("api", "secret.web.service.alt", "vault.service.alt", "q.query.alt", "hidden.node.alt", "9.9.9.10.in-addr.arpa")
 
-    def observe() -> list[programs.Result]:
+    def observe() -> list[command_line.Result]:
         return [site.status("-format=json", name, token=site.tokens["public"]) for name in names]
 
     missing = observe()
@@ -211,7 +211,7 @@ def test_status_follows_dns_into_an_outage(tmp_path: Path) -> None:
             server.kill()
             current_back_end().sleep(5)
             assert client.dns("web.service.consul").rr
-            web, other = (programs.run("status", name, address=f"{client.address}:{HTTP_PORT}") for name in ("web", "other"))
+            web, other = (command_line.run("status", name, address=f"{client.address}:{HTTP_PORT}") for name in ("web", "other"))
     assert web.out.startswith("web is in DNS")
     assert "DNS answers from earlier data" in web.out
     assert other.out.startswith("It is unknown whether other is in DNS.")

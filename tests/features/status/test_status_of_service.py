@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from dnslib import QTYPE
 
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, Agent, run_agent
 from tests.framework.waiting import until
 
@@ -49,10 +49,10 @@ class Site:
         service = {"Service": self.name, **fields}
         self.put("catalog/register", {"Node": node, "Address": "127.0.0.9", "Service": service, "Check": check})
 
-    def run(self, *arguments: str, token: str = _ROOT) -> programs.Result:
-        return programs.run(arguments[0], f"-token={token}", *arguments[1:], address=f"{self.asked.address}:{HTTP_PORT}")
+    def run(self, *arguments: str, token: str = _ROOT) -> command_line.Result:
+        return command_line.run(arguments[0], f"-token={token}", *arguments[1:], address=f"{self.asked.address}:{HTTP_PORT}")
 
-    def status(self, token: str = _ROOT) -> programs.Result:
+    def status(self, token: str = _ROOT) -> command_line.Result:
         return self.run("status", self.name, token=token)
 
     def resolves(self) -> bool:
@@ -220,7 +220,7 @@ def test_status_lists_instances_that_are_left_out_and_follows_the_panic_threshol
 def test_hidden_service_looks_like_a_missing_one(site: Site, rules: tuple[str, ...]) -> None:
     token = site.create_token(*rules)["SecretID"]
 
-    def observe() -> list[programs.Result]:
+    def observe() -> list[command_line.Result]:
         return [site.run("status", *flags, site.name, token=token) for flags in ((), ("-format=json",))]
 
     site.register_external("n1", "critical")

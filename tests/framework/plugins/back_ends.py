@@ -16,18 +16,19 @@ REASONS: Final = ("signals", "crashes", "disks", "memory", "child processes", "b
 """Arguments of the mark `processes`. "real clock" is for a client or server in the test that cannot wait in virtual time."""
 
 FOLDERS: Final = {
-    "tests/compatibility/consul_clients": "other programs",
     "tests/agents/python_client": "other programs",
+    "tests/compatibility/consul_clients": "other programs",
+    "tests/compatibility/integrations": "other programs",
+    "tests/compatibility/mixed_with_consul": "other programs",
+    "tests/compatibility/upgrade": "other programs",
     "tests/features/etcd": "other programs",
     "tests/features/mesh/proxy": "child processes",
     "tests/features/mesh/xds": "other programs",
+    "tests/features/migration/real_clusters": "other programs",
     "tests/features/ranges": "child processes",
     "tests/features/sql": "child processes",
     "tests/features/ui": "browsers",
-    "tests/compatibility/mixed_with_consul": "other programs",
-    "tests/compatibility/integrations": "other programs",
     "tests/release/packaging": "other programs",
-    "tests/compatibility/upgrade": "other programs",
 }
 """Reason by folder, if all its tests have the mark `processes`. A test that uses `both_back_ends` is an exception."""
 

@@ -4,8 +4,8 @@ A test has the mark `effect_of("dns_config.node_ttl")` if it gives a whole agent
 the effect where a user would see it. The mark can also be on one `pytest.param`. Fields of registrations and of configuration
 entries have their kind before a slash, as in `check/Timeout`. `test_effects.py` fails if a setting has no such test.
 
-A mark alone proves nothing. So `python -m tests.framework.plugins.effects KEY...` runs the tests of each key with a copy of the source that
-ignores the key, and expects one of them to fail. `--random N` draws the keys.
+A mark alone proves nothing. So `python -m tests.framework.plugins.effects KEY...` runs the tests of each key with a copy of the
+source that ignores the key, and expects one of them to fail. `--random N` draws the keys.
 """
 
 import argparse

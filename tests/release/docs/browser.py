@@ -1,4 +1,6 @@
-"""Usage: python -m tests.release.docs.browser HOME URL TOKEN_FILE SERVICE. Log in with Chromium, and expect a service in the list.
+"""Usage: python -m tests.release.docs.browser HOME URL TOKEN_FILE SERVICE.
+
+Log in with Chromium, and expect a service in the list.
 
 Chromium verifies the agent, and takes its own certificate from the database in `HOME`.
 """

@@ -30,7 +30,10 @@ NEXT_VERSION = "99.0.0"
 LAUNCHER = f"""#!/bin/sh
 PYTHONPATH=$(dirname "$(readlink -f "$0")")/modules exec {shlex.quote(sys.executable)} -m discovery "$@"
 """
-"""Program of the Debian package, in place of PyInstaller's, whose build takes minutes. `tests/release/packaging` runs that one."""
+"""Program of the Debian package, in place of PyInstaller's, whose build takes minutes.
+
+`tests/release/packaging` runs that one.
+"""
 
 HELPERS = """
 https() { curl -sS --cacert "$CONSUL_CACERT" --cert "$CONSUL_CLIENT_CERT" --key "$CONSUL_CLIENT_KEY" "$@"; }
@@ -39,7 +42,8 @@ expect_voters() { test "$(get operator/raft/configuration | jq -r '.Servers[] | 
 expect_release() { for host in $servers; do test "$(get agent/version "$host" | jq -r .HumanVersion)" = "$1"; done; }
 expect_color() { test "$(get 'kv/app/color?raw')" = "$1"; }
 expect_in_browser() {
-  PYTHONPATH=$repository python -m tests.release.docs.browser "$PWD/browser" "$CONSUL_HTTP_ADDR/ui/" operator/management.token "$1"
+  PYTHONPATH=$repository python -m tests.release.docs.browser \
+    "$PWD/browser" "$CONSUL_HTTP_ADDR/ui/" operator/management.token "$1"
 }
 expect_scraped_since() {
   query="query=up == 1 and timestamp(up) > $1 and on (instance) process_resident_memory_bytes"

@@ -61,7 +61,8 @@ def test_agent_runs_without_proc_and_linux_socket_options(mode: str, tmp_path: P
 def test_interfaces_are_found_on_linux_without_proc() -> None:
     if not can_create_namespaces():
         pytest.skip("namespaces are not available")
-    program = "from discovery.config.address_templates.interfaces import *; print([str(one.address) for one in list_interfaces() if one.loopback])"
+    program = "from discovery.config.address_templates.interfaces import *; "
+    program += "print([str(one.address) for one in list_interfaces() if one.loopback])"
     command = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /proc && exec "$@"', "sh", sys.executable, "-c", program]
     assert "127.0.0.1" in subprocess.run(command, capture_output=True, text=True, check=True).stdout
 

@@ -53,16 +53,21 @@ _GROUPS: Final = (
     ),
     _Group("release", ["tests/release/packaging"], 20),
     _Group("pages", ["tests/release/docs"], 20),
-    _Group("cluster", ["tests/agents"], 15, shares=4),
     _Group(
         "programs", ["tests/compatibility/consul_clients", "tests/compatibility/integrations", "tests/agents/python_client"], 15
     ),
     _Group(
         "consul",
-        ["tests/compatibility/mixed_with_consul", "tests/compatibility/differential", "tests/compatibility/conformance"],
+        [
+            "tests/compatibility/mixed_with_consul",
+            "tests/compatibility/differential",
+            "tests/compatibility/conformance",
+            "tests/features/migration/real_clusters",
+        ],
         15,
     ),
-    _Group("security", ["tests/agents/security"], 15, shares=2),
+    _Group("security", ["tests/agents/security", "tests/features/mesh/security"], 15, shares=2),
+    _Group("agents", ["tests/agents", "tests/framework", "tests/robustness/nemesis", "tests/robustness/soak"], 15, shares=4),
     _Group("etcd", ["tests/features/etcd"], 15),
     _Group("mesh", ["tests/features/mesh", "tests/features/peering"], 15),
     _Group("ranges", ["tests/features/ranges"], 15),

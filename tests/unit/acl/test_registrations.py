@@ -1,4 +1,7 @@
-"""Settings of proxies that need `mesh:write`. tests/unit/server/access/test_decisions.py has the other rules for registrations."""
+"""Settings of proxies that need `mesh:write`.
+
+tests/unit/server/access/test_decisions.py has the other rules for registrations.
+"""
 
 from typing import Any
 

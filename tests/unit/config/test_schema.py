@@ -72,7 +72,7 @@ def test_agent_reads_every_option_with_an_effect(path: str) -> None:
     """Search for the name of the option, or of the section that contains it."""
     if path in COMPUTED_KEYS | schema.DEPRECATED_KEYS.keys():
         return
-    source = read_sources("daemon/**/*.py", "features/*/*.py", "features/*/agent/*.py", "dns/*.py")
+    source = read_sources("daemon/**/*.py", "client/*.py", "features/*/*.py", "features/*/agent/*.py", "dns/*.py")
     section, _, name = path.rpartition(".")
     whole = section and re.search(rf"\.{section.rpartition('.')[2]}\b(?!\.\w)", source)
     assert re.search(rf"\.{name}\b", source) or whole
@@ -80,7 +80,7 @@ def test_agent_reads_every_option_with_an_effect(path: str) -> None:
 
 @pytest.mark.parametrize("path", sorted(schema._OPTIONS_WITHOUT_EFFECT_YET))
 def test_agent_reads_no_option_without_effect(path: str) -> None:
-    source = read_sources("daemon/**/*.py", "features/*/*.py", "features/*/agent/*.py")
+    source = read_sources("daemon/**/*.py", "client/*.py", "features/*/*.py", "features/*/agent/*.py")
     assert not re.search(rf"\boptions\.{re.escape(path)}\b", source), f"{path} has an effect: take it out of the table"
 
 

@@ -1,4 +1,6 @@
-"""Fuzz test with mutated queries. `python -m tests.unit.dns.fuzzing 1000000 7` sends a million with seed 7 and prints the outcomes.
+"""Fuzz test with mutated queries.
+
+`python -m tests.unit.dns.fuzzing 1000000 7` sends a million with seed 7 and prints the outcomes.
 
 Each packet goes to two servers with the same catalog, one with a response cache and one without. Their responses must agree.
 dnspython checks that a response is valid, has the id of the query, and repeats its question. Responses to unchanged queries must

@@ -1,4 +1,7 @@
-"""Tests of the log lines about requests that name a complete URL. `tests/agents/telemetry/test_diagnostic_logs.py` has the usual requests."""
+"""Tests of the log lines about requests that name a complete URL.
+
+`tests/agents/telemetry/test_diagnostic_logs.py` has the usual requests.
+"""
 
 import logging
 

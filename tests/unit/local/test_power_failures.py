@@ -1,7 +1,7 @@
 """Registrations after a power failure at each moment of generated changes.
 
-The model of the disk is that of `tests/framework/virtual/synced_files.py`: a file has only its synced content. Its name may be lost too
-unless its directory was synced, or the disk may have written the name early.
+The model of the disk is that of `tests/framework/virtual/synced_files.py`: a file has only its synced content. Its name may be
+lost too unless its directory was synced, or the disk may have written the name early.
 """
 
 import asyncio

@@ -16,7 +16,7 @@ import pytest
 
 from discovery.features.mesh.agent import PROXYLESS_PATH, XDS_PATH
 from discovery.features.mesh.xds.messages import CLUSTERS, LISTENERS
-from tests.framework import command_line as programs
+from tests.framework import command_line
 from tests.framework.agents import HTTP_PORT, SEEDS, Agent, BackEnd, current_back_end
 from tests.framework.virtual.agents import run_virtual_agents
 from tests.framework.waiting import until
@@ -148,7 +148,7 @@ def _read(agent: Agent, path: str) -> None:
 
 
 def _show_status(agent: Agent, name: str) -> None:
-    result = programs.run("status", name, address=f"{agent.address}:{HTTP_PORT}")
+    result = command_line.run("status", name, address=f"{agent.address}:{HTTP_PORT}")
     assert name in result.out, result
 
 

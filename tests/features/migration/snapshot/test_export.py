@@ -1,4 +1,7 @@
-"""Export of our snapshots to Consul's format. `tests/features/migration/real_clusters/test_back_to_consul.py` gives them to a real Consul server."""
+"""Export of our snapshots to Consul's format.
+
+`tests/features/migration/real_clusters/test_back_to_consul.py` gives them to a real Consul server.
+"""
 
 import io
 from pathlib import Path

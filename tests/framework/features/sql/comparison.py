@@ -1,4 +1,7 @@
-"""Random data and policies, and the comparison of the SQL tables with the HTTP API. `python -m benchmarks.parts.sql` uses it too."""
+"""Random data and policies, and the comparison of the SQL tables with the HTTP API.
+
+`python -m benchmarks.parts.sql` uses it too.
+"""
 
 import base64
 import json

@@ -1,4 +1,7 @@
-"""Simulate fleets of whole agents, and reduce each failure to a short list of steps. `scripts/dev/simulate raft` simulates Raft."""
+"""Simulate fleets of whole agents, and reduce each failure to a short list of steps.
+
+`scripts/dev/simulate raft` simulates Raft.
+"""
 
 import argparse
 import sys

@@ -1,4 +1,7 @@
-"""Checks send what was configured, and the status line decides. `tests/compatibility/mixed_with_consul/test_checks.py` compares the cases with Consul."""
+"""Checks send what was configured, and the status line decides.
+
+`tests/compatibility/mixed_with_consul/test_checks.py` compares the cases with Consul.
+"""
 
 import asyncio
 import base64

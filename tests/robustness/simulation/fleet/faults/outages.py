@@ -1,7 +1,7 @@
-"""Outages of discovery itself, in which all applications stay healthy. `tests/robustness/simulation/fleet/invariants/live_instances.py` judges the answers.
+"""Outages of discovery itself, in which all applications stay healthy. `invariants/live_instances.py` judges the answers.
 
-Most faults of `links_and_processes.py` end before gossip reacts to them, and together they soon exempt every instance. So each step here
-starts in a settled fleet, and waits for failure detection. A link fault then remains, and overlaps with the next steps.
+Most faults of `links_and_processes.py` end before gossip reacts to them, and together they soon exempt every instance. So each
+step here starts in a settled fleet, and waits for failure detection. A link fault then remains, and overlaps with the next steps.
 """
 
 import math

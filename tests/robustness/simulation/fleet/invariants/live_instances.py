@@ -1,14 +1,15 @@
 """The rule for outages: no successful answer omits an instance whose check passes and whose agent can reach a quorum.
 
-`tests/robustness/simulation/fleet/workloads/deadlines.py` judges answers only after a fault has stopped being an excuse. This part judges them during faults, at every agent.
-Each machine has an instance whose check always passes. An error or a timeout is acceptable, but an answer without it is not.
+`workloads/deadlines.py` judges answers only after a fault has stopped being an excuse. This part judges them during faults, at
+every agent. Each machine has an instance whose check always passes. An error or a timeout is acceptable, but an answer without it
+is not.
 
 1. While the fleet is healthy, a lookup at some agent returns the instance. From then on, that lookup must keep returning it.
 2. One of the cases in `Exemption` applies to the instance. No lookup has to return it any longer.
 3. The fleet is healthy again, and step 1 repeats.
 
 An exemption cannot end together with its fault. The node stays critical until its agent has synced, and a stale read can show
-that state for as long as any server or cache is behind. `tests/robustness/simulation/fleet/workloads/deadlines.py` limits the time until the instance returns.
+that state for as long as any server or cache is behind. `workloads/deadlines.py` limits the time until the instance returns.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ _MODES: Final = ("", "stale&", "cached&")
 _LOOKUP_SECONDS: Final = 2.0
 """Timeout of a lookup. DNS falls back to a stale answer after 1.8 s."""
 _HEALTHY_FACTOR: Final = 8
-"""How much longer the pauses are in a healthy fleet, whose answers `tests/robustness/simulation/fleet/workloads/deadlines.py` already judges."""
+"""How much longer the pauses are in a healthy fleet, whose answers `workloads/deadlines.py` already judges."""
 
 
 class Exemption(Enum):

@@ -1,8 +1,8 @@
 """Servers that install a snapshot or start from one must have the same state as those that have applied the log.
 
-The digests that `tests/robustness/simulation/fleet/faults/operators.py` compares are computed from what a snapshot captures, so they miss what that leaves out. This part
-compares answers instead. It also fills the tables that no other part uses. Nothing changes those rows, so their loss is noticed
-even if all servers have started from snapshots.
+The digests that `faults/operators.py` compares are computed from what a snapshot captures, so they miss what that leaves out.
+This part compares answers instead. It also fills the tables that no other part uses. Nothing changes those rows, so their loss is
+noticed even if all servers have started from snapshots.
 """
 
 import random

@@ -1,7 +1,7 @@
 """Clients that read and write keys and the catalog all the time, with every verb and in every mode of consistency.
 
-They share a few directories, whose model is in `tests/robustness/simulation/fleet/invariants/directories.py`. They go on to a new one when a directory has many requests or
-several writes without a response, so that the search for an order stays short.
+They share a few directories, whose model is in `invariants/directories.py`. They go on to a new one when a directory has many
+requests or several writes without a response, so that the search for an order stays short.
 """
 
 import asyncio

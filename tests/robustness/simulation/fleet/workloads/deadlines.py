@@ -38,7 +38,7 @@ _TICK_SECONDS: Final = 0.1
 """Time by which a check may run late (`local/checks/periodic.py`)."""
 DEADLINE_SECONDS: Final = _INTERVAL_SECONDS + _TICK_SECONDS + ANSWER_SECONDS
 _JOIN_WAIT_SECONDS: Final = 30.0
-"""Further time for which a leader that has restarted waits for a member that it does not know (`server/leader/reconcile_members.py`)."""
+"""Further time for which a restarted leader waits for a member that it does not know (`server/leader/reconcile_members.py`)."""
 _WATCH_SECONDS: Final = 20.0
 _MIN_SHARE: Final = 0.45
 """It is above the quarter that a whole run needs, because other histories have less."""

@@ -1,4 +1,4 @@
-"""Clients of etcd's API. They use keys, leases and watches beside all steps. `tests/robustness/simulation/fleet/invariants/etcd_model.py` checks the answers."""
+"""Clients of etcd's API. They use keys, leases and watches beside all steps. `invariants/etcd_model.py` checks the answers."""
 
 import asyncio
 import contextlib

@@ -15,7 +15,7 @@ from tests.robustness.simulation.fleet.steps import fault, operation
 
 _PREFIX: Final = "ranged/"
 _GROUPS: Final = ("ranged/a/", "ranged/b/")
-"""Key groups of the clients, and of `tests/robustness/simulation/fleet/faults/power.py`."""
+"""Key groups of the clients, and of `faults/power.py`."""
 _PATH: Final = "/v1/operator/range"
 
 

@@ -1,4 +1,6 @@
-"""Registrations with hostile names, through the API and files. Lookups must return the instances that `tests/robustness/simulation/fleet/invariants/model.py` has as healthy.
+"""Registrations with hostile names, through the API and files.
+
+Lookups must return the instances that `invariants/model.py` has as healthy.
 
 Watchers never get an instance that was not healthy at some moment since the last quiet period. They never miss one that was
 healthy all the time.
