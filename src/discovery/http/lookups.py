@@ -1,7 +1,8 @@
 """Counts the requests that look up a service, if a feature has asked for that (`model/lookups.py`).
 
-The rule: a request counts once, unless it is refused because of its token, or its client only inspects (`model/read_purposes.py`).
-One that fails counts too, because its client depends on the service. One that waits is open until it ends.
+The rule: a request counts once, unless it is refused because of its token, or its client only inspects
+(`model/read_purposes.py`). One that fails counts too, because its client depends on the service. One that waits is open until it
+ends.
 
 `Route.uses` tells which services a request names. They are stored with its cached response, so that the fast path can count a
 later request when it arrives. Such a request may still reach a handler afterwards, for example after a change, and has

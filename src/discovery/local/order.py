@@ -1,4 +1,4 @@
-"""Order of the updates that bring the catalog in line with the agent. It has no I/O and no clock; `anti_entropy.py` makes the calls.
+"""Order of the updates that bring the catalog in line with the agent. It is pure; `anti_entropy.py` makes the calls.
 
 Copying the agent's changes can take several updates. Clients read the catalog between them, and each update can fail. In the
 wrong order, they would send clients to an instance that the agent knows to be failing.

@@ -1,1 +1,1 @@
-"""Data types and rules that all packages share. This package imports no other package of the project."""
+"""Records, commands and requests that packages exchange, and the interfaces between the packages."""

@@ -32,7 +32,8 @@ need for this is shown in Michael et al., "Recovering Shared Objects Without Sta
 With more than three servers, that majority may not include such a candidate, whose term then remains unknown. The server can vote
 again in that term, but its earlier vote can no longer elect a leader. To exclude this, a rebuild would need all voters.
 
-`tests/robustness/simulation/raft/rebuild.pml` is a model of these rules, which a model checker searches with three to five servers.
+`tests/robustness/simulation/raft/rebuild.pml` is a model of these rules, which a model checker searches with three to five
+servers.
 """
 
 from __future__ import annotations

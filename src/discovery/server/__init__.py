@@ -5,6 +5,6 @@
 - `execution/` decides which server executes a request, and whether this one may answer a read.
 - `leader/` has the tasks of the leader.
 - `access/` finds the permissions of a token, and applies the rule of a method once, on the server that executes it.
-- `replication/` drives Raft and decides which servers may take part. The commands of one event loop iteration become one block,
-  which is one log entry and needs one fsync.
+
+The top-level package `replication` drives Raft, and decides which servers may take part.
 """

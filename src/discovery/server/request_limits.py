@@ -94,7 +94,7 @@ class RequestLimits:
             self._count(method, None if is_forwarded else client_address.get(), write=method.write, is_leader=is_leader)
 
     def try_acquire(self, address: str, *, write: bool) -> bool:
-        """Count a request of the HTTP fast path and return True, if the rate limits let it pass (`model.rpc.delegate.RequestLimit`).
+        """Count a fast path request and return True, if the rate limits let it pass (`model.rpc.delegate.RequestLimit`).
 
         Otherwise count nothing and return False. The request then takes the normal path, where `check` accepts or refuses it.
         """

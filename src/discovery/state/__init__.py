@@ -11,9 +11,11 @@ Terms that all modules use:
 
 Raft shares the event loop, so long work is divided:
 
-- A read of a long list takes an immutable view at once (`catalog/node_rows.py`, `containers/ordered_map.py`), and then reads the view in chunks.
-  `catalog/service_summaries.py` maintains the summaries of services, so that a read need not compute them from all instances.
-- A dict with a million keys consists of several parts (`containers/large_dict.py`), because a dict moves all its entries when it grows.
+- A read of a long list takes an immutable view at once (`catalog/node_rows.py`, `containers/ordered_map.py`), and then reads the
+  view in chunks. `catalog/service_summaries.py` maintains the summaries of services, so that a read need not compute them from
+  all instances.
+- A dict with a million keys consists of several parts (`containers/large_dict.py`), because a dict moves all its entries when it
+  grows.
 - A restore or a received snapshot is verified first. Then the old rows are freed and the new rows are loaded, in steps, while
   reads wait.
 """

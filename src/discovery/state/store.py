@@ -29,7 +29,8 @@ Rules about what users may write are not its task: the leader checks them, so th
 
 The store is not thread-safe, except where a method says so. Where to find what:
 
-- `database.py` creates all tables. `containers/tables.py` has rows, secondary indexes and undo, and `containers/ordered_map.py` the ordered KV keys.
+- `database.py` creates all tables. `containers/tables.py` has rows, secondary indexes and undo, and `containers/ordered_map.py`
+  the ordered KV keys.
 - `watches.py` notifies readers of changes. `change_feed.py` has the latest changes in order.
 - `snapshot.py` defines the format of a snapshot. `database.py` fills a snapshot from the tables, and loads one.
 - `features.py` has the base class for the state of a feature, which `StateStore.feature` returns.

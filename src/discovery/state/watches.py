@@ -1,7 +1,7 @@
 """Watches: notifications that a part of the state has changed.
 
-A *topic* (`model.query_results.Topic`) names a part of the state, such as one service. A *watch* covers one or more topics, and fires
-once, when the first of them changes. All watches on a topic share one *signal*, which holds the flag `fired`. For example:
+A *topic* (`model.query_results.Topic`) names a part of the state, such as one service. A *watch* covers one or more topics, and
+fires once, when the first of them changes. All watches on a topic share one *signal*, which holds the flag `fired`. For example:
 
 1. A hundred blocking queries watch the service `web`, and share its signal.
 2. A command changes `web`. At the end of its block, the store fires the signal and removes it from the table of signals.

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from discovery.acl.identity import PermissionDenied, is_refusal
 from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError, RequestFailed
-from discovery.client import service_views as views
+from discovery.client import service_views
 from discovery.client.service_views import ViewReply
 from discovery.config.options import Options
 from discovery.daemon.client_mode import ClientMode
@@ -41,7 +41,7 @@ MILLISECOND = 10**6
 
 @pytest.fixture(autouse=True)
 def resume_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(views, "SPREAD_SECONDS", 0.02)
+    monkeypatch.setattr(service_views, "SPREAD_SECONDS", 0.02)
 
 
 class Client:
@@ -321,7 +321,7 @@ async def test_view_without_a_server_is_not_used_and_resumes_on_another(tmp_path
 
 
 async def test_silent_server_suspends_a_view(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(views, "SILENCE_SECONDS", 0.05)
+    monkeypatch.setattr(service_views, "SILENCE_SECONDS", 0.05)
     async with start_cluster(tmp_path, 1) as cluster, start_client(cluster) as client:
         await (await cluster.wait_for_reconciliation()).register("a", "web")
         watch = (await client.read_view(STALE)).watch
@@ -406,9 +406,9 @@ async def test_view_of_proxies_is_refused_once_their_service_is_hidden(tmp_path:
 
 
 async def test_views_are_limited_and_expire(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(views, "MAX_VIEWS", 2)
-    monkeypatch.setattr(views, "MAX_INSTANCES", 2)
-    monkeypatch.setattr(views, "REPEAT_SECONDS", 3600.0)
+    monkeypatch.setattr(service_views, "MAX_VIEWS", 2)
+    monkeypatch.setattr(service_views, "MAX_INSTANCES", 2)
+    monkeypatch.setattr(service_views, "REPEAT_SECONDS", 3600.0)
     async with start_cluster(tmp_path, 1) as cluster, start_client(cluster) as client:
         server = await cluster.wait_for_reconciliation()
         for node, name in ("aw", "bw", "ax", "ay", "az"):
@@ -425,7 +425,7 @@ async def test_views_are_limited_and_expire(tmp_path: Path, monkeypatch: pytest.
         assert list_nodes(await client.read(WEB, service_name="z", min_query_index=1)) == ["a"]
         assert sorted(client.list_views()) == ["x", "y"], "too many views"
 
-        monkeypatch.setattr(views, "UNUSED_SECONDS", 0.01)
+        monkeypatch.setattr(service_views, "UNUSED_SECONDS", 0.01)
         await wait_until(lambda: server.server.publisher.count_subscriptions() == 1, "the unused view to end")
         assert client.list_views() == ["x"]
         await server.register("b", "x")
@@ -451,7 +451,7 @@ class Scripted:
         self.identities = FakeIdentities(**{"": READER, "a": READER, "b": READER, "other": ""})
         self.identities.enabled = has_acls
         self.subscriptions: list[asyncio.Queue[r.ServiceUpdate]] = []
-        self.views = views.Views(
+        self.views = service_views.Views(
             Options(), self._subscribe, self.identities, admit=lambda: True, metrics=Metrics(node="n"), rng=random.Random(0)
         )
 
@@ -569,7 +569,7 @@ async def test_scripted_view_confirms_no_guess(token: str, is_narrowed: bool, ex
 async def test_scripted_read_that_starts_a_view_uses_its_snapshot(
     monkeypatch: pytest.MonkeyPatch, rules: str, expected: list[str]
 ) -> None:
-    monkeypatch.setattr(views, "SNAPSHOT_SECONDS", 3600.0)
+    monkeypatch.setattr(service_views, "SNAPSHOT_SECONDS", 3600.0)
     scripted = Scripted()
     await scripted.read_from_server()
     second = await scripted.read(token="b", min_query_index=0, allow_stale=True)

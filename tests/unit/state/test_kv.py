@@ -5,8 +5,7 @@ from itertools import islice
 import pytest
 
 from discovery.model import commands as c
-from discovery.state import kv
-from discovery.state import kv_tombstones as graveyard
+from discovery.state import kv, kv_tombstones
 from discovery.state.containers.chunks import join_result
 from discovery.state.containers.tables import MIN_INDEX
 
@@ -252,7 +251,7 @@ def test_index_of_a_prefix_is_that_of_its_last_change(
 ) -> None:
     """The change precedes the computation in steps, interrupts it, or follows it (None). Source: the module's docstring."""
     monkeypatch.setattr(kv, "LARGE_TREE", large_tree)
-    monkeypatch.setattr(graveyard, "LARGE_TREE", large_tree)
+    monkeypatch.setattr(kv_tombstones, "LARGE_TREE", large_tree)
     for key in ("a/b/1", "a/b/2", "a/b/3"):
         harness.set(key)
     harness.delete("a/b/3")
@@ -277,7 +276,7 @@ def restore(harness: StoreHarness) -> StoreHarness:
 
 
 def test_failed_transaction_restores_indexes_and_tombstones(harness: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(graveyard, "LARGE_TREE", 0)
+    monkeypatch.setattr(kv_tombstones, "LARGE_TREE", 0)
     harness.set("a/1")
     harness.delete_tree("a/")
     harness.set("a/2")
@@ -291,7 +290,7 @@ def test_failed_transaction_restores_indexes_and_tombstones(harness: StoreHarnes
 def test_restored_tombstones_are_reaped_in_the_order_of_their_indexes(
     harness: StoreHarness, monkeypatch: pytest.MonkeyPatch, op: str
 ) -> None:
-    monkeypatch.setattr(graveyard, "LARGE_TREE", 0)
+    monkeypatch.setattr(kv_tombstones, "LARGE_TREE", 0)
     for key in "ba":
         harness.set(key)
         harness.apply(c.KV(op, key))

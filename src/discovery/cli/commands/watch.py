@@ -17,7 +17,7 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.output import JSON_FORMAT, print_json
-from discovery.model import read_purposes as purposes
+from discovery.model import read_purposes
 from discovery.model.watches import INDEX_VARIABLE, WATCH_TYPES, WatchProgress, WatchQuery, build_query
 from discovery.syntax.go_text import parse_bool
 
@@ -45,7 +45,7 @@ def _parse_passing_only(text: str) -> bool:
 
 def _watch(args: Arguments) -> None:
     query = _build_query(args)
-    client = create_client(args)._replace(purpose=purposes.WATCH)
+    client = create_client(args)._replace(purpose=read_purposes.WATCH)
     with error_context("Error querying Consul agent"):
         client.get("/v1/agent/self")
     with contextlib.suppress(KeyboardInterrupt), subprocesses.raise_on_interrupt():

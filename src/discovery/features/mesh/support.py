@@ -1,4 +1,4 @@
-"""Consequences for one proxy of the settings that are accepted but not implemented. `validation/unsupported_fields.py` lists these settings.
+"""Consequences for one proxy of the settings that are accepted but not implemented (`validation/unsupported_fields.py`).
 
 If such a setting would protect the service, the proxy is *closed*: it passes no traffic. Any other setting causes a warning.
 """

@@ -1,4 +1,4 @@
-"""Comparison and repair of the replicas of each range, with the code of the main group (`server/endpoints/state_comparison.py`)."""
+"""Comparison and repair of each range's replicas, with the main group's code (`server/endpoints/state_comparison.py`)."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

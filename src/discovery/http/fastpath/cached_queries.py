@@ -81,8 +81,9 @@ class RequestPermissions:
 class FastPath(msgspec.Struct):
     """State that all connections share, and the functions that the fast path calls.
 
-    `holds_lease`, `confirm_consistency` and `leader_contact` are methods of `model.rpc.delegate.Delegate`. `wait_seconds` converts a
-    blocking query's `?wait`, in nanoseconds, to the seconds that it really waits. `permissions` is None while ACLs are disabled.
+    `holds_lease`, `confirm_consistency` and `leader_contact` are methods of `model.rpc.delegate.Delegate`. `wait_seconds`
+    converts a blocking query's `?wait`, in nanoseconds, to the seconds that it really waits. `permissions` is None while ACLs are
+    disabled.
     """
 
     cache: ResponseCache

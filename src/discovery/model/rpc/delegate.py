@@ -4,9 +4,9 @@ An agent is either a server, which has a copy of the data, or a client, which ha
 interfaces. If handlers read the store directly, each handler would need a second version for clients, and its own code for
 forwarding, consistency and ACLs.
 
-So a handler only builds a request, and passes it to `Delegate.call` with an RPC method from `model.rpc.methods`. A server's delegate
-executes the request or forwards it to the leader. A client's delegate sends it to a server. The handler does not know which
-delegate it has.
+So a handler only builds a request, and passes it to `Delegate.call` with an RPC method from `model.rpc.methods`. A server's
+delegate executes the request or forwards it to the leader. A client's delegate sends it to a server. The handler does not know
+which delegate it has.
 
 For example, a client agent receives `PUT /v1/kv/a`:
 

@@ -1,7 +1,8 @@
 """Reads of the catalog and of health checks. Each result has its state index and the topics to watch.
 
-Lists that grow with the whole catalog are returned in chunks (`state/containers/chunks.py`). Such a read is always correct, but it is fast only if
-the caller has first run `Catalog.node_rows.build_outdated`, or `Catalog.summaries.build_outdated` for summaries.
+Lists that grow with the whole catalog are returned in chunks (`state/containers/chunks.py`). Such a read is always correct, but
+it is fast only if the caller has first run `Catalog.node_rows.build_outdated`, or `Catalog.summaries.build_outdated` for
+summaries.
 
 The health of each service is cached until the service changes, because DNS and load balancers read it all the time.
 """

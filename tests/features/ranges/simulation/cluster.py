@@ -10,7 +10,7 @@ from discovery.base.errors import DiscoveryError
 from discovery.features.ranges import schema as s
 from discovery.features.ranges.schema.spans import MAIN
 from discovery.model.commands import ReapTombstones, Skipped
-from discovery.state import kv_tombstones as graveyard
+from discovery.state import kv_tombstones
 
 from .clients import Client, Copier, DataClient, LockClient
 from .controller import Controller
@@ -56,7 +56,7 @@ class SimulatedCluster:
         """Execute the run. Raises `SimulationFailed`."""
         environment = self.environment
         try:
-            with patch.object(graveyard, "LARGE_TREE", environment.plan.large_tree_keys):
+            with patch.object(kv_tombstones, "LARGE_TREE", environment.plan.large_tree_keys):
                 self._run()
         except Exception as error:
             events = "\n".join(f"{time:8.3f} " + " ".join(map(str, details))[:400] for time, details in environment.trace)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.base.errors import InvalidRequest
-from discovery.server.leader import reconcile_members as reconcile
+from discovery.server.leader import reconcile_members
 from tests.framework.server_rig import ALIVE, FAILED, LEFT, FakeMember, Node, client_member, node_id, start_cluster, unused_host
 from tests.framework.waiting import wait_until
 
@@ -18,7 +18,7 @@ SERVER_TAGS = {"role": "consul", "port": "8300"}
 
 @pytest.fixture(autouse=True)
 def _confirm_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconcile, "CONFIRMATION_TIME", 0.0)
+    monkeypatch.setattr(reconcile_members, "CONFIRMATION_TIME", 0.0)
 
 
 async def assert_copies_change_nothing(leader: Node, members: dict[str, FakeMember], name: str, addresses: list[str]) -> None:
@@ -66,7 +66,7 @@ async def test_copies_change_no_node_of_a_running_server(tmp_path: Path, is_lead
 
 
 async def test_copy_does_not_keep_a_dead_node_healthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconcile, "_MAX_SYNC_WAIT", 0.1)
+    monkeypatch.setattr(reconcile_members, "_MAX_SYNC_WAIT", 0.1)
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         await only.register_as_agent(VICTIM, "pay")

@@ -10,7 +10,7 @@ from discovery.base.identifiers import ServerId
 from discovery.model.records import HealthCheck
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
-from discovery.server.leader import reconcile_members as reconcile
+from discovery.server.leader import reconcile_members
 from discovery.state.containers.chunks import join_result
 from tests.framework.server_rig import ALIVE, FAILED, LEFT, Cluster, Node, client_member, node_id, start_cluster, unused_host
 from tests.framework.waiting import wait_until
@@ -47,7 +47,7 @@ async def test_catalog_follows_status_of_member(tmp_path: Path) -> None:
 async def test_member_that_registers_itself_while_it_leaves_is_deregistered_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reconcile, "DRAIN_TIME", 2.0)
+    monkeypatch.setattr(reconcile_members, "DRAIN_TIME", 2.0)
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         cluster.pool.put(client_member("client", node_id=node_id(77)))
@@ -324,7 +324,7 @@ async def wait_for_earlier_members(cluster: Cluster) -> None:
 async def test_returned_member_stays_critical_until_it_has_synced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str
 ) -> None:
-    monkeypatch.setattr(reconcile, "_SILENT_SYNC_WAIT", 3600)
+    monkeypatch.setattr(reconcile_members, "_SILENT_SYNC_WAIT", 3600)
     async with start_cluster(tmp_path, 1) as cluster:
         (only,) = cluster.nodes
         failed_at = await fail_with_passing_check(cluster)
@@ -336,7 +336,7 @@ async def test_returned_member_stays_critical_until_it_has_synced(
         elif release == "new result":
             await only.register("client", id=node_id(77), check=HealthCheck(check_id="c", name="c", status="critical"))
         else:
-            monkeypatch.setattr(reconcile, "_SILENT_SYNC_WAIT", 0.1)
+            monkeypatch.setattr(reconcile_members, "_SILENT_SYNC_WAIT", 0.1)
         await wait_for_status(only, "client", "passing")
 
 
