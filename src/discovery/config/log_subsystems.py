@@ -5,7 +5,6 @@ Source: the names in Consul's log lines.
 
 import re
 from collections.abc import Iterator, Sequence
-from importlib.util import find_spec
 from typing import Final
 
 from .options import Options
@@ -19,8 +18,11 @@ _LOGGERS: Final = {
 }
 _GOSSIP: Final = re.compile(r"agent(?:\.server|\.client)?\.(?:serf|memberlist)(\.lan|\.wan|)")
 _SUBSYSTEM: Final = re.compile(r"agent\.([a-z_]+)")
-_PARTS: Final = ("cloud", "grpc", "listeners", "xds")
-"""Subsystems that are neither a package of the core nor a feature."""
+_PARTS: Final = (
+    "acl", "cli", "cloud", "config", "daemon", "dns", "gossip", "grpc", "http", "listeners", "local", "membership", "model",
+    "raft", "server", "state", "storage", "tasks", "telemetry", "transport", "wire", "xds",
+)  # fmt: skip
+"""Subsystems that are not named after a feature."""
 
 
 def find_logger_name(subsystem: str) -> str | None:
@@ -34,6 +36,6 @@ def check_log_subsystems(options: Options, features: Sequence[str]) -> Iterator[
     """Yield a warning for each unknown subsystem in `log_sublevels`. `features` are the names of the program's features."""
     for subsystem in options.log_sublevels:
         name = found[1] if (found := _SUBSYSTEM.fullmatch(subsystem)) else ""
-        exists = name in (*_PARTS, *features) or (name not in ("", "features") and find_spec(f"discovery.{name}"))
+        exists = name in (*_PARTS, *features)
         if not (exists or subsystem in _LOGGERS or _GOSSIP.fullmatch(subsystem)):
             yield f'log_sublevels: "{subsystem}" has no effect: expected a subsystem from the log lines, such as agent.http'

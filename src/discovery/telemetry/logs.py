@@ -42,8 +42,14 @@ _LEVELS: Final = {
 _MONITOR_QUEUE: Final = 512
 """Maximum number of lines that are buffered for a slow reader of the log. Beyond it, the oldest lines are dropped."""
 _BARE: Final = re.compile(r"[^\s\"=]*\Z")
-_FOLDER: Final = re.compile(r"^discovery\.(?:features\.|transport\.(?=(?:grpc|listeners)\b))")
-"""Pattern of the package names, such as `features`, that are left out when a logger's name becomes a subsystem's name."""
+_LOGGER_PREFIXES: Final = {
+    "discovery.features.": "discovery.",
+    "discovery.transport.grpc.": "discovery.grpc.",
+    "discovery.transport.listeners.": "discovery.listeners.",
+    "discovery.client.": "discovery.daemon.client.",
+    "discovery.replication.": "discovery.server.replication.",
+}
+"""Packages that log under another name. Operators filter by subsystem, so a subsystem must not change when a module moves."""
 _AGENT_PACKAGES: Final = frozenset({"local", "daemon", "telemetry"})
 _WARNING_PAUSE_SECONDS: Final = 3600.0
 """Time between two warnings about an output that fails."""
@@ -268,7 +274,7 @@ class Logs(logging.Handler):
         self._apply_levels()
 
     def _find_level(self, logger: str) -> int:
-        name = f"{_shorten(logger)}."
+        name = f"{_translate_name(logger)}."
         return next((level for prefix, level in self._sublevels.items() if name.startswith(prefix)), self._own_level)
 
     def handle(self, record: logging.LogRecord) -> bool:
@@ -416,18 +422,19 @@ def _level_name(level: int) -> str:
 
 
 @lru_cache(maxsize=512)
-def _shorten(logger: str) -> str:
-    """Return a logger's name without the package names that `_FOLDER` matches, such as `features`.
-
-    The keys of `LogOptions.sublevels` have this short form.
-    """
-    return _FOLDER.sub("discovery.", logger)
+def _translate_name(logger: str) -> str:
+    """Return a logger's name with `_LOGGER_PREFIXES` applied. The keys of `LogOptions.sublevels` have this form."""
+    name = f"{logger}."
+    for prefix, replacement in _LOGGER_PREFIXES.items():
+        if name.startswith(prefix):
+            return (replacement + name.removeprefix(prefix)).removesuffix(".")
+    return logger
 
 
 @lru_cache(maxsize=512)
 def _subsystem(name: str) -> str:
     """Return the name of the subsystem: `agent.http` for `discovery.http.errors`. Other names are unchanged."""
-    parts = _shorten(name).split(".")
+    parts = _translate_name(name).split(".")
     if parts[0] != "discovery":
         return name
     return "agent" if len(parts) == 1 or parts[1] in _AGENT_PACKAGES else f"agent.{parts[1]}"

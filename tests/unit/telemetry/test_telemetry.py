@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from discovery.config.log_subsystems import find_logger_name
 from discovery.model.feature import Feature, Metric
 from discovery.telemetry import TRACE, Counter, Family, Gauge, Histogram, LogOptions, Logs, Metrics, Sample, fields, parse_level
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -270,6 +271,21 @@ def test_subsystem_leaves_out_folders(logs: Logs, stream: io.StringIO, module: s
     logging.getLogger(f"discovery.{module}").debug("line")
     logs.flush()
     assert f" agent.{subsystem}: line" in stream.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("module", "key", "subsystem"),
+    [
+        ("client.token_cache", "agent.daemon", "agent"),
+        ("replication.replica", "agent.server", "agent.server"),
+        ("local.anti_entropy", "agent.anti_entropy", "agent"),
+    ],
+)
+def test_subsystem_does_not_follow_the_package(logs: Logs, stream: io.StringIO, module: str, key: str, subsystem: str) -> None:
+    logs.set_sublevels({find_logger_name(key) or "": "debug"})
+    logging.getLogger(import_module(f"discovery.{module}").__name__).debug("line")
+    logs.flush()
+    assert without_time(stream.getvalue()) == [f"[DEBUG] {subsystem}: line"]
 
 
 def test_most_specific_sublevel_applies(logs: Logs, stream: io.StringIO) -> None:
