@@ -3,13 +3,13 @@ repos:
   - repo: local
     hooks:
       - id: check
-        name: ruff and mypy
+        name: ruff, import-linter and mypy
         entry: scripts/dev/check
         language: system
         types_or: [python, pyi, toml]
         pass_filenames: false
       - id: architecture
-        name: import rules
+        name: architecture rules
         entry: scripts/test tests/test_architecture.py
         language: system
         files: ^src/.*\.py$

@@ -1,4 +1,4 @@
-"""Rules of docs/architecture.md: the direction of imports, pure packages, and a core that imports no feature."""
+"""Rules of docs/architecture.md that import-linter cannot express. pyproject.toml declares the layers."""
 
 import ast
 import io
@@ -13,51 +13,9 @@ import pytest
 from discovery.features import FEATURES
 from tests.framework.paths import SOURCE
 
-PACKAGES: dict[str, set[str]] = {
-    "model": set(),
-    "tasks": {"model"},
-    "testing": set(),
-    "telemetry": {"tasks"},
-    "raft": {"model"},
-    "gossip": {"model"},
-    "wire": {"model"},
-    "acl": {"model"},
-    "state": {"acl", "model"},
-    "config": {"model"},
-    "api_client": {"model"},
-    "storage": {"model", "raft", "tasks", "telemetry"},
-    "membership": {"gossip", "model", "storage", "tasks", "telemetry"},
-    "transport": {"model", "tasks", "telemetry", "wire"},
-    "server": {"acl", "config", "model", "raft", "state", "storage", "tasks", "telemetry", "transport", "wire"},
-    "local": {"acl", "model", "storage", "tasks", "telemetry"},
-    "dns": {"acl", "model", "storage", "tasks", "telemetry"},
-    "http": {"acl", "model", "tasks", "telemetry", "transport"},
-    "daemon": {
-        "acl", "config", "dns", "gossip", "http", "local", "membership", "model", "raft", "server", "state", "storage", "tasks",
-        "telemetry", "transport", "wire",
-    },
-    "cli": {
-        "acl", "config", "daemon", "gossip", "local", "membership", "model", "server", "state", "storage", "tasks", "telemetry",
-        "transport", "wire", "api_client",
-    },
-    "__main__": {"cli", "daemon", "features", "model"},
-}  # fmt: skip
-"""Packages of the core, and the packages that each of them may import. Features may import all but `__main__`."""
-
-LAYERS: dict[str, tuple[str, ...]] = {
-    "http": (
-        "server", "router", "browser_requests", "parameter_rules", "connection", "guard", "audit", "fastpath", "endpoints",
-        "lookups", "openapi", "request_log", "routes", "request", "response", "request_metrics", "options",
-    ),
-    "server": (
-        "server", "network_watch", "group", "endpoints", "subscriptions", "context", "features", "snapshot_archive", "options",
-        "request_limits", "execution", "leader", "external_data", "external_files", "access", "replication", "timestamps",
-    ),
-}  # fmt: skip
-"""Modules and folders inside a package. Each may import only those to its right."""
-
 PURE = (
-    "acl", "gossip", "model", "raft", "state", "wire", "local.diff", "local.entries", "local.order",
+    "acl", "base", "gossip", "model", "raft", "state", "syntax", "validation", "wire",
+    "local.diff", "local.entries", "local.order",
     "features.mesh.ca", "features.mesh.entries", "features.mesh.envoy", "features.migration.snapshot", "features.ranges.logic",
     "features.mesh.proxy_values", "features.mesh.chains", "features.mesh.entry_sizes",
     *(f"features.{feature.name}.{part}" for feature in FEATURES for part in ("schema", "state")),
@@ -137,23 +95,11 @@ def require_no_cycle(imports: Mapping[str, set[str]]) -> None:
     TopologicalSorter(imports).prepare()
 
 
-def test_every_package_is_declared() -> None:
-    packages = {name.partition(".")[0] for name in MODULES}
-    assert packages == {*PACKAGES, "features"}
-
-
-@pytest.mark.parametrize("package", PACKAGES)
-def test_core_imports_only_allowed_packages(package: str) -> None:
-    allowed = {package, *PACKAGES[package]}
-    modules = [module for module in CORE if is_below(module, [package])]
-    assert [(module, name) for module in modules for name in list_own_imports(module) if not is_below(name, allowed)] == []
-
-
 def test_core_names_no_module_of_a_feature() -> None:
     assert [module for module in CORE if "discovery.features" in MODULES[module].read_text()] == ["__main__"]
 
 
-@pytest.mark.parametrize("package", ["server", "state", "telemetry", "transport"])
+@pytest.mark.parametrize("package", ["replication", "server", "state", "telemetry", "transport"])
 def test_only_comments_of_the_lower_layers_mention_etcd(package: str) -> None:
     assert [
         f"{module}:{token.start[0]}"
@@ -177,27 +123,12 @@ def test_every_folder_of_features_is_declared() -> None:
 @pytest.mark.parametrize("name", [feature.name for feature in FEATURES])
 def test_feature_imports_only_the_core_and_the_features_that_it_requires(name: str) -> None:
     feature = next(feature for feature in FEATURES if feature.name == name)
-    allowed = {*PACKAGES, *(f"features.{other}" for other in (name, *feature.requires))} - {"__main__"}
+    allowed = {module.partition(".")[0] for module in CORE} | {f"features.{other}" for other in (name, *feature.requires)}
     modules = [module for module in MODULES if is_below(module, [f"features.{name}"])]
     assert [(module, other) for module in modules for other in list_own_imports(module) if not is_below(other, allowed)] == []
 
 
-@pytest.mark.parametrize("package", LAYERS)
-def test_layers_inside_a_package_import_in_one_direction(package: str) -> None:
-    def find_position(module: str) -> int:
-        return LAYERS[package].index(module.split(".")[1])
-
-    assert [
-        (module, name)
-        for module in CORE
-        if module.startswith(f"{package}.")
-        for name in list_own_imports(module)
-        if name.startswith(f"{package}.") and find_position(name) < find_position(module)
-    ] == []
-
-
-def test_packages_import_each_other_without_a_cycle() -> None:
-    require_no_cycle(PACKAGES)
+def test_features_require_each_other_without_a_cycle() -> None:
     require_no_cycle({feature.name: set(feature.requires) for feature in FEATURES})
 
 

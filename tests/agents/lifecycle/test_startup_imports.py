@@ -89,7 +89,7 @@ def test_short_command_loads_few_modules(agent: Agent, command: str) -> None:
     assert modules & list_installed_packages() == {"discovery"}
     assert not modules & {"asyncio", "dataclasses", "inspect", "logging", "subprocess"}
     packages = {module.split(".")[1] for module in modules if module.startswith("discovery.")}
-    assert packages == {"__main__", "api_client", "cli", "model"}
+    assert packages <= {"__main__", "api_client", "base", "cli", "model", "syntax"}
     assert ("http.client" in modules) == (command != "version")
 
 
