@@ -78,7 +78,9 @@ class Connection:
         if not isinstance(self.timeout, int | float) or not 0 < self.timeout < math.inf:
             raise ValueError(f"invalid timeout {self.timeout!r}: expected a number of seconds above 0")
         self._options = options
-        tls, token, token_file = options.get("tls"), options.get("token"), options.get("token_file")
+        tls = options.get("tls")
+        token = options.get("token")
+        token_file = options.get("token_file")
         address = address or os.environ.get("CONSUL_HTTP_ADDR") or "127.0.0.1:8500"
         if "://" not in address:
             address = f"{'https' if tls or read_flag('CONSUL_HTTP_SSL', default=False) else 'http'}://{address}"
@@ -93,7 +95,8 @@ class Connection:
             raise ValueError(f"the agent address {address!r} does not use TLS: pass https://HOST:PORT, or leave out `tls`")
         self._tls_server_name = options.get("tls_server_name") or os.environ.get("CONSUL_TLS_SERVER_NAME") or None
         if token is None and token_file is None:
-            token, token_file = os.environ.get("CONSUL_HTTP_TOKEN"), os.environ.get("CONSUL_HTTP_TOKEN_FILE")
+            token = os.environ.get("CONSUL_HTTP_TOKEN")
+            token_file = os.environ.get("CONSUL_HTTP_TOKEN_FILE")
         # A secret that was made from a file often ends with a line break, which no header may contain.
         self._token = token and token.strip()
         self._token_file = token_file
@@ -131,7 +134,8 @@ class Connection:
         query = list(params.items() if isinstance(params, Mapping) else params or ())
         headers = {"Host": self._url.netloc.rpartition("@")[2]}
         if json is not None:
-            data, headers["Content-Type"] = dumps(json), "application/json"
+            data = dumps(json)
+            headers["Content-Type"] = "application/json"
         token = self.read_token()
         for repeats_left in reversed(range(_MAX_ATTEMPTS)):
             target = self._url.path.rstrip("/") + quote(path) + (f"?{urlencode(query)}" if query else "")
@@ -144,7 +148,8 @@ class Connection:
             if method == "GET":
                 # A blocking query has already waited.
                 query = [(name, value) for name, value in query if name not in ("index", "wait")]
-        content, fields = response.content, {name.decode().lower(): value.decode("latin-1") for name, value in response.headers}
+        content = response.content
+        fields = {name.decode().lower(): value.decode("latin-1") for name, value in response.headers}
         if (method, response.status) == ("GET", 301) and (cleaned := clean_path(path)) != path:
             return await self.request(method, cleaned, params=query, timeout=timeout)
         if response.status >= 300 and (method, response.status) != ("GET", 404):

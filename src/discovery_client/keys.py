@@ -110,7 +110,8 @@ class AsyncKeys:
         self, prefix: str, *, datacenter: str = "", on_error: ErrorHandler | None = None, timeout: float | None = None
     ) -> AsyncGenerator[dict[str, Entry], None]:
         """Yield the result of `list`, in the same way as `watch`."""
-        path, params = _to_prefix_path(prefix), {"recurse": "true", "dc": datacenter}
+        path = _to_prefix_path(prefix)
+        params = {"recurse": "true", "dc": datacenter}
         verify = partial(self._report_hidden_keys, prefix, datacenter)
         return watch(self._connection, path, params, _parse_entries, on_error, timeout, verify=verify)
 
@@ -119,7 +120,8 @@ class AsyncKeys:
     ) -> AsyncGenerator[dict[str, str], None]:
         """Yield the result of `get_settings`, in the same way as `watch`."""
         prefix = _to_folder(folder)
-        path, params = _to_prefix_path(prefix), {"recurse": "true", "dc": datacenter}
+        path = _to_prefix_path(prefix)
+        params = {"recurse": "true", "dc": datacenter}
         verify = partial(self._report_hidden_keys, prefix, datacenter)
         return watch(self._connection, path, params, partial(_parse_settings, prefix), on_error, timeout, verify=verify)
 
@@ -136,7 +138,8 @@ class AsyncKeys:
 
         The agent refuses no list, and tells only requests with a token that it has left out keys. It does refuse a single key.
         """
-        path, has_token = _to_prefix_path(prefix), bool(self._connection.read_token())
+        path = _to_prefix_path(prefix)
+        has_token = bool(self._connection.read_token())
         is_empty = not get_items(path, response)
         if not is_empty and (has_token or response.headers.get("x-consul-default-acl-policy") != "deny"):
             return

@@ -182,7 +182,8 @@ class Contender:
             return
         last = Contender(self._connection.copy_for_threads(), self._key, self._value, self._ttl)
         # Without a release, the lock-delay keeps the next holder waiting while the block may still run.
-        last._session, last.may_hold = self._session, not may_run
+        last._session = self._session
+        last.may_hold = not may_run
         if error := run(last._try_to_release()):
             log.warning("cannot release the lock %s, it ends with its session: %s", self._key, error)
         run(last._runtime.close())
@@ -190,7 +191,8 @@ class Contender:
     async def _acquire(self, timeout: float | None) -> HeldLock:
         end = math.inf if timeout is None else time.monotonic() + timeout
         self._deadline = end if timeout else math.inf
-        index, problem = 0, ""
+        index = 0
+        problem = ""
         while True:
             # No blocking query waits for the end of a lock-delay.
             pause = _RETRY_SECONDS
@@ -326,7 +328,8 @@ class Contender:
         return None
 
     async def _create_session(self) -> None:
-        started_at, ttl = time.monotonic(), f"{self._ttl:f}s"
+        started_at = time.monotonic()
+        ttl = f"{self._ttl:f}s"
         # Without the check of the node, a restart of the agent does not end the session.
         body = {"Name": f"Lock on {self._key}", "TTL": ttl, "LockDelay": ttl, "Checks": [], "NodeChecks": []}
         try:

@@ -30,8 +30,10 @@ class Selection(NamedTuple):
 
 def watch_query(connection: Connection, name: str, datacenter: str, on_error: ErrorHandler) -> AsyncGenerator[Selection, None]:
     """Yield each different result of the query with this name or ID. A query that does not exist has no instances."""
-    path, params = f"/v1/query/{name}", {"dc": datacenter} if datacenter else {}
-    has_near, read_at = True, -math.inf
+    path = f"/v1/query/{name}"
+    params = {"dc": datacenter} if datacenter else {}
+    has_near = True
+    read_at = -math.inf
     # Each execution would repeat the warning about an invalid instance.
     warn = lru_cache(log.warning)
 

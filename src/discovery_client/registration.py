@@ -170,7 +170,8 @@ class Registration:
         """Log a change of state. The end of a problem is a warning too, because Python hides lower levels by default."""
         if state != self._state:
             log.log(logging.WARNING if is_bad or self._has_warned else logging.INFO, "%s %s", self._service.instance_id, text)
-            self._state, self._has_warned = state, is_bad or (self._has_warned and state != "passing")
+            self._state = state
+            self._has_warned = is_bad or (self._has_warned and state != "passing")
 
     def _report_health(self) -> bool:
         """Log the result of the checks. Return whether the agent has the instance."""

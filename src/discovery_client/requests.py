@@ -60,7 +60,8 @@ class Adapter(HTTPAdapter):
                 if not _record_failure(request, attempts, error):
                     raise
             else:
-                response.url, response.request = request.url or "", request
+                response.url = request.url or ""
+                response.request = request
                 return response
 
     def build_connection_pool_key_attributes(

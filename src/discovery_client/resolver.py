@@ -96,7 +96,8 @@ class Resolver:
         match = self._pattern.fullmatch(host)
         if match is None:
             return None
-        subject, datacenter = match["subject"], match["datacenter"] or match["labeled"] or ""
+        subject = match["subject"]
+        datacenter = match["datacenter"] or match["labeled"] or ""
         start, _, last = subject.rpartition(".")
         if match["kind"].lower() == "service":
             return _Name(last, start, datacenter, is_query=False)
@@ -169,7 +170,8 @@ class _Service:
             self.set_ready()
 
     def _update(self, selection: Selection) -> None:
-        self.selection, self.problem = selection, ""
+        self.selection = selection
+        self.problem = ""
         self.set_ready()
 
     async def watch(self, client: Client) -> None:
@@ -210,7 +212,8 @@ class Attempts:
 
     def choose(self) -> _Target:
         """Return the host and the port for the next attempt. The port is 0 if the instance has none. Raises `NoInstance`."""
-        service, selection = self._service, self._service.selection
+        service = self._service
+        selection = self._service.selection
         if selection is None:
             raise NoInstance(f"cannot look up {self.host}: {service.problem}")
         weights = self._list_weights(selection)

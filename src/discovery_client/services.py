@@ -119,8 +119,11 @@ def parse_instances(items: list[Any], warn: Callable[..., None]) -> list[Instanc
     """Convert the entries of a response, in their order. `warn` logs each one that is left out for its address."""
     instances = []
     for item in items:
-        node, service, statuses = item["Node"], item["Service"], {check["Status"] for check in item["Checks"] or ()}
-        address, port = service.get("Address") or node["Address"], service.get("Port") or 0
+        node = item["Node"]
+        service = item["Service"]
+        statuses = {check["Status"] for check in item["Checks"] or ()}
+        address = service.get("Address") or node["Address"]
+        port = service.get("Port") or 0
         # The catalog accepts any text. In a URL, `host/path?` or `user@host` would change the request of the caller.
         if not _is_host(address) or not 0 <= port <= _MAX_PORT:
             text = "instance %.300r is left out: expected a host name or an IP address and a port, but it has %.300r and %d"

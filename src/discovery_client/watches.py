@@ -65,7 +65,9 @@ def watch(
     closings = runtime.closings
 
     async def follow() -> AsyncGenerator[T, None]:
-        index, is_failing, pause = 0, False, _MIN_PAUSE_SECONDS
+        index = 0
+        is_failing = False
+        pause = _MIN_PAUSE_SECONDS
         last: tuple[T] | None = None
         tries_stale = False
         while True:
@@ -89,7 +91,9 @@ def watch(
                 if on_error:
                     on_error(error)
                 # An agent that has restarted may have other data under the same index or a lower one.
-                index, is_failing, tries_stale = 0, True, may_start_stale and last is None
+                index = 0
+                is_failing = True
+                tries_stale = may_start_stale and last is None
                 await runtime.sleep(pause * random.uniform(0.5, 1))
                 pause = min(2 * pause, _MAX_PAUSE_SECONDS)
                 continue
@@ -101,7 +105,8 @@ def watch(
                     continue
             if is_failing:
                 log.warning("watch of %s works again", path)
-            is_failing, pause = False, _MIN_PAUSE_SECONDS
+            is_failing = False
+            pause = _MIN_PAUSE_SECONDS
             value = parse(items)
             if last != (value,):
                 last = (value,)

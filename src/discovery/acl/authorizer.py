@@ -83,7 +83,8 @@ def matches_pattern(name: str, pattern: str) -> bool:
     first, *middle, last = pattern.split("*")
     if len(name) < len(first) + len(last) or not name.startswith(first) or not name.endswith(last):
         return False
-    position, end = len(first), len(name) - len(last)
+    position = len(first)
+    end = len(name) - len(last)
     for part in middle:
         position = name.find(part, position, end)
         if position < 0:

@@ -58,7 +58,8 @@ def check_identities(holder: IdentityHolder, kind: str, *, is_local: bool = Fals
 
 def check_templated_policy(policy: TemplatedPolicy) -> None:
     """Raise `InvalidRequest` if the template is unknown, or if the variable `name` that it needs is missing or invalid."""
-    template, name = TEMPLATES.get(policy.template_name), _get_variable(policy)
+    template = TEMPLATES.get(policy.template_name)
+    name = _get_variable(policy)
     if template is None:
         known = ", ".join(TEMPLATES)
         raise InvalidRequest(f"no such ACL templated policy with Name {quote(policy.template_name)}; expected one of: {known}")

@@ -76,7 +76,8 @@ class RegistrationRules:
         service. To register raw Envoy settings, or settings that attract the traffic of other services, it also needs
         `mesh:write`.
         """
-        proxy, service_id = service.proxy, service.id or service.service
+        proxy = service.proxy
+        service_id = service.id or service.service
         self.require_service_name(service.service)
         if service.kind == CONNECT_PROXY or proxy.destination_service_name:
             self.require_service_name(proxy.destination_service_name)

@@ -67,7 +67,9 @@ MAX_LENGTH: Final = 65_536
 
 The first use of a policy parses it on the event loop, which takes 200 ms at this length.
 """
-_POLICY, _INTENTIONS, _SENTINEL = "policy", "intentions", "sentinel"
+_POLICY = "policy"
+_INTENTIONS = "intentions"
+_SENTINEL = "sentinel"
 _FIELDS: Final = {KEY: (_POLICY, _SENTINEL), SERVICE: (_POLICY, _INTENTIONS, _SENTINEL)}
 
 
@@ -123,7 +125,9 @@ def quote(name: str) -> str:
 
 def granting_rule(permission: Permission) -> Rule:
     """Return the rule that grants a permission, and as little else as possible."""
-    resource, access, name = permission.resource, permission.access, permission.name
+    resource = permission.resource
+    access = permission.access
+    name = permission.name
     # An intention for all services needs a rule for all of them.
     if resource in UNNAMED or (resource == INTENTION and name == "*"):
         name = ""
@@ -339,7 +343,8 @@ def _list_levels(node: Node) -> Iterator[Access]:
 
 def _is_lower(field: Entry, rule: Rule) -> bool:
     """Return whether `field`, which may be misspelled, states less access than `rule` grants."""
-    meant, granted = _find_similar(field.key, (_POLICY, _INTENTIONS)), rule.access
+    meant = _find_similar(field.key, (_POLICY, _INTENTIONS))
+    granted = rule.access
     if meant == _INTENTIONS:
         if rule.resource != SERVICE:
             return False

@@ -58,9 +58,11 @@ class _Parser(Parser):
     def read_tokens(self, lexer: Any, brackets: list[int]) -> Iterator[Any]:
         text: str = lexer.lexdata
         is_json = text.lstrip().startswith("{")
-        previous, key = "", (0, "")
+        previous = ""
+        key = (0, "")
         for token in iter(lexer.token, None):
-            kind, written = token.type, text[token.lexpos : lexer.lexpos]
+            kind = token.type
+            written = text[token.lexpos : lexer.lexpos]
             if brackets and text[brackets[-1]] == "[":
                 if written not in ("{", ",", "]"):
                     raise SyntaxFault(token.lexpos, "a list in a policy may contain only objects in braces")
@@ -83,7 +85,8 @@ class _Parser(Parser):
             elif previous in ("LEFTBRACE", "COMMA") and written != "}":
                 if kind != "STRING":
                     raise SyntaxFault(token.lexpos, f"unexpected {written!r}, expected the name of a resource or a field")
-                kind, key = "key", (token.lexpos, written)
+                kind = "key"
+                key = (token.lexpos, written)
             elif previous and written not in (",", "}"):
                 raise SyntaxFault(token.lexpos, f"unexpected {written!r}, expected ',' or '}}'")
             previous = kind

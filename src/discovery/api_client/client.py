@@ -184,7 +184,8 @@ class Client(NamedTuple):
         if response.status not in accept:
             raise self._create_status_error(path, response.status, data)
         self._record(method, params, response, data)
-        index, date = response.headers.get("x-consul-index", "0"), response.headers.get("date", "")
+        index = response.headers.get("x-consul-index", "0")
+        date = response.headers.get("date", "")
         return Response(
             response.status, int(index) if index.isdecimal() else 0, data, date, list(map(str.lower, response.headers))
         )
@@ -242,10 +243,12 @@ class Client(NamedTuple):
 
     def _open(self, method: str, target: str) -> tuple[Endpoint, socket.socket]:
         """Connect to the first server that responds. If none does, raise the `OSError` of the first server."""
-        timeout, servers = self.timeout_seconds or _CONNECT_SECONDS, self.endpoint.servers
+        timeout = self.timeout_seconds or _CONNECT_SECONDS
+        servers = self.endpoint.servers
         if not servers or _changes_agent(method, target):
             return self.endpoint, _connect(self.endpoint, timeout)
-        order, errors = list(servers), list[OSError]()
+        order = list(servers)
+        errors: list[OSError] = []
         for authority in order:
             endpoint = self.endpoint.move_to(authority)
             try:
@@ -264,11 +267,13 @@ class Client(NamedTuple):
         try:
             yield
         except OSError as error:
-            endpoint, servers = self.endpoint, self.endpoint.servers or []
+            endpoint = self.endpoint
+            servers = self.endpoint.servers or []
             if servers and not _changes_agent(method, target):
                 endpoint = endpoint.move_to(servers[0])
             url = hide_credentials(f"{endpoint.url}{target}")
-            reason, advice = self._replace(endpoint=endpoint)._describe_error(error), ""
+            reason = self._replace(endpoint=endpoint)._describe_error(error)
+            advice = ""
             if isinstance(error, ssl.SSLError):
                 advice = self.advisor.explain_tls_error(endpoint, reason)
             if others := ", ".join(endpoint.move_to(one).url for one in servers if one != endpoint.authority):
@@ -368,7 +373,8 @@ class ResponseReader(io.RawIOBase):
         except HTTPException as error:
             reason = ascii(error.args[0][:100].strip()) if isinstance(error, BadStatusLine) else error
             raise ProtocolError(f"malformed HTTP response: {reason}") from None
-        self.status, self.headers = self._response.status, self._response.headers
+        self.status = self._response.status
+        self.headers = self._response.headers
 
     def readable(self) -> bool:
         return True

@@ -54,7 +54,8 @@ class Endpoint(NamedTuple):
 def _split_host_port(authority: str, default: int) -> tuple[str, int]:
     try:
         parts = urlsplit(f"//{authority}")
-        host, port = parts.hostname or "", parts.port
+        host = parts.hostname or ""
+        port = parts.port
         host.encode("idna")
     except ValueError as error:
         raise EndpointError(f"invalid address {authority!r}: {error}") from None

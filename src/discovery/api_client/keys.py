@@ -49,11 +49,15 @@ def decode_value(pair: dict[str, Any]) -> bytes:
 
 def read_pairs(client: Client, prefix: str) -> Iterator[dict[str, Any]]:
     """Yield the entries below `prefix` while the response arrives. Raises `RequestError`."""
-    text_decoder, decoder = codecs.getincrementaldecoder("utf-8")("replace"), json.JSONDecoder()
-    pending, has_body = "", False
+    text_decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    decoder = json.JSONDecoder()
+    pending = ""
+    has_body = False
     for chunk in client.download(key_path(prefix), {"recurse": True}, accept=(200, 404)):
         text = text_decoder.decode(chunk)
-        pending, position, has_body = pending + text, 0, True
+        pending = pending + text
+        position = 0
+        has_body = True
         while "}" in text and (separators := _SEPARATORS.match(pending, position)):
             try:
                 pair, position = decoder.raw_decode(pending, separators.end())

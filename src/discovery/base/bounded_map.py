@@ -24,8 +24,11 @@ class BoundedMap(Generic[K, V]):
         entries: OrderedDict[K, V] = OrderedDict()
         self._entries = entries
         self._sizes: dict[K, int] = {}
-        self.get, self.touch = entries.get, entries.move_to_end
-        self.keys, self.values, self.items = entries.keys, entries.values, entries.items
+        self.get = entries.get
+        self.touch = entries.move_to_end
+        self.keys = entries.keys
+        self.values = entries.values
+        self.items = entries.items
 
     def __len__(self) -> int:
         return len(self._entries)

@@ -20,7 +20,8 @@ class TokenBucket:
         self._filled_at = now
 
     def configure(self, rate: float, burst: int) -> None:
-        self.rate, self._burst = rate, burst
+        self.rate = rate
+        self._burst = burst
 
     def try_acquire(self, now: float, reserve: float = 0.0) -> bool:
         """Take a token for one request, unless fewer than `reserve` tokens would remain. Return whether a token was taken."""

@@ -48,7 +48,8 @@ def hide_secret_in_path(path: str, hidden: str = HIDDEN) -> str:
     """
     if "acl" not in path:
         return path
-    segments, parents = path.split("/"), list[str]()
+    segments = path.split("/")
+    parents: list[str] = []
     for position, segment in enumerate(segments):
         if segment == "..":
             del parents[-1:]

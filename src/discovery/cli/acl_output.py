@@ -58,7 +58,8 @@ def _list_identities(item: AclObject) -> dict[str, list[tuple[str, str]]]:
     ]
     templates = []
     for policy in item.get("TemplatedPolicies") or ():
-        name, variables = policy["TemplateName"], (policy.get("TemplateVariables") or {}).values()
+        name = policy["TemplateName"]
+        variables = (policy.get("TemplateVariables") or {}).values()
         templates.append((" ".join((name, *variables)), f'templated policy {name} "{"".join(variables)}"'))
     return {"Service Identities": services, "Node Identities": nodes, "Templated Policies": templates}
 

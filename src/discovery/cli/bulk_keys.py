@@ -49,7 +49,8 @@ def _split_into_batches(changes: Iterable[KeyChange]) -> Iterator[list[KeyChange
         size = len(_encode_transaction([change]))
         if batch and (len(batch) == _MAX_OPERATIONS or batch_bytes + size > _MAX_BODY_BYTES):
             yield batch
-            batch, batch_bytes = [], 0
+            batch = []
+            batch_bytes = 0
         batch.append(change)
         batch_bytes += size
     if batch:

@@ -47,7 +47,8 @@ class _LastInstances:
         self._deadline = time.monotonic() + _WARNING_SECONDS
 
     def list_warnings(self, node: str, names: Collection[str]) -> Iterator[str]:
-        names, node = names or self._read_names(node), node or self._read_own_node()
+        names = names or self._read_names(node)
+        node = node or self._read_own_node()
         for name in sorted({fold(name): name for name in names}.values()):
             instances = self._get(f"/v1/health/service/{name}")
             if not self._took_last(node, instances.json()):

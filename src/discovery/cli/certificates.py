@@ -56,7 +56,8 @@ class Authority(NamedTuple):
 
 def create_authority(common_name: str, days: int, permitted_domains: Sequence[str] = (), uri: str = "") -> Authority:
     """Create an authority. It may only sign names in `permitted_domains`, if there are any."""
-    key, serial = create_key(), x509.random_serial_number()
+    key = create_key()
+    serial = x509.random_serial_number()
     name = create_name(common_name or f"Discovery Agent CA {serial:x}")
     identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
     builder = (
@@ -77,7 +78,8 @@ def create_authority(common_name: str, days: int, permitted_domains: Sequence[st
 
 def load_authority(certificate_path: str, key_path: str) -> Authority:
     """Read an authority and its key. Raise `CommandError` if they cannot be used or do not belong together."""
-    certificate_data, key_data = read_file(certificate_path, "Error reading CA"), read_file(key_path, "Error reading CA key")
+    certificate_data = read_file(certificate_path, "Error reading CA")
+    key_data = read_file(key_path, "Error reading CA key")
     authority = Authority(_parse_authority(certificate_path, certificate_data), _parse_key(key_path, key_data))
     if authority.key.public_key() != authority.certificate.public_key():
         raise CommandError(f"{key_path} is not the key of {certificate_path}")
@@ -216,7 +218,8 @@ def _is_within(name: str, domains: list[str]) -> bool:
 
 
 def encode_key(key: ec.EllipticCurvePrivateKey) -> bytes:
-    form, protection = serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
+    form = serialization.PrivateFormat.TraditionalOpenSSL
+    protection = serialization.NoEncryption()
     return key.private_bytes(serialization.Encoding.PEM, form, protection)
 
 
@@ -233,7 +236,8 @@ def encode_for_browser(certificate: x509.Certificate, key: ec.EllipticCurvePriva
 
 def save_pair(certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey, stem: str) -> tuple[Path, Path]:
     """Write `<stem>.pem` and `<stem>-key.pem`, and return their paths. Raise `CommandError` if one of them exists."""
-    certificate_path, key_path = Path(f"{stem}.pem"), Path(f"{stem}-key.pem")
+    certificate_path = Path(f"{stem}.pem")
+    key_path = Path(f"{stem}-key.pem")
     for path in (certificate_path, key_path):
         if path.exists():
             raise CommandError(f"{path} already exists.")

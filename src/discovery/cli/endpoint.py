@@ -64,13 +64,15 @@ def resolve_endpoint(args: Arguments) -> Endpoint:
     address = settings.text("http-addr", "CONSUL_HTTP_ADDR") or _DEFAULT_ADDRESS
     scheme, separator, rest = address.partition("://")
     if not separator:
-        scheme, rest = "https" if settings.boolean("CONSUL_HTTP_SSL", default=False) else "http", address
+        scheme = "https" if settings.boolean("CONSUL_HTTP_SSL", default=False) else "http"
+        rest = address
     if scheme not in ("http", "https", "unix"):
         raise EndpointError(f"Unknown protocol scheme: {scheme}")
     # A command with `-grpc-addr` also uses these flags for gRPC.
     if scheme != "https" and "grpc-addr" not in args.values and (flag := next(filter(args.text, _TLS_FLAGS), "")):
         raise CommandError(f"Cannot specify -{flag} for an address without TLS! Pass -http-addr=https://HOST:PORT.")
-    (token, source), user = settings.token(), os.environ.get("CONSUL_HTTP_AUTH")
+    (token, source) = settings.token()
+    user = os.environ.get("CONSUL_HTTP_AUTH")
     if scheme == "unix":
         return Endpoint(socket_path=rest, authority=rest.replace("/", "%2F"), token=token, user=user, token_source=source)
     tls = settings.tls() if scheme == "https" else None

@@ -248,7 +248,8 @@ def check_flags(args: Arguments, flags: Sequence[Flag]) -> Arguments:
             condition = f"without {' or '.join(map(_format_name, flag.needs))}"
             error = f"Cannot specify -{flag.name} {condition}!"
         elif other := next((name for name in flag.excludes if name in given), ""):
-            condition, error = f"with {_format_name(other)}", f"Cannot specify both -{flag.name} and {_format_name(other)}!"
+            condition = f"with {_format_name(other)}"
+            error = f"Cannot specify both -{flag.name} and {_format_name(other)}!"
         else:
             continue
         if not flag.is_dispensable:
@@ -345,7 +346,8 @@ def _parse(flags: Mapping[str, Flag], arguments: list[str], own_arguments: int |
         if flag is None:
             raise _FlagError(f"flag provided but not defined: -{name}")
         if flag.same_as:
-            name, flag = flag.same_as, flags[flag.same_as]
+            name = flag.same_as
+            flag = flags[flag.same_as]
         if text is None:
             text = _take_value(flag, arguments)
         previous = values[name] if name in explicit else None

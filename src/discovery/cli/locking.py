@@ -118,7 +118,8 @@ class KeyLock:
         self.acquired_at = 0.0
 
     def acquire(self, deadline: Deadline) -> bool:
-        index, wait = 0, max(_MIN_WAIT_SECONDS, deadline.remaining_seconds())
+        index = 0
+        wait = max(_MIN_WAIT_SECONDS, deadline.remaining_seconds())
         while wait > 0:
             self.acquired_at = read_clock()
             pair, index = self._read(_build_wait_params(index, wait), wait + REQUEST_TIMEOUT_SECONDS)
@@ -178,7 +179,8 @@ class Semaphore:
         """Wait for a place in the semaphore. Return False if the deadline passes. Raises `LockError`."""
         if not self._client.put(self._contender, b"", {"acquire": self._session, "flags": str(SEMAPHORE_FLAGS)}).json():
             raise LockError("failed to make contender entry")
-        index, wait = 0, max(_MIN_WAIT_SECONDS, deadline.remaining_seconds())
+        index = 0
+        wait = max(_MIN_WAIT_SECONDS, deadline.remaining_seconds())
         while wait > 0:
             pairs, index = self._list_pairs(_build_wait_params(index, wait), wait + REQUEST_TIMEOUT_SECONDS)
             listed, modified = self._find_holders(pairs)
@@ -248,7 +250,8 @@ class Semaphore:
             raise LockError("Existing key does not match semaphore use")
         try:
             value = json.loads(base64.b64decode(pair["Value"] or ""))
-            limit, holders = value["Limit"], list(value["Holders"])
+            limit = value["Limit"]
+            holders = list(value["Holders"])
         except (ValueError, KeyError, TypeError):
             raise LockError("Existing key does not contain a semaphore") from None
         if limit != self._limit:

@@ -139,7 +139,8 @@ def _hold_signals() -> None:
 def _run_command(load_schema: LoadSchema, arguments: Sequence[str]) -> int:
     first = arguments[0] if arguments else ""
     if first in _VERSION_FLAGS:
-        first, arguments = "version", ["version"]
+        first = "version"
+        arguments = ["version"]
     if command := PROGRAM.find(first, load_schema):
         return command(arguments[1:], load_schema)
     if first == "help" and (topic := _find_command(PROGRAM, arguments[1:], load_schema)) is not PROGRAM:

@@ -78,7 +78,9 @@ class Progress:
 
     def restart(self, activity: str) -> None:
         """Begin the next phase of the work, and count from zero. The amount counted in the previous phase becomes the total."""
-        self.activity, self._total, self._done = activity, self._done, 0
+        self.activity = activity
+        self._total = self._done
+        self._done = 0
 
     def print(self, text: str) -> None:
         """Print a line to stdout without mixing it with the report."""
@@ -92,7 +94,8 @@ class Progress:
             self._is_visible = False
 
     def _report(self) -> None:
-        started, pause = time.monotonic(), _DELAY_SECONDS
+        started = time.monotonic()
+        pause = _DELAY_SECONDS
         while not self._finished.wait(pause):
             with self._output_lock:
                 self._show(f"{self.activity}...{self._format_amount()} ({time.monotonic() - started:.0f}s)")

@@ -31,7 +31,8 @@ class Call(Protocol):
 
 async def read_permissions(call: Call, request: PermissionsRequest) -> Permissions:
     """Return what `Internal.Permissions` would return. Raises `DiscoveryError`."""
-    datacenter, secret = request.datacenter, request.token or _ANONYMOUS_SECRET
+    datacenter = request.datacenter
+    secret = request.token or _ANONYMOUS_SECRET
     options: dict[str, Any] = {"datacenter": datacenter, "token": secret, "allow_stale": request.allow_stale}
     reply = await call(methods.ACL_TOKEN_READ, TokenReadRequest(token_id=secret, token_id_type="secret", **options))
     token = reply.token

@@ -189,12 +189,14 @@ class _View:
                     keys[position : position + is_found] = [key]
                     instances[position : position + is_found] = [self._reuse(key, instance)]
         else:
-            keys, instances = self._keys, self.instances
+            keys = self._keys
+            instances = self.instances
         if update.index < self.index or (update.is_snapshot and update.index == self.index and instances != self.instances):
             # The state was restored, or the permissions have changed, while the view had no server.
             raise ViewInvalid("the server cannot continue at the index of the view")
         before = self._describe()
-        self._keys, self.instances = keys, instances
+        self._keys = keys
+        self.instances = instances
         self.index = update.index
         self.cursor = update.cursor
         self.received_at = runtime.monotonic()
@@ -299,7 +301,8 @@ class Views:
 
     async def _find_view(self, request: ServiceSpecificRequest) -> tuple[_View, Identity] | None:
         """Return the view for a request, and the identity of its token. Start the view if the service is watched."""
-        service, now = self._find_service(request), runtime.monotonic()
+        service = self._find_service(request)
+        now = runtime.monotonic()
         is_watched = request.min_query_index > 0 or now - service.found_at < REPEAT_SECONDS
         may_start = is_watched and now >= max(self._retry_at, service.retry_at)
         if not (may_start or self._views):
@@ -360,12 +363,16 @@ class Views:
 
         If the view cannot answer, return the request to forward to a server, with a shortened wait time.
         """
-        options, min_index, first_index = self._options, request.min_query_index, view.index
+        options = self._options
+        min_index = request.min_query_index
+        first_index = view.index
         wait = draw_wait(
             request.max_query_time / 1e9, self._rng, default=options.default_query_time, limit=options.max_query_time
         )
-        deadline, unusable_since = runtime.monotonic() + wait, math.inf
-        woken, token_changed = asyncio.Event(), asyncio.Event()
+        deadline = runtime.monotonic() + wait
+        unusable_since = math.inf
+        woken = asyncio.Event()
+        token_changed = asyncio.Event()
 
         def on_token_changed() -> None:
             token_changed.set()
@@ -502,7 +509,8 @@ class Views:
             return
         del self._views[view.key]
         self._instance_count -= len(view.instances)
-        view.is_ended, view.status = True, None
+        view.is_ended = True
+        view.status = None
         self._notify(view.topic)
         if view.task is not asyncio.current_task():
             cancel_task(view.task)
@@ -548,7 +556,8 @@ class Views:
 
     async def _receive(self, view: _View) -> None:
         """Apply the updates of one subscription, or end the view. Raises `DiscoveryError`."""
-        loop, silence = asyncio.get_running_loop(), None
+        loop = asyncio.get_running_loop()
+        silence = None
         try:
             async with aclosing(self._subscribe(replace(view.request, min_query_index=view.index), view.cursor)) as updates:
                 async for update in updates:

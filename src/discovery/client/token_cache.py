@@ -206,7 +206,8 @@ class ClientIdentityResolver:
 
         Take the newer of that reply and the cached permissions, and let `acl.down_policy` decide whether they may be used.
         """
-        reply, known = await self._ask(secret, allow_stale=True), self._known.get(secret)
+        reply = await self._ask(secret, allow_stale=True)
+        known = self._known.get(secret)
         if reply is not None and (known is None or reply.index >= known.index):
             if not reply.found:
                 self._forget(secret)

@@ -90,7 +90,9 @@ class _TypeMismatch(Exception):
 
     def __init__(self, path: str, value_type: ValueType | Repetition, node: Node) -> None:
         super().__init__(path)
-        self.path, self.value_type, self.node = path, value_type, node
+        self.path = path
+        self.value_type = value_type
+        self.node = node
 
     def __str__(self) -> str:
         actual = _type_name(self.node)
@@ -183,7 +185,8 @@ class _Decoder:
 
     def _add_unknown_key(self, parent: str, entry: Entry, known: Iterable[str], all_paths: Iterable[str] = ()) -> None:
         label = f"{parent}.{entry.key}" if parent else entry.key
-        name, names = entry.key.lower(), sorted(known)
+        name = entry.key.lower()
+        names = sorted(known)
         if "." in name and name in all_paths:
             outer, _, inner = name.rpartition(".")
             hint = f"write {outer} {{ {inner} = ... }}"
@@ -289,7 +292,8 @@ class _Decoder:
         return [self._decode_definition(shape, item, f"{label}[{index}]") for index, item in numbered]
 
     def _decode_definition(self, shape: str, table: Table, label: str) -> dict[str, object]:
-        fields, aliases = SHAPES[shape], definitions.FIELD_ALIASES.get(shape, {})
+        fields = SHAPES[shape]
+        aliases = definitions.FIELD_ALIASES.get(shape, {})
         ignored = definitions.NO_EFFECT_YET.get(shape, frozenset())
         found: dict[str, object] = {}
         offsets: dict[str, int] = {}
@@ -316,7 +320,8 @@ class _Decoder:
         `offsets` records where each field first appeared in the source, for the error message.
         """
         if name == "Check" and name in found:
-            name, value = "Checks", [value]
+            name = "Checks"
+            value = [value]
         first = offsets.setdefault(name, entry.offset)
         previous = found.get(name)
         if name in _REPEATABLE_FIELDS and isinstance(previous, list) and isinstance(value, list):

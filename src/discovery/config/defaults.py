@@ -25,7 +25,8 @@ from .tls import complete_tls, protect_grpc_port
 
 S = TypeVar("S", bound=Section)
 
-_IPV4, _IPV6 = 4, 6
+_IPV4 = 4
+_IPV6 = 6
 _PRIVATE_NETWORKS: Final = {
     _IPV4: [
         ipaddress.ip_network(text)
@@ -99,7 +100,8 @@ def _apply_settings(section: S, settings: Settings, prefix: str) -> S:
     """Return `section` with the configured values."""
     values: dict[str, Any] = {}
     for name in section.__struct_fields__:
-        default, key = getattr(section, name), prefix + name
+        default = getattr(section, name)
+        key = prefix + name
         if isinstance(default, Section):
             values[name] = _apply_settings(default, settings, f"{key}.")
         elif key in settings and not (key in _ZERO_IS_DEFAULT and settings[key].value == 0):

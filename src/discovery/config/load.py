@@ -263,7 +263,8 @@ def find_keys_requiring_restart(old: Options, new: Options) -> list[str]:
 def find_changed_keys(old: Section, new: Section, prefix: str) -> Iterator[str]:
     """Yield the paths of the keys that differ, each with `prefix` before it."""
     for name in old.__struct_fields__:
-        before, after = getattr(old, name), getattr(new, name)
+        before = getattr(old, name)
+        after = getattr(new, name)
         if isinstance(before, Section):
             yield from find_changed_keys(before, after, f"{prefix}{name}.")
         elif before != after:

@@ -270,7 +270,8 @@ def keys_by_section() -> Mapping[str, frozenset[str]]:
 
 def _list_option_keys(section: Section, prefix: str) -> Iterator[Key]:
     for name, annotation in get_type_hints(type(section), include_extras=True).items():
-        path, value = prefix + name, getattr(section, name)
+        path = prefix + name
+        value = getattr(section, name)
         if isinstance(value, Section):
             yield from _list_option_keys(value, f"{path}.")
         elif path not in _WITHOUT_KEY:

@@ -26,7 +26,8 @@ def complete_tls(options: Options, settings: Settings) -> Options:
     """Return `options` with the unset TLS settings of each interface filled in from the defaults."""
     version = options.tls_min_version
     defaults = msgspec.structs.replace(options, tls_min_version=_VERSION_ALIASES.get(version, version))
-    rpc, https = options.tls.internal_rpc, options.tls.https
+    rpc = options.tls.internal_rpc
+    https = options.tls.https
     verify_name = _get_flag(settings, "tls.internal_rpc.verify_server_hostname", defaults.verify_server_hostname)
     verify_outgoing = _get_flag(settings, "tls.internal_rpc.verify_outgoing", defaults.verify_outgoing)
     rpc = InternalRpcTls(
@@ -62,7 +63,9 @@ def protect_grpc_port(options: Options, settings: Settings) -> Options:
     This supports files from before Consul 1.14, which have no `ports.grpc_tls`. There, `ports.grpc` uses TLS if `tls.grpc` has
     settings or HTTPS is enabled.
     """
-    ports, addresses, grpc = options.ports, options.addresses, options.tls.grpc
+    ports = options.ports
+    addresses = options.addresses
+    grpc = options.tls.grpc
     has_own_settings = any(key.startswith("tls.grpc.") and setting.value for key, setting in settings.items())
     wants_tls = has_own_settings or grpc.verify_incoming or (ports.https > 0 and bool(grpc.cert_file))
     if ports.grpc <= 0 or "ports.grpc_tls" in settings or not wants_tls:

@@ -391,7 +391,8 @@ def _validate_ports(options: Options, errors: ErrorCollector) -> None:
 
 def _list_listeners(options: Options) -> Iterator[tuple[str, str, tuple[str, ...]]]:
     """Yield the label, the address and the related keys of each listener."""
-    ports, addresses = options.ports, options.addresses
+    ports = options.ports
+    addresses = options.addresses
     for label in ("DNS", "HTTP", "HTTPS", "gRPC", "gRPC-TLS", "SQL"):
         name = label.lower().replace("-", "_")
         port = getattr(ports, name)

@@ -235,7 +235,9 @@ def _find_unused_settings(options: Options, settings: Settings) -> Iterator[str]
 
     That happens if it needs another key that is not set, or applies only to servers or only to client agents.
     """
-    dns, limits, telemetry = options.dns_config, options.limits, options.telemetry
+    dns = options.dns_config
+    limits = options.limits
+    telemetry = options.telemetry
     # Prefix of the keys, whether they are used, and the end of the warning.
     conditions = (
         ("dns_config.cache_max_age", dns.use_cache, "without dns_config.use_cache"),

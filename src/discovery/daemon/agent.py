@@ -376,7 +376,10 @@ class Agent:
         return metrics
 
     async def _create_mode(self, data_dir: Path | None) -> AgentMode:
-        options, tls, metrics, rng = self.options, self.certificates.rpc, self.metrics, self.rng
+        options = self.options
+        tls = self.certificates.rpc
+        metrics = self.metrics
+        rng = self.rng
         if options.server:
             if data_dir is None:
                 directory = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="discovery-dev-")))
@@ -657,7 +660,9 @@ class Agent:
     def create_successor(self) -> "Agent":
         """Return a new agent with the current configuration and tokens, to start in this process after this agent has stopped."""
         successor = Agent(self._schema, self._sources, self._loaded, self.logs, is_standby=self.is_standby)
-        successor.systemd, successor._inherited_tokens, successor._api_tokens = self.systemd, self._tokens, self._api_tokens
+        successor.systemd = self.systemd
+        successor._inherited_tokens = self._tokens
+        successor._api_tokens = self._api_tokens
         successor._is_successor = True
         return successor
 

@@ -69,7 +69,8 @@ class AgentTokens:
         only if the configured token is empty.
         """
         for name in configured.__struct_fields__:
-            secret, stored = getattr(configured, name), self._set.get(name, "")
+            secret = getattr(configured, name)
+            stored = self._set.get(name, "")
             if self._file is not None and stored and secret not in ("", stored):
                 _log.warning(
                     "configured token is not used, because another one was set over the API",

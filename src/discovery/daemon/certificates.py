@@ -93,7 +93,8 @@ class Certificates:
 
     def _complete(self, contexts: Contexts) -> None:
         """Load the certificate from `auto_encrypt`, if there is one, into each context that has no certificate file."""
-        rpc, issued = contexts.rpc, self._issued
+        rpc = contexts.rpc
+        issued = self._issued
         if issued is None:
             return
         if rpc.outgoing is not None and not rpc.options.cert_file:
@@ -135,7 +136,8 @@ class Certificates:
 
     def sql(self) -> PortableTls | None:
         """Return the settings of the SQL port, or None if the configuration has no such port."""
-        sql, issued = self._contexts.sql, self._issued
+        sql = self._contexts.sql
+        issued = self._issued
         if sql is None:
             return None
         if issued is None or not sql.options.awaits_certificate:

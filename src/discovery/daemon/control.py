@@ -63,7 +63,8 @@ class Control:
         return self._agent.gossip.lan.coordinate()
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
-        agent, gossip = self._agent, self._agent.gossip
+        agent = self._agent
+        gossip = self._agent.gossip
         sections: dict[str, Mapping[str, str]] = {
             "agent": info.agent_section(agent.local),
             "build": info.build_section(),

@@ -149,7 +149,8 @@ def _format_value(key: str, value: Any) -> object:
 
 
 def _compute_addresses(options: Options) -> dict[str, object]:
-    addresses, ports = options.addresses, options.ports
+    addresses = options.addresses
+    ports = options.ports
     single = {
         "RPCAdvertiseAddr": (options.advertise_addr, ports.server),
         "RPCBindAddr": (options.bind_addr, ports.server),
@@ -173,7 +174,8 @@ def _list_urls(hosts: Iterable[str], port: int, scheme: str = "tcp") -> list[str
 
 
 def _compute_others(options: Options) -> dict[str, object]:
-    rules, tls = options.telemetry.prefix_filter, options.tls
+    rules = options.telemetry.prefix_filter
+    tls = options.tls
     interfaces = {"GRPC": tls.grpc, "HTTPS": tls.https, "InternalRPC": tls.internal_rpc}
     return {
         "BootstrapExpect": options.bootstrap_expect if options.bootstrap_expect > 1 else 0,

@@ -107,7 +107,8 @@ class _Process:
         return status
 
     async def _run_agent(self, *, is_restart: bool = False) -> int:
-        agent, options = self._agent, self._agent.options
+        agent = self._agent
+        options = self._agent.options
         try:
             await agent.start()
         except (StartFailed, IdentityError, KeyringError, ConfigError, StorageError, ValueError) as error:
@@ -226,7 +227,8 @@ class _Process:
     # --- Banner ------------------------------------------------------------------------------------------------------
 
     def _print_banner(self, options: Options) -> None:
-        ports, addresses = options.ports, options.addresses.http
+        ports = options.ports
+        addresses = options.addresses.http
         rpc_tls = options.tls.internal_rpc
         server = f"{str(options.server).lower()} (Bootstrap: {str(options.bootstrap_expect == 1).lower()})"
         rows = {

@@ -92,7 +92,9 @@ class ServerMode:
         self._connect_gauges(metrics)
 
     def _connect_gauges(self, metrics: Metrics) -> None:
-        replica, store, gossip = self._server.replica, self._server.store, self._gossip
+        replica = self._server.replica
+        store = self._server.store
+        gossip = self._gossip
         metrics.raft_leader_last_contact.read = replica.last_contact
         metrics.server_is_leader.read = lambda: float(replica.is_leader)
         metrics.state_nodes.read = lambda: store.usage().nodes
@@ -188,7 +190,8 @@ class ServerMode:
     def find_missing_servers(self) -> str:
         servers = find_servers(self._gossip.members(), self._options.datacenter)
         alive = [server for server in servers if server.status == ALIVE]
-        voters, expect = self._server.replica.configuration.voters(), self._options.bootstrap_expect
+        voters = self._server.replica.configuration.voters()
+        expect = self._options.bootstrap_expect
         if voters:
             found = len(voters & {server.id for server in alive})
             return "" if 2 * found > len(voters) else f"found {found} of {len(voters)} voters, which is not a majority"

@@ -54,7 +54,8 @@ GetTlsContext = Callable[[], ssl.SSLContext | None]
 
 
 def node_identity(options: Options, node_id: str) -> NodeIdentity:
-    region, zone = options.locality.region, options.locality.zone
+    region = options.locality.region
+    zone = options.locality.zone
     return NodeIdentity(
         name=options.node_name,
         id=node_id,
@@ -195,7 +196,9 @@ def server_options(options: Options, node_id: str, directory: Path, access: Acce
 
 
 def raft_options(options: Options) -> RaftOptions:
-    timeout, interval, default = options.derived.election_timeout, options.derived.heartbeat_interval, RaftOptions()
+    timeout = options.derived.election_timeout
+    interval = options.derived.heartbeat_interval
+    default = RaftOptions()
     if not timeout:
         return RaftOptions(raft_multiplier=1 if options.dev_mode else options.performance.raft_multiplier)
     factor = timeout / default.election_timeout
@@ -256,7 +259,8 @@ def http_listeners(options: Options, https: GetTlsContext) -> list[Listener]:
 
 def grpc_listeners(options: Options, tls: GetTlsContext) -> list[Listener]:
     """Return the gRPC listeners with and without TLS. `tls` returns the TLS context of each new connection."""
-    ports, addresses = options.ports, options.addresses
+    ports = options.ports
+    addresses = options.addresses
     kinds = ((addresses.grpc, ports.grpc, None), (addresses.grpc_tls, ports.grpc_tls, tls))
     return [listener for hosts, port, context in kinds if port > 0 for listener in _listeners(options, hosts, port, context)]
 

@@ -270,7 +270,8 @@ def select_endpoints(query: Query, endpoints: Sequence[Endpoint]) -> list[Endpoi
 
 
 def _find_endpoint(query: Query, instance: CheckServiceNode, view: DatacenterView, families: Families) -> Endpoint | None:
-    node, service = instance.node, instance.service
+    node = instance.node
+    service = instance.service
     service_text, address = select_service_address(service, families, use_wan=view.use_wan)
     if service.address and not service_text:
         return None

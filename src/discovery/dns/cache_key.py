@@ -62,7 +62,8 @@ def normalize_query(packet: bytes, *, ignore_case: bool = True) -> NormalizedQue
 
 def _has_subnet(opt: bytes) -> bool:
     """Return whether `opt` contains a client subnet. Return True also for malformed options."""
-    offset, end = _OPT_FIXED_BYTES + 2, len(opt)
+    offset = _OPT_FIXED_BYTES + 2
+    end = len(opt)
     if end < offset or int.from_bytes(opt[_OPT_FIXED_BYTES:offset]) != end - offset:
         return True
     while offset < end:

@@ -356,7 +356,8 @@ class Resolver:
                 except UnknownToNewCluster:
                     # The queried name is known to be empty, but names below it may exist.
                     return LookupResult(NO_DATA)
-                exists, watch = await _has_name_below(matching, lookup), _join_watches(watch, other_watch)
+                exists = await _has_name_below(matching, lookup)
+                watch = _join_watches(watch, other_watch)
                 if matching and search.budget.uses is not None:
                     search.budget.uses.add_instances(lookup)
             return LookupResult(NO_DATA if exists else NOT_FOUND, watch, valid_seconds)

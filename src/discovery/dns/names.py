@@ -195,7 +195,8 @@ def _parse_locality(locality: Name) -> tuple[str, str] | None:
     values = dict(zip(locality[1::2], locality[::2], strict=False))
     if 2 * len(values) != len(locality):
         return None
-    datacenter, peer = values.pop(b"dc", b""), values.pop(b"peer", b"")
+    datacenter = values.pop(b"dc", b"")
+    peer = values.pop(b"peer", b"")
     is_valid = not (datacenter and peer) and values.items() <= {(b"ns", b"default"), (b"ap", b"default")}
     return (datacenter.decode(), peer.decode()) if is_valid else None
 
@@ -232,9 +233,11 @@ def _parse_reverse_name(name: Name) -> ReverseLookup:
     parts = name[:-2][::-1]
     if name[-2:] == _IPV4_REVERSE:
         valid = list(takewhile(lambda part: part.isdigit() and int(part) < 256, parts))
-        size, address = 4, bytes(map(int, valid))
+        size = 4
+        address = bytes(map(int, valid))
     else:
         valid = list(takewhile(lambda part: len(part) == 1 and part in b"0123456789abcdef", parts))
-        size, address = 32, _parse_hex(b"".join(valid))
+        size = 32
+        address = _parse_hex(b"".join(valid))
     network = name[-2 - min(len(valid), size - 1) :]
     return ReverseLookup(address if len(valid) == len(parts) == size else b"", network)

@@ -58,13 +58,15 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
     def service_ttl_seconds(self, service: str) -> int:
         """Return the TTL of the exact service name, or else of the longest matching `prefix*`, or else 0."""
         service = service.lower()
-        best, ttl = -1, 0
+        best = -1
+        ttl = 0
         for pattern, duration in self.service_ttl.items():
             pattern = pattern.lower()
             if pattern == service:
                 return to_ttl(duration)
             if pattern.endswith("*") and service.startswith(pattern[:-1]) and len(pattern) > best:
-                best, ttl = len(pattern), to_ttl(duration)
+                best = len(pattern)
+                ttl = to_ttl(duration)
         return ttl
 
 
@@ -86,7 +88,8 @@ def parse_ttl(text: str) -> int:
 
 def parse_recursor(text: str) -> tuple[str, int]:
     """Parse `ip`, `ip:port` or `[ip6]:port` into host and port. Raises `ValueError`, also for an unspecified address."""
-    host, port = text, str(_DNS_PORT)
+    host = text
+    port = str(_DNS_PORT)
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         port = rest.removeprefix(":") or port

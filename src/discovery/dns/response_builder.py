@@ -93,7 +93,8 @@ def sample(items: Sequence[T], count: int, rng: random.Random) -> list[T]:
 
     `Random.sample` is not used, because it takes longer than all other work for a cached response.
     """
-    remaining, selected = list(items), []
+    remaining = list(items)
+    selected = []
     for size in range(len(items), len(items) - count, -1):
         selected.append(remaining.pop(math.floor(rng.random() * size)))
     return selected
@@ -126,7 +127,8 @@ def _trim(query: Query, response: Response, size: int, *, compress: bool) -> boo
     def encoded_size() -> int:
         return len(encode_response(query, response, compress=compress))
 
-    answer, additional = response.answer, response.additional
+    answer = response.answer
+    additional = response.additional
     if answer and response.authority:
         response.authority = []
         if encoded_size() <= size:
@@ -156,15 +158,20 @@ def _count_fitting(size_with: Callable[[int], int], count: int, limit: int) -> i
     sizes, so interpolation needs fewer trials than a binary search. In case the sizes differ, every third trial halves the range
     instead.
     """
-    fitting, fitting_size = 0, 0
-    excessive, excessive_size = count + 1, 0
-    trial, trials = count, 0
+    fitting = 0
+    fitting_size = 0
+    excessive = count + 1
+    excessive_size = 0
+    trial = count
+    trials = 0
     while excessive - fitting > 1:
         size = size_with(trial)
         if size <= limit:
-            fitting, fitting_size = trial, size
+            fitting = trial
+            fitting_size = size
         else:
-            excessive, excessive_size = trial, size
+            excessive = trial
+            excessive_size = size
         trials += 1
         if trials % 3 and excessive_size:
             trial = fitting + (limit - fitting_size) * (excessive - fitting) // (excessive_size - fitting_size)

@@ -509,7 +509,8 @@ class DnsServer:
         The waiting clients share half of `MAX_IN_FLIGHT`, so that neither one nor several of them can lock others out. Return
         False at once if that half is used up, and this client already has its equal share.
         """
-        shared, own = MAX_IN_FLIGHT // 2, self._waiting[client]
+        shared = MAX_IN_FLIGHT // 2
+        own = self._waiting[client]
         if len(self._tasks) > shared and own * len(self._waiting) >= shared:
             self.record_dropped(f"{own} lookups of {client} wait for processor time")
             return False

@@ -46,7 +46,8 @@ class ShuffledResponse:
         """Return a complete response with a new random order. It has the id of the query for which this encoder was created."""
         if not self._addresses:
             return self._head + b"".join(sample(self._answers, self._count, self._rng)) + self._tail
-        response, additional = self._head, b""
+        response = self._head
+        additional = b""
         for index in sample(range(len(self._answers)), self._count, self._rng):
             additional += encode_pointer(len(response) + _TARGET_OFFSET) + self._addresses[index]
             response += self._answers[index]

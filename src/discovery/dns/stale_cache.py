@@ -337,7 +337,8 @@ class StaleCache:
         entry.task = None
 
     async def _get(self, method: Method[Any, Any], request: QueryOptions) -> Any:
-        entry, now = self._entries.get(_key(method, request)), self._clock()
+        entry = self._entries.get(_key(method, request))
+        now = self._clock()
         if entry is None or not has_content(entry.reply) or now - entry.read_at > self._find_max_age(method):
             raise NotCached(f"no recent reply to {method} is cached")
         entry.used_at = now

@@ -97,7 +97,8 @@ class TcpConnection(asyncio.Protocol):
         self._process_buffer()
 
     def _process_buffer(self) -> None:
-        buffer, handler = self._buffer, self._connections.handler
+        buffer = self._buffer
+        handler = self._connections.handler
         while self._can_read and len(buffer) >= 2:
             size = int.from_bytes(buffer[:2])
             if not HEADER.size <= size <= MAX_MESSAGE_BYTES:

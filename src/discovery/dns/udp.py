@@ -41,7 +41,8 @@ class UdpListener:
         self._socket.close()
 
     def _on_readable(self) -> None:
-        handler, now = self._handler, self._loop.time()
+        handler = self._handler
+        now = self._loop.time()
         # Each step runs for the whole batch, because lookups are much slower if they alternate with system calls.
         queries = self._receive_batch()
         responses = [handler.find_cached_response(packet, client[0], now, tcp=False) for packet, client in queries]

@@ -195,7 +195,8 @@ def _parse_subnet(option: bytes) -> bytes:
     """Return a client subnet without the address bits after its prefix. Raises `MalformedMessage`."""
     if len(option) < 4:
         raise MalformedMessage(f"client subnet has {len(option)} bytes, expected at least 4")
-    family, prefix = int.from_bytes(option[:2]), option[2]
+    family = int.from_bytes(option[:2])
+    prefix = option[2]
     if prefix > 8 * _ADDRESS_BYTES.get(family, -1):
         raise MalformedMessage(f"client subnet has address family {family} and a prefix of {prefix} bits")
     size = (prefix + 7) // 8
@@ -283,7 +284,8 @@ class _Writer:
             self._question = query.name
 
     def write_name(self, name: Name, *, can_compress: bool = True) -> None:
-        buffer, offsets = self.buffer, self._offsets
+        buffer = self.buffer
+        offsets = self._offsets
         if self._compress:
             for start in range(len(name)):
                 rest = name[start:]
@@ -377,7 +379,8 @@ def encode_opt(edns: Edns, scoped: bool) -> bytes:
     """Encode the OPT record of a response. `scoped` tells whether the records were selected for the client's subnet."""
     option = b""
     if edns.subnet:
-        family, source = edns.subnet[:2], edns.subnet[2]
+        family = edns.subnet[:2]
+        source = edns.subnet[2]
         data = family + bytes((source, source if scoped else 0)) + edns.subnet[4:]
         option = _UINT16_PAIR.pack(_CLIENT_SUBNET, len(data)) + data
     return b"\0" + _RECORD_FIELDS.pack(OPT, edns.size, 0, len(option)) + option

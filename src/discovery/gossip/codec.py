@@ -163,7 +163,8 @@ def _make_struct_converter(struct_type: type[WireStruct]) -> _Converter:
 
 
 def _make_converter(annotation: Any) -> _Converter:
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Annotated:
         return _make_unsigned_converter(arguments[1].le)
     if origin is list:
@@ -215,7 +216,8 @@ _SCALARS: Final[dict[Any, _Converter]] = {bytes: _to_bytes, bool: _to_bool, floa
 
 
 def _make_list_converter(annotation: Any) -> _Converter:
-    convert, nullable = _make_converter(annotation), get_origin(annotation) is types.UnionType
+    convert = _make_converter(annotation)
+    nullable = get_origin(annotation) is types.UnionType
 
     def to_list(value: Any) -> list[Any]:
         if type(value) is not list:
@@ -226,7 +228,8 @@ def _make_list_converter(annotation: Any) -> _Converter:
 
 
 def _make_dict_converter(key: Any, value_annotation: Any) -> _Converter:
-    convert_key, convert = _make_converter(key), _make_converter(value_annotation)
+    convert_key = _make_converter(key)
+    convert = _make_converter(value_annotation)
 
     def to_dict(value: Any) -> dict[Any, Any]:
         if type(value) is not dict:
@@ -274,7 +277,8 @@ def check_crc(body: bytes) -> bytes:
     """
     if len(body) < 4:
         raise MalformedMessage("checksum is truncated")
-    expected, actual = int.from_bytes(body[:4], "big"), crc32(body[4:])
+    expected = int.from_bytes(body[:4], "big")
+    actual = crc32(body[4:])
     if expected != actual:
         raise MalformedMessage(f"expected checksum {expected:08x}, got {actual:08x}")
     return body[4:]

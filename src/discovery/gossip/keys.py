@@ -56,7 +56,8 @@ def _to_base64(key: bytes) -> str:
 def encode_truncated(response: KeyResponse, limit: int) -> bytes:
     """Encode a response. Omit keys at the end if it would exceed `limit` bytes."""
     keys = response.keys or []
-    encoded, count = encode(response), len(keys)
+    encoded = encode(response)
+    count = len(keys)
     while len(encoded) > limit and count:
         count -= 1
         message = f"truncated key list response, showing first {count} of {len(keys)} keys"

@@ -49,7 +49,9 @@ def compress(data: bytes) -> bytes:
     """Compress `data` like an older Go encoder, without a clear code at the start."""
     out = _BitWriter()
     table: dict[tuple[int, int], int] = {}
-    hi, overflow, width = _END, 1 << _FIRST_WIDTH, _FIRST_WIDTH
+    hi = _END
+    overflow = 1 << _FIRST_WIDTH
+    width = _FIRST_WIDTH
     prefix = -1
     for byte in data:
         if prefix < 0:
@@ -62,10 +64,13 @@ def compress(data: bytes) -> bytes:
         out.write(prefix, width)
         hi += 1
         if hi == overflow:
-            width, overflow = width + 1, overflow << 1
+            width = width + 1
+            overflow = overflow << 1
         if hi == _LAST_CODE:
             out.write(_CLEAR, width)
-            hi, overflow, width = _END, 1 << _FIRST_WIDTH, _FIRST_WIDTH
+            hi = _END
+            overflow = 1 << _FIRST_WIDTH
+            width = _FIRST_WIDTH
             table.clear()
         else:
             table[prefix, byte] = hi
@@ -100,7 +105,8 @@ def decompress_in_steps(data: bytes, limit: int) -> Generator[None, None, bytes]
     out: list[bytes] = []
     size = 0
     table: list[bytes] = [*_LITERALS, b"", b""]
-    overflow, width = 1 << _FIRST_WIDTH, _FIRST_WIDTH
+    overflow = 1 << _FIRST_WIDTH
+    width = _FIRST_WIDTH
     previous = b""
     bits = count = position = 0
     length = len(data)
@@ -117,7 +123,9 @@ def decompress_in_steps(data: bytes, limit: int) -> Generator[None, None, bytes]
             count -= width
             if code == _CLEAR:
                 del table[_END + 1 :]
-                overflow, width, previous = 1 << _FIRST_WIDTH, _FIRST_WIDTH, b""
+                overflow = 1 << _FIRST_WIDTH
+                width = _FIRST_WIDTH
+                previous = b""
                 continue
             if code == _END:
                 return b"".join(out)
@@ -136,5 +144,6 @@ def decompress_in_steps(data: bytes, limit: int) -> Generator[None, None, bytes]
             previous = chunk
             # After the first code that follows a clear code, the length of the table equals the encoder's `hi`.
             if len(table) == overflow and width < _MAX_WIDTH:
-                width, overflow = width + 1, overflow << 1
+                width = width + 1
+                overflow = overflow << 1
         yield

@@ -60,7 +60,8 @@ class _Decoding:
     """
 
     def __init__(self, packet: DecodedPacket) -> None:
-        self.messages, self.errors = packet.messages, packet.errors
+        self.messages = packet.messages
+        self.errors = packet.errors
         self._compressed_available = _MAX_COMPRESSED_BYTES
         self._available = MAX_DECOMPRESSED_PACKET_BYTES
 

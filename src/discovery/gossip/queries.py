@@ -35,7 +35,8 @@ from .timers import Timers
 
 FLAG_ACK: Final = 1
 _NO_BROADCAST: Final = 2
-_NODE_FILTER, _TAG_FILTER = 0, 1
+_NODE_FILTER = 0
+_TAG_FILTER = 1
 
 _SIZE_LIMIT_BYTES: Final = 1024
 _TIMEOUT_MULT: Final = 16
@@ -143,7 +144,8 @@ class Queries:
 
     def _matches_filter(self, query_filter: bytes) -> bool:
         local_member = self._context.local_member()
-        kind, body = query_filter[:1], query_filter[1:]
+        kind = query_filter[:1]
+        body = query_filter[1:]
         if kind == bytes((_NODE_FILTER,)):
             names = unpack_value(body)
             return isinstance(names, list) and local_member.name.encode() in names

@@ -316,7 +316,8 @@ class Serf:
         self._events.append(event)
 
     def take_events(self) -> list[Event]:
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     # --- Interface for the agent ---
@@ -492,7 +493,8 @@ class Serf:
         self._update_cluster(member, now)
 
     def _update_member(self, member: _MemberState, node: Node) -> None:
-        old_address, old_identity = member.address, member.tags.get(self._options.identity_tag)
+        old_address = member.address
+        old_identity = member.tags.get(self._options.identity_tag)
         self._forget_identity(member)
         member.update(node)
         identity = member.tags.get(self._options.identity_tag)
@@ -558,7 +560,8 @@ class Serf:
             self._denial = self._timers.call_at(max(now, self._next_denial_at), self._send_denial)
 
     def _send_denial(self, now: float) -> None:
-        self._denial, self._next_denial_at = None, now + _DENIAL_INTERVAL
+        self._denial = None
+        self._next_denial_at = now + _DENIAL_INTERVAL
         if self._members[self._options.name].status is MemberStatus.ALIVE:
             self.broadcast_join(now)
 
@@ -628,7 +631,8 @@ class Serf:
         return len({_read_tag(old_meta, CLUSTER_TAG), _read_tag(meta, CLUSTER_TAG)} - {""}) == 2
 
     def check_cluster(self, nodes: Sequence[NodeRecord]) -> str | None:
-        own, key = self._find_cluster(), CLUSTER_TAG.encode()
+        own = self._find_cluster()
+        key = CLUSTER_TAG.encode()
         live = (node for node in nodes if node.state in (NodeState.ALIVE, NodeState.SUSPECT) and key in node.meta)
         servers = {cluster: node.name for node in live if (cluster := _read_tag(node.meta, CLUSTER_TAG))}
         if not own or not servers or own in servers:
@@ -658,7 +662,8 @@ class Serf:
         """Process a user message. Forwarded messages are sent unchanged, byte for byte."""
         if not data:
             raise MalformedMessage("user message is empty")
-        kind, body = data[0], data[1:]
+        kind = data[0]
+        body = data[1:]
         if kind == SerfKind.LEAVE:
             if self._handle_leave_intent(self._unpack_timed(body, LeaveIntent, now), now):
                 self._rebroadcast(self._intent_queue, data, now)
@@ -690,7 +695,8 @@ class Serf:
         """Return whether a received Lamport time is within the limit. If not, record it for the statistics."""
         if time <= find_max_time(now + self._unix_offset):
             return True
-        self._refused_time, self._refused_at = time, now
+        self._refused_time = time
+        self._refused_at = now
         return False
 
     def _rebroadcast(self, queue: BroadcastQueue, message: bytes, now: float) -> None:
@@ -789,7 +795,8 @@ class Serf:
         Members that are still leaving are omitted. The receiver would take their status times for the times of join intents, and
         would then ignore their leave intents as outdated.
         """
-        names, left = {node.name for node in nodes}, self._select_left_members()
+        names = {node.name for node in nodes}
+        left = self._select_left_members()
         members = [
             member
             for member in self._members.values()
@@ -954,7 +961,8 @@ class Serf:
         A leave takes a few seconds. But a node that has missed the return of a member still reports it as left in its push/pulls.
         The receiver then marks the live member as leaving. It tells no other node, so the member would never learn of this.
         """
-        earlier, self._leaving = self._leaving, set()
+        earlier = self._leaving
+        self._leaving = set()
         for member in self._members.values():
             if member.status is MemberStatus.LEAVING and member.name != self._options.name:
                 self._leaving.add(member.name)

@@ -170,7 +170,8 @@ class StreamParser:
         return (yield from self._read_message(kind))
 
     def _decompress(self, compressed: Compressed) -> Generator[bool, None, None]:
-        size, limit = len(compressed.buf), self._limits.compressed_bytes
+        size = len(compressed.buf)
+        limit = self._limits.compressed_bytes
         if size > limit:
             raise StreamError(f"stream has {size} compressed bytes, the limit is {limit} for a pool of this size")
         if size > _INLINE_BYTES:

@@ -412,16 +412,19 @@ class Swim:
                 node.suspicion.postpone(seconds)
 
     def take_packets(self) -> list[Packet]:
-        packets, self._packets = self._packets, []
+        packets = self._packets
+        self._packets = []
         return packets
 
     def take_streams(self) -> list[OutboundStream]:
-        streams, self._streams = self._streams, []
+        streams = self._streams
+        self._streams = []
         return streams
 
     def take_warnings(self) -> list[GossipWarning]:
         """Return the warnings for the log since the last call."""
-        warnings, self._warnings = self._warnings, []
+        warnings = self._warnings
+        self._warnings = []
         return warnings
 
     def take_probe_durations(self) -> list[float]:
@@ -460,7 +463,8 @@ class Swim:
 
     def accept_stream(self, source: Address) -> InboundStream:
         """Return the handler for an accepted stream."""
-        respond, reject = partial(self._respond, source), partial(self._reject, "stream", source)
+        respond = partial(self._respond, source)
+        reject = partial(self._reject, "stream", source)
         return InboundStream(self._protection, respond, reject, StreamLimits.for_pool(len(self.members)))
 
     def join(self, destination: Address, *, skip_events: bool = False) -> OutboundStream:
@@ -714,7 +718,8 @@ class Swim:
 
     def _probe_faster(self, now: float) -> None:
         self._fast_probing_until = now + _FAST_PROBE_INTERVALS * self._timing.probe_interval
-        next_probe, interval = self._next_probe, self._current_probe_interval(now)
+        next_probe = self._next_probe
+        interval = self._current_probe_interval(now)
         if next_probe is not None and next_probe.action is not None and next_probe.when > now + interval:
             next_probe.cancel()
             self._schedule_probe(now + self._rng.random() * interval)
@@ -722,7 +727,8 @@ class Swim:
     # --- Received packets ---
 
     def _handle_message(self, message: bytes, source: Address, now: float) -> None:
-        kind, body = message[0], message[1:]
+        kind = message[0]
+        body = message[1:]
         if kind == Kind.PING:
             self._handle_ping(unpack(body, Ping), source, now)
         elif kind == Kind.INDIRECT_PING:
@@ -758,9 +764,11 @@ class Swim:
         if len(self._relayed_pings) >= _MAX_RELAYED_PINGS:
             self.counters["refused relays"] += 1
             return
-        requester, target = _ack_address(request, source), (format_ip(request.target), request.port)
+        requester = _ack_address(request, source)
+        target = (format_ip(request.target), request.port)
         self._rebroadcast_dead(request.node, target, now)
-        seq_no, timeout = self._next_seq_no(), self._timing.probe_timeout
+        seq_no = self._next_seq_no()
+        timeout = self._timing.probe_timeout
         timers = [self._call_later(timeout, partial(self._expire_relayed_ping, seq_no), now)]
         if request.nack:
             nack = partial(self._send, Nack(request.seq_no), requester)
@@ -864,7 +872,8 @@ class Swim:
         if node.name in self._moving:
             return
         self._moving.add(node.name)
-        old_address, wait_seconds = node.address, self._timing.refutation_time
+        old_address = node.address
+        wait_seconds = self._timing.refutation_time
         pings = {self._next_seq_no(): old_address, self._next_seq_no(): address}
         self._address_pings |= dict.fromkeys(pings, False)
 
@@ -904,12 +913,17 @@ class Swim:
 
     def _apply_alive(self, node: Node, alive: Alive, address: Address, now: float) -> None:
         self._clear_suspicion(node)
-        was_dead_or_left, changed = node.is_dead_or_left, (node.address, node.meta) != (address, alive.meta)
+        was_dead_or_left = node.is_dead_or_left
+        changed = (node.address, node.meta) != (address, alive.meta)
         self._broadcast(node.name, alive, now)
-        node.address, node.meta, node.vsn, node.incarnation = address, alive.meta, alive.vsn, alive.incarnation
+        node.address = address
+        node.meta = alive.meta
+        node.vsn = alive.vsn
+        node.incarnation = alive.incarnation
         node.updated_at = now
         if node.state is not NodeState.ALIVE:
-            node.state, node.state_changed_at = NodeState.ALIVE, now
+            node.state = NodeState.ALIVE
+            node.state_changed_at = now
         if was_dead_or_left:
             self._delegate.on_node_joined(node, now)
         elif changed:
@@ -929,7 +943,10 @@ class Swim:
             self._schedule_suspicion_timeout(node, node.suspicion)
 
     def _start_suspicion(self, node: Node, suspect: Suspect, now: float) -> None:
-        node.incarnation, node.state, node.state_changed_at, node.updated_at = suspect.incarnation, NodeState.SUSPECT, now, now
+        node.incarnation = suspect.incarnation
+        node.state = NodeState.SUSPECT
+        node.state_changed_at = now
+        node.updated_at = now
         self._broadcast(node.name, suspect, now)
         count = len(self.members)
         shortest = suspicion_timeout(self._timing.suspicion_mult, count, self._timing.probe_interval)
@@ -977,7 +994,9 @@ class Swim:
         elif decision is Decision.ACCEPT:
             self._clear_suspicion(node)
             self._broadcast(node.name, dead, now, on_sent)
-            node.incarnation, node.state_changed_at, node.updated_at = dead.incarnation, now, now
+            node.incarnation = dead.incarnation
+            node.state_changed_at = now
+            node.updated_at = now
             node.state = NodeState.LEFT if dead.from_ == dead.node else NodeState.DEAD
             self._delegate.on_node_left(node, now)
 

@@ -58,7 +58,8 @@ class AuditLog:
 
         The token is looked up before the request runs, because the request may delete that token.
         """
-        event, identities = AuditEvent(request), self._api.identities
+        event = AuditEvent(request)
+        identities = self._api.identities
         self._unfinished[event] = None
         try:
             event.auth = _describe(identities.find(self._find_secret(request))) if identities.enabled else {}

@@ -69,16 +69,22 @@ def find_filtered_names(expression: str) -> list[str]:
 def _list_uses(context: RequestContext, names: Sequence[str]) -> dict[Use, bool]:
     if not names:
         return {}
-    params, tag, datacenter, peer = context.params, "", "", ""
+    params = context.params
+    tag = ""
+    datacenter = ""
+    peer = ""
     # Most requests have none of these parameters, and the routes of the agent ignore them.
     if not (params.keys().isdisjoint(("tag", "dc", "peer")) or context.path.startswith("/v1/agent/")):
-        tag, peer = ",".join(sorted(params.get_all("tag"))), params.get("peer")
+        tag = ",".join(sorted(params.get_all("tag")))
+        peer = params.get("peer")
         datacenter = "" if context.datacenter == context.api.agent.datacenter else context.datacenter
     found = set(map(fold, context.found))
     if "=" in "".join((*names, tag, datacenter, peer)):
         # A wrong separator in a URL makes the parameter `token` a part of one of these texts.
         *names, tag, datacenter, peer = map(hide_credentials, (*names, tag, datacenter, peer))
-    tag, datacenter, peer = tag[:_MAX_SHARED_LENGTH], datacenter[:_MAX_SHARED_LENGTH], peer[:_MAX_SHARED_LENGTH]
+    tag = tag[:_MAX_SHARED_LENGTH]
+    datacenter = datacenter[:_MAX_SHARED_LENGTH]
+    peer = peer[:_MAX_SHARED_LENGTH]
     return {Use(name, "http", tag, "", datacenter, peer): name in found for name in map(fold, names) if name}
 
 
@@ -93,7 +99,9 @@ async def count_lookup(
     purpose = request.headers.get(PURPOSE_HEADER, "")
     if purpose == INSPECT:
         return await run()
-    is_due, uses, accessor = not request.is_lookup_counted, None, None
+    is_due = not request.is_lookup_counted
+    uses = None
+    accessor = None
     with ExitStack() as own_holds:
         try:
             if is_due and waits and (named := _apply_purpose(list_uses(context), purpose)):

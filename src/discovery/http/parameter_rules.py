@@ -34,7 +34,8 @@ def check_parameters(context: RequestContext, handler: Handler) -> None:
 
     Raises `InvalidRequest` for a condition or a cluster peer that would be ignored, and for a flag that needs a Boolean value.
     """
-    params, known = context.params, _list_parameters(handler)
+    params = context.params
+    known = _list_parameters(handler)
     is_write = context.method not in ("GET", "HEAD")
     for name in params:
         if name in known:

@@ -46,7 +46,8 @@ class RequestLog:
         if now >= self._second_ends:
             if self._count > _LINES_PER_SECOND:
                 _log.debug("too many requests to log each", extra=fields(suppressed=self._count - _LINES_PER_SECOND))
-            self._second_ends, self._count = now + 1, 0
+            self._second_ends = now + 1
+            self._count = 0
         self._count += 1
         return self._count <= _LINES_PER_SECOND
 

@@ -230,7 +230,8 @@ class HttpServer:
 
     async def _get(self, path: str, query: str, holds: ExitStack | None) -> Reply:
         request = create_get_request(f"{quote(path)}?{query}")
-        request.holds, request.is_lookup_counted = holds, holds is None
+        request.holds = holds
+        request.is_lookup_counted = holds is None
         reply = await self._process(request, None)
         assert isinstance(reply, Reply)
         return reply
@@ -315,7 +316,8 @@ class HttpServer:
             return found
         route, path, subpath, query = found
         started = self.api.clock.perf_counter()
-        handler, context = route.methods.get(request.method), None
+        handler = route.methods.get(request.method)
+        context = None
         if handler is None:
             return self._record(_reply_without_handler(route, request.method), request, route, None, started)
         try:
@@ -436,7 +438,8 @@ class HttpServer:
 
     def _log_slow(self, route: Route, context: RequestContext, seconds: float) -> None:
         """Log a slow request, unless it is meant to take long: a blocking query, a stream or a profile."""
-        request, params = context.request, context.params
+        request = context.request
+        params = context.params
         is_blocking = request.method in ("GET", "POST") and (params.get("index").strip("0") or params.get("hash"))
         if not (is_blocking or route.streams or route.path.startswith("/debug/")):
             self._request_log.slow(

@@ -181,7 +181,8 @@ class Syncer:
     def start(self) -> None:
         """Start with a full sync."""
         loop = asyncio.get_running_loop()
-        self._full_sync_at, self._first_sync_deadline = loop.time(), loop.time() + _FIRST_SYNC_SECONDS
+        self._full_sync_at = loop.time()
+        self._first_sync_deadline = loop.time() + _FIRST_SYNC_SECONDS
         # An earlier run of the agent may have registered them.
         for key, entry in self._local.service_entries.items():
             if not self._local.is_refused(key):
@@ -196,7 +197,8 @@ class Syncer:
         for timer in self._deferrals.values():
             timer.cancel()
         self._deferrals.clear()
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
@@ -214,7 +216,8 @@ class Syncer:
         Call this when other agents may have wrong information about this one: the servers may be about to deregister it.
         """
         now = asyncio.get_running_loop().time()
-        is_confirming, self._confirm_until = now < self._confirm_until, now + _CONFIRMATION_SECONDS
+        is_confirming = now < self._confirm_until
+        self._confirm_until = now + _CONFIRMATION_SECONDS
         if not is_confirming:
             self.request_full_sync(stagger=False)
 
@@ -281,7 +284,8 @@ class Syncer:
         while True:
             is_full_sync = await self._wait_until_due()
             started = asyncio.get_running_loop().time()
-            ended, self._next_sync_ended = self._next_sync_ended, asyncio.Event()
+            ended = self._next_sync_ended
+            self._next_sync_ended = asyncio.Event()
             try:
                 await (self._full_sync() if is_full_sync else self._push())
             except DiscoveryError as error:
@@ -298,7 +302,8 @@ class Syncer:
                 report_failure("failed to sync changes, will retry", error)
                 self._schedule_retry()
             else:
-                self._failures, self._is_stalled = 0, False
+                self._failures = 0
+                self._is_stalled = False
                 if is_full_sync:
                     self._log_node_in_sync()
                     if not self._synced_once.is_set():
@@ -484,7 +489,8 @@ class Syncer:
 
         The tags are read from the leader, because the view and the followers may both have outdated tags.
         """
-        entries, overrides = self._local.service_entries, self._local.tag_overrides
+        entries = self._local.service_entries
+        overrides = self._local.tag_overrides
         if not any(entries[key].service.enable_tag_override and not overrides.is_pending(key) for key in service_ids):
             return False
         try:
@@ -584,9 +590,11 @@ class Syncer:
         Return any other request unchanged.
         """
         if isinstance(request, RegisterRequest):
-            begins, check_ids = True, [check.check_id for check in list_checks(request)]
+            begins = True
+            check_ids = [check.check_id for check in list_checks(request)]
         else:
-            begins, check_ids = False, [request.check_id]
+            begins = False
+            check_ids = [request.check_id]
         for check_id in check_ids:
             has_begun, switched_by = self._local.switches.get(check_id, (begins, ""))
             if switched_by and has_begun == begins:
@@ -597,7 +605,8 @@ class Syncer:
     async def _call(self, request: Update) -> Outcome:
         """Send an update, unless ACLs have denied the same one since the last full sync."""
         subject, key, denied = self._describe(request)
-        is_registration, values = isinstance(request, RegisterRequest), {subject.lower(): key}
+        is_registration = isinstance(request, RegisterRequest)
+        values = {subject.lower(): key}
         action = "registration" if is_registration else "deregistration"
         if self._refused.get((action, subject, key, request.token)) == request:
             return Outcome.REFUSED

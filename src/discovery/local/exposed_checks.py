@@ -91,11 +91,13 @@ class ExposedChecks:
     @contextmanager
     def batch(self) -> Iterator[None]:
         """Update each service once, at the end of the block, because an update visits all checks of the service."""
-        outer, self._deferred = self._deferred, {}
+        outer = self._deferred
+        self._deferred = {}
         try:
             yield
         finally:
-            deferred, self._deferred = self._deferred, outer
+            deferred = self._deferred
+            self._deferred = outer
             for service_id in deferred or ():
                 self.update(service_id)
 
@@ -131,7 +133,8 @@ class ExposedChecks:
                 return
 
     def _route(self, service_id: str) -> None:
-        proxy, previous = self._find_proxy(service_id), self._routes.pop(service_id, {})
+        proxy = self._find_proxy(service_id)
+        previous = self._routes.pop(service_id, {})
         paths = self._find_paths(service_id, proxy) if proxy is not None else {}
         self._release(previous.keys() - paths.keys())
         self._waiting.pop(service_id, None)
@@ -210,7 +213,8 @@ def _find_exposed_service(service: NodeService) -> str:
 
 def _list_ports(service: NodeService) -> list[int]:
     proxy = service.proxy
-    paths, upstreams = proxy.expose.paths or (), proxy.upstreams or ()
+    paths = proxy.expose.paths or ()
+    upstreams = proxy.upstreams or ()
     return [service.port, *(path.listener_port for path in paths), *(upstream.local_bind_port for upstream in upstreams)]
 
 
@@ -233,7 +237,10 @@ def _find_path(spec: CheckSpec) -> ExposePath | None:
     try:
         if spec.http:
             url = parse_url(spec.http)
-            path, port, protocol, has_tls = url.path or "/", url.port, "http", url.scheme == "https"
+            path = url.path or "/"
+            port = url.port
+            protocol = "http"
+            has_tls = url.scheme == "https"
         else:
             path = _GRPC_PATH
             port = split_address(spec.grpc.partition("/")[0])[1]

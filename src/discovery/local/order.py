@@ -113,8 +113,11 @@ class SyncOrder:
         deferred: Collection[str],
     ) -> None:
         self.identity = identity
-        self._services, self._checks, self._check_ids_of = services, checks, check_ids_of
-        self._tokens, self._deferred = tokens, deferred
+        self._services = services
+        self._checks = checks
+        self._check_ids_of = check_ids_of
+        self._tokens = tokens
+        self._deferred = deferred
         self.view = CatalogView()
         self.tokens_of_services: FoldedDict[str] = FoldedDict()
         self._tokens_of_checks: FoldedDict[str] = FoldedDict()
@@ -158,7 +161,8 @@ class SyncOrder:
 
         Return the IDs of the checks that the update removed or may have written.
         """
-        view, is_accepted = self.view, outcome is Outcome.ACCEPTED
+        view = self.view
+        is_accepted = outcome is Outcome.ACCEPTED
         self._has_unknown_outcome |= outcome is Outcome.UNKNOWN
         for outcomes in self._observers.values():
             outcomes.append(outcome)
@@ -307,7 +311,9 @@ class SyncOrder:
         entry = self._services.get(service_id)
         if entry is None:
             return
-        service, token, entries = entry.service, self.choose_token(entry), self._list_entries(service_id)
+        service = entry.service
+        token = self.choose_token(entry)
+        entries = self._list_entries(service_id)
         by_token: dict[str, list[HealthCheck]] = {}
         for each in filter(self._is_outdated, entries):
             by_token.setdefault(self.choose_token(each), []).append(each.check)
@@ -352,7 +358,8 @@ class SyncOrder:
         Try the agent's own token first. `token`, with which the record was registered, comes second, because it may have been
         deleted.
         """
-        node, first = self.identity, self._tokens.node_token or token
+        node = self.identity
+        first = self._tokens.node_token or token
         request = DeregisterRequest(datacenter=node.datacenter, node=node.name, service_id=service_id, check_id=check_id)
         for each in dict.fromkeys((first, token or first)):
             if (outcome := (yield replace(request, token=each))) is not Outcome.REFUSED:
@@ -410,7 +417,8 @@ class SyncOrder:
 
     def _is_misleading(self, service_id: str) -> bool:
         """Return whether the catalog may have an outdated copy of an instance that was removed, has moved, or is failing."""
-        entry, remote = self._services.get(service_id), self.view.services.get(service_id)
+        entry = self._services.get(service_id)
+        remote = self.view.services.get(service_id)
         if entry is None:
             return fold(service_id) != CONSUL_SERVICE
         # A registration that the servers always reject must not keep the other instances out of lookups forever.
@@ -419,7 +427,8 @@ class SyncOrder:
 
     def _has_moved(self, check_id: str) -> bool:
         """Return whether the catalog and the agent assign this check to different services."""
-        entry, remote = self._checks.get(check_id), self.view.checks.get(check_id)
+        entry = self._checks.get(check_id)
+        remote = self.view.checks.get(check_id)
         return entry is not None and remote is not None and fold(remote.service_id) != fold(entry.check.service_id)
 
     def _may_deregister(self, service_id: str) -> bool:

@@ -134,7 +134,8 @@ class RegistrationStore:
 
     def __init__(self, data_dir: Path | None) -> None:
         """Create the folders. Raises `OSError`."""
-        services, checks = data_dir and data_dir / "services", data_dir and data_dir / "checks"
+        services = data_dir and data_dir / "services"
+        checks = data_dir and data_dir / "checks"
         self.pending = PendingFiles("registrations", partial(write_in_order, services))
         self.unsynced = PendingFiles("check results", partial(write_each, is_durable=False))
         """Queue for the files that need no fsync, because the agent can replace them by itself."""

@@ -114,7 +114,8 @@ class Registry:
 
     def set_result(self, check_id: str, status: str, output: str, now: float) -> None:
         entry = self.checks[check_id]
-        previous, had_result = entry.check, entry.has_result
+        previous = entry.check
+        had_result = entry.has_result
         entry.has_result = True
         if (previous.status, previous.output) == (status, output):
             return

@@ -527,7 +527,8 @@ class LocalState:
 
         The permission to register the alias then also covers its target, so the alias may read the target without an ACL check.
         """
-        owner, target = self.registration(spec.service_id), self.registration(spec.alias_service)
+        owner = self.registration(spec.service_id)
+        target = self.registration(spec.alias_service)
         if owner is None:
             return False
         if target is None:
@@ -746,7 +747,8 @@ class LocalState:
         service_id = saved.service.id
         present = self._registry.services.get(service_id)
         if present is None:
-            service, source = normalize_service(saved.service), saved.source or REMOTE
+            service = normalize_service(saved.service)
+            source = saved.source or REMOTE
             entry = ServiceEntry(service, saved.token, source, saved.locally_registered_as_sidecar)
             self._activate(entry)
             if saved.refused:
@@ -846,7 +848,8 @@ class LocalState:
 
     def _reap(self, now: float) -> None:
         for check_id, entry in list(self._registry.checks.items()):
-            service_id, spec = entry.check.service_id, entry.spec
+            service_id = entry.check.service_id
+            spec = entry.spec
             if spec is None or not service_id or entry.critical_since is None or spec.deregister_critical_service_after <= 0:
                 continue
             limit = max(MIN_DEREGISTER_SECONDS, spec.deregister_critical_service_after.seconds) + spec.startup_grace.seconds

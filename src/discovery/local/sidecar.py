@@ -99,7 +99,8 @@ def list_omitted_checks(sidecar: NodeService, token: str) -> list[CheckSpec]:
 
 
 def _find_free_port(settings: Settings, used_ports: Collection[int], preferred: int) -> int:
-    first, last = settings.sidecar_min_port, settings.sidecar_max_port
+    first = settings.sidecar_min_port
+    last = settings.sidecar_max_port
     for port in chain((preferred,), range(first, last + 1)):
         if first <= port <= last and port not in used_ports:
             return port

@@ -126,7 +126,8 @@ class PoolMetrics:
         }
 
     def update(self) -> None:
-        swim, metrics = self._core.swim, self._metrics
+        swim = self._core.swim
+        metrics = self._metrics
         for name, counter in self._counters.items():
             for _ in range(swim.counters[name] - self._last_counts[name]):
                 counter.inc()
@@ -697,7 +698,8 @@ class _WarningLog:
             self._log.warning(
                 "too many gossip warnings, some are not shown", extra=fields(count=self._written - _WARNINGS_PER_INTERVAL)
             )
-        self._interval_started_at, self._written = now, 0
+        self._interval_started_at = now
+        self._written = 0
 
 
 def _format_lookup_error(address: str, error: OSError) -> str:

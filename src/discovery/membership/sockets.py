@@ -311,7 +311,8 @@ def _select_source(bind_address: str, host: str) -> Address | None:
     in the peer's allowed CIDRs.
     """
     try:
-        own, peer = ipaddress.ip_address(bind_address), ipaddress.ip_address(host)
+        own = ipaddress.ip_address(bind_address)
+        peer = ipaddress.ip_address(host)
     except ValueError:
         return None
     is_usable = not own.is_unspecified and own.version == peer.version and own.is_loopback == peer.is_loopback

@@ -12,7 +12,10 @@ import msgspec
 from discovery.base.identifiers import Address, ServerId, join_host_port
 from discovery.base.release import PREVIOUS_RELEASE, RELEASE_TAG
 
-ALIVE, LEAVING, LEFT, FAILED = 1, 2, 3, 4
+ALIVE = 1
+LEAVING = 2
+LEFT = 3
+FAILED = 4
 STATUS_NAMES: Final = {ALIVE: "alive", LEAVING: "leaving", LEFT: "left", FAILED: "failed"}
 
 CONNECT_CA_TAG: Final = "ca"
@@ -162,7 +165,8 @@ def parse_server(member: Member) -> ServerMember | None:
     if tags.get("role") != "consul":
         return None
     try:
-        port, expect = int(tags["port"]), int(tags.get("expect", "0"))
+        port = int(tags["port"])
+        expect = int(tags.get("expect", "0"))
         int(tags["vsn"])
     except (KeyError, ValueError):
         return None

@@ -20,7 +20,8 @@ class SummaryBuilder:
 
     def add(self, instance: CheckServiceNode) -> None:
         service = instance.service
-        self._kind, self._peer_name = service.kind, service.peer_name
+        self._kind = service.kind
+        self._peer_name = service.peer_name
         self._tags.update(service.tags)
         self._destinations.add(service.proxy.destination_service_name)
         self._sources.add((service.meta or {}).get(EXTERNAL_SOURCE, ""))

@@ -81,7 +81,8 @@ def _read_required(watch_type: WatchType, values: Mapping[str, Any]) -> str:
 
 
 def _select_checks(values: Mapping[str, Any]) -> str:
-    service, state = values.get("service"), values.get("state")
+    service = values.get("service")
+    state = values.get("state")
     if service and state:
         raise ValueError("Cannot specify service and state")
     return f"checks/{service}" if service else f"state/{state or 'any'}"
@@ -112,8 +113,11 @@ class WatchProgress:
         """Return the line of JSON for the handler, or None if nothing has changed. Raises `ValueError` if `body` is not JSON."""
         type_name = self._query.type
         result = _format_result(type_name, body.decode()) if status == 200 else "null"
-        previous_index, previous_result = self._index, self._result
-        self._index, self._result, self._failures = index, result, 0
+        previous_index = self._index
+        previous_result = self._result
+        self._index = index
+        self._result = result
+        self._failures = 0
         if type_name == "agent_service":
             self._blocking = {"hash": json.loads(result)["ContentHash"]}
         elif index < previous_index and type_name != "event":
@@ -143,7 +147,8 @@ def _format_result(type_name: str, text: str) -> str:
 
 def _decode_items(text: str) -> Iterator[Any]:
     """Yield the items of a JSON list one by one. To decode a long list at once would block all other threads."""
-    decoder, position = json.JSONDecoder(), 1
+    decoder = json.JSONDecoder()
+    position = 1
     while start := _ITEM_START.search(text, position):
         if start[0] == "]":
             return

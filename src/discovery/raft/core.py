@@ -495,18 +495,24 @@ class Raft:
             self._leader.start_reads(self._now)
             self._leader.replicate(self._now)
             self._reads_released += self._leader.take_released_reads()
-        ready.messages, self._messages = self._messages, []
+        ready.messages = self._messages
+        self._messages = []
         if write:
             self._persistence.start(ready, HardState(self.term, self.vote), with_entries=self._installing is None)
-        ready.snapshots_to_send, self._snapshots_to_send = self._snapshots_to_send, []
-        ready.reads, self._reads_released = self._reads_released, []
-        ready.reads_failed, self._reads_failed = self._reads_failed, []
+        ready.snapshots_to_send = self._snapshots_to_send
+        self._snapshots_to_send = []
+        ready.reads = self._reads_released
+        self._reads_released = []
+        ready.reads_failed = self._reads_failed
+        self._reads_failed = []
         if self._installing is None:
             ready.committed = self._log.take_committed(self.options.max_apply_bytes) if apply else ()
         elif not self._install_announced:
-            ready.install_snapshot, self._install_announced = self._installing, True
+            ready.install_snapshot = self._installing
+            self._install_announced = True
         if self._log.new_reads:
-            ready.log_reads, self._log.new_reads = self._log.new_reads, []
+            ready.log_reads = self._log.new_reads
+            self._log.new_reads = []
         return None if ready.is_empty else ready
 
     def step(self, message: Message, now: float) -> None:
@@ -588,7 +594,8 @@ class Raft:
         """Start a new term, and drop messages of earlier terms that still wait for the disk."""
         if term <= self.term:
             raise InvariantViolated(f"term {term} after {self.term}")
-        self.term, self.vote = term, UNKNOWN_VOTE if self._rebuild_id else vote
+        self.term = term
+        self.vote = UNKNOWN_VOTE if self._rebuild_id else vote
         self._persistence.discard_messages()
 
     def _become_follower(self, term: int) -> None:
@@ -696,7 +703,8 @@ class Raft:
         self._timer.wait_for_votes(self._now)
 
     def _vote_requests(self, term: int, *, pre_vote: bool = False, transfer: bool = False) -> list[RequestVote]:
-        last_index, last_term = self._log.last_index, self._log.last_term
+        last_index = self._log.last_index
+        last_term = self._log.last_term
         peers = sorted(self._log.membership.voters - {self.server_id})
         return [RequestVote(self.server_id, peer, term, last_index, last_term, pre_vote, transfer) for peer in peers]
 
@@ -707,7 +715,8 @@ class Raft:
         up to date as this server's log. A candidate outside this server's configuration needs a log that is strictly more up to
         date, because only such a log can have a newer configuration that includes the candidate.
         """
-        candidate_log, own_log = (message.last_term, message.last_index), (self._log.last_term, self._log.last_index)
+        candidate_log = (message.last_term, message.last_index)
+        own_log = (self._log.last_term, self._log.last_index)
         can_vote = self.vote == message.sender or (not self.vote and self.leader_id is None)
         can_vote = can_vote or (message.pre_vote and message.term > self.term)
         is_member = not self.configuration.servers or self.configuration.get(message.sender) is not None
@@ -771,13 +780,16 @@ class Raft:
         """Append the new entries and acknowledge those known to match the leader's log (paper, figure 2: AppendEntries)."""
         if self._installing is not None:
             return
-        log, entries = self._log, message.entries
-        prev_index, prev_term = message.prev_index, message.prev_term
+        log = self._log
+        entries = message.entries
+        prev_index = message.prev_index
+        prev_term = message.prev_term
         if prev_index < log.committed:
             # The leader has all committed entries, so the logs are equal up to the commit index.
             self._check_committed_entries(message)
             entries = entries[log.committed - prev_index :]
-            prev_index, prev_term = log.committed, log.term_at(log.committed) or 0
+            prev_index = log.committed
+            prev_term = log.term_at(log.committed) or 0
         if log.term_at(prev_index) != prev_term:
             self._refuse_append(message.sender, prev_index, prev_term)
             return
@@ -790,7 +802,8 @@ class Raft:
 
     def _check_committed_entries(self, message: AppendEntries) -> None:
         """Raise `MalformedMessage` if an append contradicts entries that are committed here."""
-        log, positions = self._log, [(message.prev_index, message.prev_term)]
+        log = self._log
+        positions = [(message.prev_index, message.prev_term)]
         positions += [(entry.index, entry.term) for entry in message.entries[: log.committed - message.prev_index]]
         for index, term in positions:
             if log.term_at(index) not in (None, term):
@@ -848,7 +861,8 @@ class Raft:
             # Entries that are not on disk yet will not be written, so their acknowledgements must not be sent.
             self._persistence.discard_messages()
             self._log.cancel_reads()
-            self._installing, self._install_announced = meta, False
+            self._installing = meta
+            self._install_announced = False
             return
         if meta.index > self._log.applied:
             self._update_snapshot(meta)

@@ -335,7 +335,8 @@ class Leader:
                 return
             progress.is_rebuilding = False
             self._maybe_commit(now)
-        progress.last_contact, progress.disk = now, message.disk
+        progress.last_contact = now
+        progress.disk = message.disk
         if not progress.is_rebuilding:
             progress.acked_round = max(progress.acked_round, message.sequence)
         if progress.finish_round(message.sequence, now):
@@ -367,7 +368,8 @@ class Leader:
 
         Return false if the follower needs a snapshot instead, or if the entries must be read first.
         """
-        log, next_index = self._log, progress.next
+        log = self._log
+        next_index = progress.next
         prev_term = log.term_at(next_index - 1)
         if prev_term is None:
             self._send_snapshot(peer, progress, now)
@@ -473,7 +475,8 @@ class Leader:
         The follower may vote again when the other voters have committed this entry and the follower has stored it.
         """
         progress = self._track(peer, now)
-        progress.rebuild_id, progress.is_rebuilding = rebuild_id, True
+        progress.rebuild_id = rebuild_id
+        progress.is_rebuilding = True
         rebuild = self._rebuilds[peer] = _Rebuild(self._log.last_index + 1, self._rounds.last)
         self._log.append((Entry(rebuild.noop_index, self._term, EntryKind.NOOP, b""),))
         return progress
@@ -503,7 +506,8 @@ class Leader:
             self._commit_to(index, now)
 
     def _commit_to(self, index: int, now: float) -> None:
-        log, before = self._log, self._log.committed
+        log = self._log
+        before = self._log.committed
         log.commit_to(index)
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
@@ -544,7 +548,8 @@ class Leader:
 
         Step down if this server is no longer a voter.
         """
-        self.announced_commit, self._commit_notice_due = self._log.committed, now
+        self.announced_commit = self._log.committed
+        self._commit_notice_due = now
         self.replicate(now)
         members = self._log.membership.configuration.ids()
         self.progress = {peer: progress for peer, progress in self.progress.items() if peer in members}

@@ -125,7 +125,8 @@ class RaftLog:
         elif self._pages:
             self._pages.pop(reader, None)
         first = entries[0].index
-        start, end = low - first, min(high - first + 1, len(entries))
+        start = low - first
+        end = min(high - first + 1, len(entries))
         size = 0
         for position in range(start, end):
             size += entry_size(entries[position])
@@ -240,7 +241,8 @@ class RaftLog:
 
         This removes more entries than necessary, because each removal has to move all remaining entries in the list.
         """
-        index, limit = self._first_in_memory, self._recent_bytes * 15 // 16
+        index = self._first_in_memory
+        limit = self._recent_bytes * 15 // 16
         term = self._find_older_term(index - 1)
         for entry in self._entries:
             if self._bytes <= limit or index > self.persisted:
@@ -293,6 +295,7 @@ class RaftLog:
         self._remove_from(0)
         self._first_in_memory = index + 1
         self.membership = membership
-        self.base_index, self.base_term = index, term
+        self.base_index = index
+        self.base_term = term
         self.last_index = self.committed = self.applied = self.applying = self.persisted = self.writing = index
         self._writes = deque(0 for _ in self._writes)

@@ -38,7 +38,8 @@ class Persistence:
         Messages that wait for this write become `ready.messages_after_persist`. If there is no write to wait for, they become
         `ready.messages`, which the caller sends at once.
         """
-        messages, self._messages = self._messages, []
+        messages = self._messages
+        self._messages = []
         new_state = hard_state != self._submitted
         new_entries = with_entries and self._log.has_unwritten()
         if not new_state and not new_entries and not (messages and self._writes):

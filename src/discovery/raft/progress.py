@@ -165,7 +165,8 @@ class Progress:
             return False
         self._awaited = None
         if number == awaited.number:
-            seconds, known = now - awaited.sent_at, self.window.round_trip
+            seconds = now - awaited.sent_at
+            known = self.window.round_trip
             # A longer time may be caused by the window itself, which would then grow without end.
             self.window.round_trip = min(seconds, known) if awaited.is_behind_appends and known else seconds
         return True

@@ -40,7 +40,8 @@ def find_term(entries: Sequence[Entry], index: int) -> int:
 
 def is_contiguous(snapshot: SnapshotMeta | None, entries: Sequence[Entry]) -> bool:
     """Return whether stored `entries` (not empty) continue the log of `snapshot`: they overlap it or start directly after it."""
-    first, last = entries[0].index, entries[-1].index
+    first = entries[0].index
+    last = entries[-1].index
     if snapshot is None:
         return first == 1
     if first == snapshot.index + 1:
@@ -62,9 +63,11 @@ def build_log(snapshot: SnapshotMeta | None, entries: Sequence[Entry], recent_by
         if not is_contiguous(snapshot, entries):
             raise InvariantViolated(f"log {entries[0].index}..{entries[-1].index} does not continue snapshot {snapshot_index}")
         if entries[0].index == 1:
-            base_index, base_term = 0, 0
+            base_index = 0
+            base_term = 0
         elif entries[0].index <= snapshot_index:
-            base_index, base_term = entries[0].index, entries[0].term
+            base_index = entries[0].index
+            base_term = entries[0].term
             entries = entries[1:]
     if later := [entry for entry in entries if entry.index > snapshot_index]:
         membership.append(later)

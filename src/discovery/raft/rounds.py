@@ -56,7 +56,8 @@ class HeartbeatRounds:
 
     def take_released(self) -> list[tuple[int, int]]:
         """Return (token, index) of the confirmed reads. Each may return its result when `index` is applied."""
-        released, self._released = self._released, []
+        released = self._released
+        self._released = []
         return released
 
     def unconfirmed_reads(self) -> Iterator[int]:

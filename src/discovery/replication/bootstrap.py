@@ -176,7 +176,8 @@ class Bootstrap:
             return BootstrapReply(reason=reason)
         if self._accepted != tuple(server_ids) and now < self._accepted_until:
             return BootstrapReply(reason="it has just accepted a different set of servers")
-        self._accepted, self._accepted_until = tuple(server_ids), now + _ACCEPTANCE_SECONDS
+        self._accepted = tuple(server_ids)
+        self._accepted_until = now + _ACCEPTANCE_SECONDS
         return BootstrapReply(agreed=True)
 
     # --- Candidates for the first configuration ---
@@ -244,7 +245,8 @@ class Bootstrap:
 
     async def _search_existing_cluster(self) -> None:
         """Record which initial members are absent. Raises `_NotReady` if a server that is not a founder may have data."""
-        loop, founders = asyncio.get_running_loop(), self._find_voters()
+        loop = asyncio.get_running_loop()
+        founders = self._find_voters()
         self._first_search_at = min(self._first_search_at, loop.time())
         absent = self._list_absent(founders)
         try:
@@ -386,7 +388,8 @@ class Bootstrap:
             return None
 
     def _set_waiting_for(self, reason: str) -> None:
-        previous, self._reason = self._reason, reason
+        previous = self._reason
+        self._reason = reason
         # The other servers may have created the cluster while this attempt waited for their replies.
         if reason != previous and self.waiting_for:
             self._log.info("cluster not created yet", extra=fields(reason=reason))

@@ -41,7 +41,8 @@ class CatchUpMonitor:
         while True:
             target = replica.commit_index
             await asyncio.sleep(_INTERVAL_SECONDS)
-            previous, self.progress = self.progress, {}
+            previous = self.progress
+            self.progress = {}
             for server in replica.configuration.ids() if replica.is_leader else [replica.server_id]:
                 if progress := self._describe(server, target):
                     self.progress[server] = progress
@@ -87,21 +88,25 @@ class StallMonitor:
 
     async def run(self) -> None:
         """Update `reason` and the metric until cancelled."""
-        replica, clock = self._replica, asyncio.get_running_loop().time
+        replica = self._replica
+        clock = asyncio.get_running_loop().time
         # Followers that do not reply are a different fault, which ends the leadership within this time.
         limit = max(_MIN_STALL_SECONDS, replica.timings.election_timeout)
-        position, since = None, clock()
+        position = None
+        since = clock()
         while True:
             await asyncio.sleep(_INTERVAL_SECONDS)
             is_waiting = replica.is_leader and replica.commit_index < replica.last_index
-            previous, position = position, (replica.term, replica.commit_index) if is_waiting else None
+            previous = position
+            position = (replica.term, replica.commit_index) if is_waiting else None
             if position is None or position != previous:
                 since = clock()
             if (seconds := clock() - since) >= limit:
                 self._report(seconds)
             elif self.reason:
                 self._log.info("writes are committed again" if replica.is_leader else "stalled leader has stepped down")
-                self.reason, self._warn_at = "", -math.inf
+                self.reason = ""
+                self._warn_at = -math.inf
                 self._gauge.set(0.0)
 
     def _report(self, seconds: float) -> None:

@@ -66,7 +66,8 @@ class Compaction:
 
     def measure_reclaimable_bytes(self) -> int:
         """Return the bytes of the log that only a new snapshot can return to the file system."""
-        log_bytes, snapshot = self.measure_log()[1], self._raft.snapshot
+        log_bytes = self.measure_log()[1]
+        snapshot = self._raft.snapshot
         if snapshot is not None and self.can_shrink(snapshot):
             return log_bytes
         return max(log_bytes, self._log_store.file_bytes)
@@ -97,7 +98,8 @@ class Compaction:
         up_to = self._raft.compact(meta, count, max_count)
         self._applied.discard(up_to)
         self._must_shrink |= shrinks and up_to > 0
-        is_running, self._end = bool(self._end), up_to
+        is_running = bool(self._end)
+        self._end = up_to
         if not is_running:
             self._submit_step()
         return up_to >= meta.index - count

@@ -224,7 +224,8 @@ class DiskSpace:
         return f"no space left on the disk with {self._directory}" if self.is_full else ""
 
     def on_full(self) -> None:
-        self.is_full, self._full_since = True, runtime.monotonic()
+        self.is_full = True
+        self._full_since = runtime.monotonic()
         self._log.error(
             "no space left for the Raft log, this server accepts no writes until there is space; free disk space",
             extra=fields(directory=self._directory),

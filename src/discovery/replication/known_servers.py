@@ -119,7 +119,8 @@ class KnownServers:
         """Return whether a member's claim to be a server can be accepted without calling it. If so, record the claim."""
         if claim.id == self._own_id:
             return claim.name == self._own_name
-        peer, known = self._configuration().get(claim.id), self._accepted.get(claim.id)
+        peer = self._configuration().get(claim.id)
+        known = self._accepted.get(claim.id)
         if known is None and (peer is None or peer.address != claim.rpc_address):
             return False
         if known is not None and replace(known, status=claim.status) != claim:

@@ -84,7 +84,10 @@ class WriteTimes:
         self._lower: deque[float] = deque(maxlen=_PERIODS)
         self._upper: deque[float] = deque(maxlen=_PERIODS)
         self._period_end = -math.inf
-        self._count, self._units, self._seconds, self._lag = 0, 0.0, 0.0, 0.0
+        self._count = 0
+        self._units = 0.0
+        self._seconds = 0.0
+        self._lag = 0.0
 
     def record(self, size: int, *, started: float, written: float, now: float) -> None:
         """Record a write of `size` bytes.
@@ -99,7 +102,10 @@ class WriteTimes:
             self._lower.append(self._seconds / self._units if self._seconds > _LAG_FACTOR * self._lag else 0.0)
             self._upper.append(self._seconds / self._count)
             self._period_end = now + _CHECK_SECONDS
-            self._count, self._units, self._seconds, self._lag = 0, 0.0, 0.0, 0.0
+            self._count = 0
+            self._units = 0.0
+            self._seconds = 0.0
+            self._lag = 0.0
 
     def expire(self, now: float) -> None:
         if now >= self._period_end + _IDLE_SECONDS:
@@ -225,7 +231,8 @@ class Handover:
             self._raft.disk = self._build_report()
 
     def _build_report(self) -> DiskReport:
-        (condition, since), times = self._find_condition(), self.write_times
+        (condition, since) = self._find_condition()
+        times = self.write_times
         can_lead = condition is Condition.CURRENT and self._space.is_ample and self._may_lead()
         report = DiskReport(
             can_lead,
@@ -262,7 +269,8 @@ class Handover:
         return choose_connected_successor(self._list_candidates(), has_lost_gossip=has_lost_gossip)
 
     def _list_candidates(self) -> list[Follower]:
-        raft, now = self._raft, runtime.monotonic()
+        raft = self._raft
+        now = runtime.monotonic()
         # With a full disk, the replica has begun a transfer already.
         if not raft.has_committed_in_term() or self._space.is_full:
             return []

@@ -158,8 +158,12 @@ def decide_snapshot(situation: Situation) -> Decision:
     A snapshot needs at least one new command. After a failed snapshot, the next one waits until `retry_at`, unless it now fits on
     the disk much better.
     """
-    last, state, now, commands = situation.last, situation.state, situation.now, situation.commands
-    size, peak_bytes = last.estimate_next_bytes(state), situation.peak_bytes
+    last = situation.last
+    state = situation.state
+    now = situation.now
+    commands = situation.commands
+    size = last.estimate_next_bytes(state)
+    peak_bytes = situation.peak_bytes
     must_shrink = returns_space = False
     if situation.is_state_complete:
         peak_bytes = max(peak_bytes, size)

@@ -157,7 +157,8 @@ class Proposals:
         self._metrics.raft_commit_duration.observe(runtime.monotonic() - block.started)
         end = 0
         for proposal in block.proposals:
-            start, end = end, end + len(proposal.commands)
+            start = end
+            end = end + len(proposal.commands)
             if not proposal.future.done():
                 proposal.future.set_result(results[start:end] if proposal.is_group else results[start])
 
@@ -174,7 +175,9 @@ class Proposals:
                 _fail_all(self._blocks.pop(index).proposals, error)
 
     def _fail_queued(self) -> None:
-        waiting, self._waiting, self._waiting_bytes = self._waiting, deque(), 0
+        waiting = self._waiting
+        self._waiting = deque()
+        self._waiting_bytes = 0
         _fail_all(waiting, NoLeader())
 
 

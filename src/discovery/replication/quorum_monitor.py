@@ -57,7 +57,8 @@ class QuorumMonitor:
             # A follower knows a failed leader until its election timeout, which may be longer than requests wait.
             has_leader = replica.known_leader and replica.measure_silence() < 2 * _INTERVAL_SECONDS
             if has_leader or not replica.configuration.voters():
-                self.reason, self._checks_without_clients = "", 0
+                self.reason = ""
+                self._checks_without_clients = 0
             else:
                 await self._check_voters()
 

@@ -203,7 +203,8 @@ def plan_recovery(
         raise RecoveryRefused(
             f"two of the directories belong to the same server: {', '.join(sorted(each.id for each in survivors))}"
         )
-    best, damage = max(survivors, key=lambda survivor: survivor.order), None
+    best = max(survivors, key=lambda survivor: survivor.order)
+    damage = None
     if any(survivor.damaged for survivor in survivors):
         best, damage = _combine(survivors)
     _check_snapshots(survivors, best)
@@ -258,7 +259,8 @@ def _combine(survivors: Sequence[Survivor]) -> tuple[Survivor, Damage]:
         raise RecoveryRefused(
             f"{' and '.join(clusters.values())} are from different clusters: leave out or move away the wrong one"
         )
-    log, first = salvage(sources), survivors[0]
+    log = salvage(sources)
+    first = survivors[0]
     best = _describe_salvaged(first.directory, first.id, log, sources, has_vote=True)
     if not best.last_index or not best.configuration.servers:
         raise RecoveryRefused(
@@ -357,7 +359,8 @@ def apply_salvage(best: Survivor, damage: Damage, now: datetime, configuration: 
     """
 
     def create(new: Path) -> None:
-        read, found = best.damaged[0].log, DamagedLog(best.directory / LOG_FILE)
+        read = best.damaged[0].log
+        found = DamagedLog(best.directory / LOG_FILE)
         if (read.hard_state, read.terms) != (found.hard_state, found.terms):
             raise RecoveryRefused(f"{best.directory} has changed since it was read: run the recovery again")
         # The vote in the last term may be unknown, so `force_configuration` must begin a later one.

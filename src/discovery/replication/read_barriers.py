@@ -48,7 +48,8 @@ class ReadBarriers:
 
     def start_round(self, raft: Raft) -> None:
         """Start a round of heartbeats for the reads that joined since the last call."""
-        barrier, self._next = self._next, None
+        barrier = self._next
+        self._next = None
         if barrier is None:
             return
         try:
@@ -89,6 +90,8 @@ class ReadBarriers:
         barriers = [*self._unconfirmed.values(), *(barrier for _, barrier in self._confirmed)]
         if self._next is not None:
             barriers.append(self._next)
-        self._next, self._unconfirmed, self._confirmed = None, {}, []
+        self._next = None
+        self._unconfirmed = {}
+        self._confirmed = []
         for barrier in barriers:
             fail_future(barrier, NoLeader())

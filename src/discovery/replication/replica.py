@@ -250,7 +250,8 @@ class Replica:
         self._application_waiters: list[asyncio.Future[None]] = []
         self.compaction = Compaction(raft=raft, log_store=log_store, writer=writer, space=space, guard=self._guarded)
         self._proposals.on_added = space.record_proposal
-        space.measure_proposals, space.measure_growth = self._proposals.measure_bytes, log_store.measure_growth
+        space.measure_proposals = self._proposals.measure_bytes
+        space.measure_growth = log_store.measure_growth
         self._reads = BackgroundTasks()
         self._received_blocks = ReceivedBlocks(store.schema)
         self._failure: _ApplyFailure | None = None
@@ -276,7 +277,8 @@ class Replica:
         """
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._noted_condition, self._condition_since = self.condition, runtime.time()
+        self._noted_condition = self.condition
+        self._condition_since = runtime.time()
         self._changed_at = self._started_at
         """Monotonic time of the last change of the condition or of the leader."""
         self._is_outlasted = False
@@ -656,10 +658,12 @@ class Replica:
         Raises `NoLeader` if the server has stopped or makes no progress. The wait could otherwise be endless: the disk may hang,
         or a non-voter may keep waiting for a leader that cannot commit.
         """
-        applied, deadline = -1, math.inf
+        applied = -1
+        deadline = math.inf
         while self.condition is Condition.CATCHING_UP or self._has_unapplied_old_entries():
             if applied != self._raft.applied_index:
-                applied, deadline = self._raft.applied_index, runtime.monotonic() + _MAX_REPLAY_STALL_SECONDS
+                applied = self._raft.applied_index
+                deadline = runtime.monotonic() + _MAX_REPLAY_STALL_SECONDS
             is_waiting = not (self._raft.installing or self._has_unapplied())
             if runtime.monotonic() > deadline or (is_waiting and self.last_contact() > self.timings.election_timeout):
                 raise NoLeader("this server lacks part of its state, and is not catching up; use another server")
@@ -914,7 +918,8 @@ class Replica:
                 self._reads.spawn(self._read_log(read))
 
     def _next_ready(self) -> Ready | None:
-        write, apply = not self._writer.busy, not (self._to_apply or self._failure)
+        write = not self._writer.busy
+        apply = not (self._to_apply or self._failure)
         return self._raft.ready(write=write, apply=apply) if self._raft.has_ready(write=write, apply=apply) else None
 
     async def _read_log(self, read: LogRead) -> None:
@@ -930,12 +935,15 @@ class Replica:
     def _persist(self, ready: Ready) -> None:
         if ready.write_id is None:
             return
-        write_id, messages = ready.write_id, ready.messages_after_persist
+        write_id = ready.write_id
+        messages = ready.messages_after_persist
         if not ready.must_sync:
             # No other write is running: `_next_ready` allows writes only while the writer is idle.
             self._persisted(write_id, messages)
             return
-        entries, hard_state, clock = ready.entries, ready.hard_state, runtime.current().clock.monotonic
+        entries = ready.entries
+        hard_state = ready.hard_state
+        clock = runtime.current().clock.monotonic
         started = written = clock()
 
         def write() -> None:
@@ -1000,9 +1008,11 @@ class Replica:
         One call never applies both entries from before the server's start and newer ones, so that `hooks.applied` can tell them
         apart. It also returns after an entry that took several calls, so that the reads that waited for this entry can run.
         """
-        count, last = 0, None
+        count = 0
+        last = None
         while self._to_apply:
-            entry, is_continued = self._to_apply[0], self._application is not None
+            entry = self._to_apply[0]
+            is_continued = self._application is not None
             try:
                 if not self._apply_entry(entry, deadline):
                     break
@@ -1012,7 +1022,8 @@ class Replica:
                 self._on_apply_failure(entry, error)
                 break
             self._to_apply.popleft()
-            count, last = count + 1, entry.index
+            count = count + 1
+            last = entry.index
             if is_continued or last in (self.recovered_index, self.pause_index) or runtime.monotonic() >= deadline:
                 break
         self._metrics.raft_commit_num_logs.set(count)
@@ -1060,7 +1071,9 @@ class Replica:
         The entry stays in the log, because no snapshot is taken during a restore. The function may run in another thread.
         """
         assert self._application is not None
-        log_store, index, position = self._log_store, self._to_apply[0].index, len(self._application.results)
+        log_store = self._log_store
+        index = self._to_apply[0].index
+        position = len(self._application.results)
 
         def read() -> bytes:
             (entry,) = log_store.read(index, index, READ_BYTES)
@@ -1073,7 +1086,8 @@ class Replica:
     def _end_application(self) -> None:
         """Mark the current entry as no longer half applied, and wake the reads that were waiting for that."""
         self._application = None
-        waiters, self._application_waiters = self._application_waiters, []
+        waiters = self._application_waiters
+        self._application_waiters = []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
@@ -1107,7 +1121,8 @@ class Replica:
 
     def _resolve_change(self, applied_index: int) -> None:
         if self._pending_change is not None and self._pending_change.index <= applied_index:
-            done, self._pending_change = self._pending_change.done, None
+            done = self._pending_change.done
+            self._pending_change = None
             if not done.done():
                 done.set_result(None)
 
@@ -1119,7 +1134,8 @@ class Replica:
     def _check_leadership(self) -> None:
         current = self._get_leadership()
         if current != self._last_leadership:
-            previous, self._last_leadership = self._last_leadership, current
+            previous = self._last_leadership
+            self._last_leadership = current
             self._on_leadership_changed(previous, current)
         if self.leader_ready and not self._leading_reported:
             self._leading_reported = True
@@ -1130,7 +1146,8 @@ class Replica:
     def _on_leadership_changed(self, previous: Leadership, current: Leadership) -> None:
         previous_role, previous_term, previous_leader = previous
         role, term, leader = current
-        self._had_leader, self._changed_at = self._had_leader or leader is not None, runtime.monotonic()
+        self._had_leader = self._had_leader or leader is not None
+        self._changed_at = runtime.monotonic()
         if leader not in (None, previous_leader):
             self._metrics.raft_observer.record_new_leader()
         if previous_role is Role.LEADER and (role is not Role.LEADER or term != previous_term):
@@ -1150,7 +1167,8 @@ class Replica:
         self._wake_leadership_waiters()
 
     def _wake_leadership_waiters(self) -> None:
-        waiters, self._leadership_waiters = self._leadership_waiters, []
+        waiters = self._leadership_waiters
+        self._leadership_waiters = []
         for future in waiters:
             if not future.done():
                 future.set_result(None)

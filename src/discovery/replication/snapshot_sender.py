@@ -57,7 +57,8 @@ class SnapshotSender:
         self._tasks.spawn(self._send(header))
 
     async def _send(self, header: InstallSnapshot) -> None:
-        target, index = header.target, header.meta.index
+        target = header.target
+        index = header.meta.index
         started = runtime.monotonic()
         try:
             chunks = self._track_progress(header, self._files.read_chunks(header.meta))

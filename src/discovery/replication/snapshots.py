@@ -136,7 +136,8 @@ class Snapshots:
             await asyncio.sleep(min(self.policy.interval, _CHECK_INTERVAL))
             if self._interrupted is not None and self._interrupted.meta.index <= self._replica.applied_index:
                 await self._discard_interrupted()
-            now, snapshot = runtime.monotonic(), self._replica.snapshot
+            now = runtime.monotonic()
+            snapshot = self._replica.snapshot
             if checks_threshold := now - checked_at >= self.policy.interval:
                 checked_at = now
             if self._is_outdated():
@@ -153,7 +154,8 @@ class Snapshots:
                     self._compact(snapshot)
 
     def _compact(self, snapshot: SnapshotMeta) -> None:
-        was_compacted, needs_space = self._is_compacted, self._needs_space()
+        was_compacted = self._is_compacted
+        needs_space = self._needs_space()
         can_shrink = needs_space and self._compaction.can_shrink(snapshot)
         self._is_compacted = self._compaction.compact(snapshot, 0 if can_shrink else self.policy.trailing, shrinks=needs_space)
         if self._is_compacted and can_shrink:
@@ -220,21 +222,24 @@ class Snapshots:
             await self._prepare_capture()
             if self._is_outdated() or self._replica.applied_index == 0 or self._replica.condition is Condition.CANNOT_APPLY:
                 return
-            started, share = runtime.monotonic(), self._estimate_share()
+            started = runtime.monotonic()
+            share = self._estimate_share()
             try:
                 await self._take()
             except _StateReplaced:
                 self._log.info("snapshot cancelled, the state is being replaced")
             except (OSError, RequestFailed) as error:
                 pause = max(min(self.policy.interval, 30.0), _RETRY_FACTOR * (runtime.monotonic() - started))
-                self._retry_at, self._failed_share = runtime.monotonic() + pause, share
+                self._retry_at = runtime.monotonic() + pause
+                self._failed_share = share
                 self._log.error(
                     "failed to take a snapshot, the log is not compacted; check the disk and its free space"
                     if isinstance(error, OSError)
                     else "failed to take a snapshot that can be loaded, the log is not compacted; report this as a defect",
                     extra=fields(error=error, last_snapshot_bytes=self._last.bytes, retry_seconds=round(pause, 1)),
                 )
-            self._replica.space.new_snapshot_bytes, now = 0, runtime.monotonic()
+            self._replica.space.new_snapshot_bytes = 0
+            now = runtime.monotonic()
             self._refresh_at = now + max(_LOW_SPACE_INTERVAL, _RETRY_FACTOR * (now - started))
 
     def _is_outdated(self) -> bool:
@@ -254,9 +259,12 @@ class Snapshots:
     async def _take(self) -> None:
         clock = runtime.monotonic
         started = clock()
-        meta, state, view = self._replica.describe_snapshot(), self._measure_state(), self._store.capture()
+        meta = self._replica.describe_snapshot()
+        state = self._measure_state()
+        view = self._store.capture()
         view.is_restored = self._store.is_restored
-        captured, drops = clock(), self._store.drops
+        captured = clock()
+        drops = self._store.drops
         try:
             expected_bytes = self._last.estimate_remaining_bytes(state) + self._compaction.measure_log()[1]
             if self._replica.space.spare_bytes < expected_bytes and self._replica.snapshot is not None:
@@ -277,7 +285,8 @@ class Snapshots:
             if needs_space:
                 self._peak_bytes = finished.size
         self._metrics.raft_snapshot_take.observe(clock() - started)
-        seconds, capture_seconds = round(clock() - started, 3), round(captured - started, 3)
+        seconds = round(clock() - started, 3)
+        capture_seconds = round(captured - started, 3)
         self._log.info(
             "snapshot taken",
             extra=fields(index=finished.index, bytes=finished.size, seconds=seconds, capture_seconds=capture_seconds),
@@ -364,7 +373,8 @@ class Snapshots:
 
     async def _open_receiver(self, meta: SnapshotMeta) -> Receiver:
         """Resume the interrupted transfer if it was of the same snapshot. Otherwise start a new one."""
-        interrupted, self._interrupted = self._interrupted, None
+        interrupted = self._interrupted
+        self._interrupted = None
         if interrupted is not None and interrupted.meta == meta:
             self._log.info("resuming interrupted snapshot transfer", extra=fields(index=meta.index, offset=interrupted.offset))
             return interrupted

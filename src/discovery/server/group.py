@@ -149,7 +149,9 @@ class Group(Generic[IdentitiesT]):
 
         `failed` is called if the replica cannot continue.
         """
-        self._context, self._duties, self._limits = context, duties, limits
+        self._context = context
+        self._duties = duties
+        self._limits = limits
         self.keys = ServerKeys(context, self.guard, self._leader_link)
         hooks = self.replica.hooks
         hooks.leadership_acquired = duties.start

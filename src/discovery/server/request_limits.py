@@ -155,7 +155,8 @@ class PortLimits:
         refusals: dict[int, DiscoveryError] = {}
         if not self.is_enabled:
             return refusals
-        address, admitted = client_address.get(), count
+        address = client_address.get()
+        admitted = count
         # Other servers forward the requests of many clients, which they have limited.
         is_forwarded = self._is_server(address)
         if self._client_limit is not None and not is_forwarded:

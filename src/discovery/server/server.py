@@ -165,8 +165,12 @@ class Server:
         self._features = ServerFeatures(self.store, lambda module: module.install(self.context))
         self._primary: Primary | None = None
         self._group = group = self._create_group(storage)
-        self.raft_node, self.replica, self._tasks = group.raft_node, group.replica, group.tasks
-        self.identities, self._guard, self.blocking_queries = group.identities, group.guard, group.blocking_queries
+        self.raft_node = group.raft_node
+        self.replica = group.replica
+        self._tasks = group.tasks
+        self.identities = group.identities
+        self._guard = group.guard
+        self.blocking_queries = group.blocking_queries
         metrics.is_leader = lambda: self.replica.leader_ready
         self._proofs = AddressProofs(lambda: self.replica.configuration.cluster_id, are_required=options.requires_address_proofs)
         self._servers = self._create_known_servers()
@@ -192,8 +196,11 @@ class Server:
         )
         self._archive = self._create_archive()
         self.dispatcher = dispatcher = group.dispatcher
-        self.call, self.call_watched, self.read_now = dispatcher.call, dispatcher.call_watched, dispatcher.read_now
-        self.leader_contact, self.confirm_consistency = dispatcher.leader_contact, dispatcher.confirm_consistency
+        self.call = dispatcher.call
+        self.call_watched = dispatcher.call_watched
+        self.read_now = dispatcher.read_now
+        self.leader_contact = dispatcher.leader_contact
+        self.confirm_consistency = dispatcher.confirm_consistency
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
         self.context.on_applied += (self._announce_cluster_id, self._features.notice_changes, self._apply_restriction)
@@ -246,7 +253,8 @@ class Server:
         )
 
     def _create_identities(self, replica: Replica) -> ServerIdentityResolver:
-        options, missing = self._options, None
+        options = self._options
+        missing = None
         if options.access.primary_datacenter not in ("", options.datacenter):
             self._primary = Primary(
                 options=options.access,
@@ -372,7 +380,8 @@ class Server:
         """
         if not (presented := self.context.get_presented_id()):
             return ""
-        replica, server = self.replica, Address(split_child_address(address)[0])
+        replica = self.replica
+        server = Address(split_child_address(address)[0])
         is_peer = server == replica.leader_address or server in map(self.raft_node.addresses.find, replica.configuration.ids())
         return presented if is_peer else ""
 
@@ -401,7 +410,9 @@ class Server:
         return reply.member
 
     def _create_context(self, agent_options: Options) -> ServerContext:
-        options, members, replicator = self._options, self._gossip.members, None
+        options = self._options
+        members = self._gossip.members
+        replicator = None
         if options.access.enabled and self._primary is not None:
             replicator = AclReplicator(
                 replica=self.replica, store=self.store, options=options.access, primary=self._primary, log=self._log
@@ -450,7 +461,8 @@ class Server:
 
     def _add_endpoints(self) -> None:
         """Add the methods of the core."""
-        context, options = self.context, self._options
+        context = self.context
+        options = self._options
         context.add_endpoint(methods.STATUS_BOOTSTRAP, self._handle_bootstrap_proposal, rule=SERVERS_ONLY, any_server=True)
         status.install(context, self.duties.liveness)
         catalog.install(context)
@@ -623,7 +635,8 @@ class Server:
 
         The leader ignores the gossip message about the leave while this server still replies to it.
         """
-        configuration, own_id = self.replica.configuration, self._options.node_id
+        configuration = self.replica.configuration
+        own_id = self._options.node_id
         if own_id not in configuration.ids() or not any(voter != own_id for voter in configuration.voters()):
             return
         request = RaftRemovePeerRequest(datacenter=self._options.datacenter, id=own_id)

@@ -198,7 +198,8 @@ class SnapshotArchive:
         Raises `RequestFailed`, or `Moved` if nothing was written and a retry may succeed.
         """
         position, view = await self._snapshots.capture()
-        drops, rate = self._store.drops, MinimumRate()
+        drops = self._store.drops
+        rate = MinimumRate()
 
         async def send(pieces: Iterator[bytes]) -> None:
             while piece := await asyncio.to_thread(next, pieces, b""):

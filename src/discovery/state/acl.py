@@ -152,7 +152,8 @@ class AccessControl:
 
     def _put(self, table: Table[str, Row], key: str, row: Row, topic: Topic) -> Row:
         """Store a row with the current state index as its modify index. An existing row keeps its create index."""
-        existing, index = table.rows.get(key), self._changes.index
+        existing = table.rows.get(key)
+        index = self._changes.index
         created = index if existing is None else existing.create_index
         stored = with_indexes(row, created, index)
         table.put(key, stored)

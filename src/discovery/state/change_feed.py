@@ -264,7 +264,8 @@ class ChangeFeed:
             if position & _STEP_MASK == _STEP_MASK:
                 yield
             if table is catalog.services:
-                new, node = table.rows.get(key), catalog.nodes.rows.get(key[0])
+                new = table.rows.get(key)
+                node = catalog.nodes.rows.get(key[0])
                 if node is None:
                     former_nodes = former_nodes or (yield from _find_former_nodes(journal, catalog))
                     node = former_nodes.get(key[0])
@@ -283,7 +284,8 @@ class ChangeFeed:
         self, index: int, time: str, key: Key, old: HealthCheck | None, catalog: Catalog, author: Author | None
     ) -> None:
         new = catalog.checks.rows.get(key)
-        first, last = old or new, new or old
+        first = old or new
+        last = new or old
         service_ids = (first.service_id, last.service_id) if first and last else ()
         self._add(ChangeRecord(index, (CHECK, *key), _service_names(old, new), service_ids))
         if not last or _summarize(old) == _summarize(new):
@@ -429,7 +431,8 @@ class _Filter:
         self._service = fold(request.service)
 
     def matches(self, record: ChangeRecord) -> bool:
-        kind, name = record.item[0], record.item[1]
+        kind = record.item[0]
+        name = record.item[1]
         if kind not in self._kinds:
             return False
         if kind == KEY:
@@ -468,7 +471,8 @@ def to_change(record: ChangeRecord, kv: KVStore, catalog: Catalog) -> Change:
 
     If the item no longer exists, the `Change` is marked as deleted, and only names the item.
     """
-    index, item = record.index, record.item
+    index = record.index
+    item = record.item
     kind = item[0]
     former_service = next(iter(record.services), "")
     if kind == KEY:

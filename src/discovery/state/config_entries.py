@@ -102,7 +102,8 @@ class ConfigEntries:
 
     def overlay(self, kind: str, name: str, entry: ConfigEntry | None) -> FindEntry:
         """Return `find` as it would be after `entry` is stored under this kind and name. None stands for a deletion."""
-        key, rows = (kind, fold(name)), self.table.rows
+        key = (kind, fold(name))
+        rows = self.table.rows
         return lambda kind, name: entry if (other := (kind, fold(name))) == key else rows.get(other)
 
     def get(self, kind: str, name: str) -> QueryResult[ConfigEntry | None]:

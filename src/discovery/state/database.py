@@ -168,8 +168,12 @@ class Database:
 
         The store uses the result while it frees the large tables of this database.
         """
-        small, empty = copy.copy(self), Database(self.schema, changes)
-        small.kv, small.catalog, small.topics, small.reads = empty.kv, empty.catalog, empty.topics, empty.reads
+        small = copy.copy(self)
+        empty = Database(self.schema, changes)
+        small.kv = empty.kv
+        small.catalog = empty.catalog
+        small.topics = empty.topics
+        small.reads = empty.reads
         return small
 
     def release(self) -> Steps[None]:
@@ -190,8 +194,10 @@ class Database:
     def capture(self, index: int) -> Snapshot:
         """Return a snapshot of all tables at state index `index`."""
         entries = self.kv.ordered.view()
-        key_tombstones, tree_tombstones = self.kv.graveyard.keys.ordered.view(), self.kv.graveyard.trees.ordered.view()
-        topics, topic_tombstones = self.topics.indexes.copy(), self.topics.tombstones.copy()
+        key_tombstones = self.kv.graveyard.keys.ordered.view()
+        tree_tombstones = self.kv.graveyard.trees.ordered.view()
+        topics = self.topics.indexes.copy()
+        topic_tombstones = self.topics.tombstones.copy()
         topics[ALL_KEYS] = self.kv.latest_index
         node_rows = self.catalog.node_rows.view()
         tables = {name: section.capture() for name, section in self.sections().items()}
@@ -262,7 +268,8 @@ class SnapshotLoader:
 
     def _make_section_loaders(self) -> Mapping[str, Callable[[list[Any]], None]]:
         database = self.database
-        catalog, graveyard = database.catalog, database.kv.graveyard
+        catalog = database.catalog
+        graveyard = database.kv.graveyard
         return {
             "topics": self._load_topics,
             "topic_tombstones": lambda rows: database.topics.tombstones.update({row.topic: row.index for row in rows}),

@@ -65,7 +65,8 @@ def _divide_rows(rows: Iterable[Any]) -> Iterator[list[Any]]:
             size += len(row)
         if len(batch) >= _BATCH_ROWS or size >= _BATCH_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 

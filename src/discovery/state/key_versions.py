@@ -66,8 +66,10 @@ class _Buffer:
 
     def reduce(self) -> Steps[None]:
         """Drop the old versions of keys that exceed their share, and the oldest versions beyond the buffer's limits."""
-        versions, (free_versions, free_size) = self.versions, self.bound
-        key_versions, key_size = free_versions // KEY_SHARE, free_size // KEY_SHARE
+        versions = self.versions
+        (free_versions, free_size) = self.bound
+        key_versions = free_versions // KEY_SHARE
+        key_size = free_size // KEY_SHARE
         kept: list[KeyChange] = []
         # Number and size of the newer versions of a key, and the position of the oldest in `kept`, or -1 once it is marked.
         usage: dict[str, tuple[int, int, int]] = {}
@@ -75,7 +77,8 @@ class _Buffer:
             if not len(versions) % _STEP:
                 yield
             version = versions.pop()
-            key, old = version.key, version.old
+            key = version.key
+            old = version.old
             # A single value must not displace all others, even if the configuration allows a very large one.
             size = min(len(key) + len(old.value or b"") if old else len(key), key_size)
             count, total, position = usage.get(key) or (0, 0, -1)
@@ -130,7 +133,9 @@ class KeyVersions:
         changes.reverse()
         while changes:
             change = changes.pop()
-            key, old, new = change.key, change.old, change.new
+            key = change.key
+            old = change.old
+            new = change.new
             if old is None or new is None or old.value != new.value or old.flags != new.flags:
                 buffer = self._followed if key.startswith(self._prefixes) else self._others
                 buffer.versions.append(change)

@@ -338,7 +338,8 @@ class KVStore:
             self.ordered.remove(key)
         else:
             self.ordered.put(key, new)
-        old_session, new_session = old.session if old is not None else "", new.session if new is not None else ""
+        old_session = old.session if old is not None else ""
+        new_session = new.session if new is not None else ""
         if old_session != new_session:
             self._move_lock(key, old_session, new_session)
 

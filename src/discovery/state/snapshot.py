@@ -155,7 +155,8 @@ def _divide_rows(rows: Iterable[bytes]) -> Iterator[list[bytes]]:
         size += len(row)
         if (size > _FRAME_BYTES and batch) or len(batch) == _FRAME_ROWS:
             yield batch
-            batch, size = [], len(row)
+            batch = []
+            size = len(row)
         batch.append(row)
     if batch:
         yield batch
@@ -218,7 +219,8 @@ class _ChunkStream:
     def take(self, size: int) -> Iterator[bytes]:
         """Yield the next `size` bytes of the stream in pieces. Stop early if the stream ends."""
         while size and self.has_more():
-            piece, self._pending = bytes(self._pending[:size]), self._pending[size:]
+            piece = bytes(self._pending[:size])
+            self._pending = self._pending[size:]
             size -= len(piece)
             yield piece
 
@@ -322,7 +324,8 @@ class _LongFrame:
             raise InvalidSnapshot(f"a frame of section {self.section} does not end with its last row")
 
     def _take_parsed(self) -> bytes:
-        start, self._offset = self._offset, self._unpacker.tell()
+        start = self._offset
+        self._offset = self._unpacker.tell()
         return _take(self._pending, self._offset - start)
 
 
@@ -395,7 +398,8 @@ class SnapshotReader:
             raise NewerSnapshot(f"format {header.format} is not supported, expected {FORMAT}")
         if unknown := self._schema.find_unknown(header.capabilities):
             raise NewerSnapshot(f"it needs unknown features: {', '.join(unknown):.200}")
-        self._index, self.capabilities = header.index, header.capabilities
+        self._index = header.index
+        self.capabilities = header.capabilities
         self.is_restored = header.is_restored
 
     def _read_footer(self, footer: Footer) -> None:

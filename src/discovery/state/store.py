@@ -212,8 +212,12 @@ class StateStore:
         self.sessions = database.sessions
         self.acl = database.acl
         self.origin = database.origin
-        self.catalog, self.catalog_reads, self.coordinates = database.catalog, database.reads, database.coordinates
-        self.queries, self.config_entries, self.autopilot = database.queries, database.config_entries, database.autopilot
+        self.catalog = database.catalog
+        self.catalog_reads = database.reads
+        self.coordinates = database.coordinates
+        self.queries = database.queries
+        self.config_entries = database.config_entries
+        self.autopilot = database.autopilot
         self._apply_kv = database.kv.apply
         self.used_capabilities = database.used_capabilities
         """Names of the capabilities that a server must know to read this state."""
@@ -263,19 +267,24 @@ class StateStore:
 
         The caller must not read from the store until the iterator has ended, because a command may be half executed.
         """
-        changes, feed = self._changes, self.feed
+        changes = self._changes
+        feed = self.feed
         keys_in_feed = 0
         for command in commands:
             self.index += 1
             try:
                 if type(command) is c.KV:
-                    changes.index, changes.recording, changes.author = self.index, False, command.author
+                    changes.index = self.index
+                    changes.recording = False
+                    changes.author = command.author
                     success = self._apply_kv(command)
                     results.append(success if type(success) is bool else (yield from success))
                     if self.index & _KV_STEP_MASK == 0:
                         yield
                 elif type(command) in self.schema.without_journal:
-                    changes.index, changes.recording, changes.author = self.index, False, None
+                    changes.index = self.index
+                    changes.recording = False
+                    changes.author = None
                     result = (self._handlers.get(type(command)) or self._add_handler(type(command)))(command)
                     results.append((yield from result) if type(result) is GeneratorType else result)
                     if self.tracked_results and (tracker := getattr(command, "tracker_id", 0)) in self.tracked_results:
@@ -340,8 +349,11 @@ class StateStore:
     def _fire_watches(self) -> Iterator[None]:
         """Notify the blocking queries that wait for the changes of this block."""
         changes = self._changes
-        topics, changes.topics = changes.topics, []
-        keys, changes.keys, changes.key_indexes = changes.keys, [], []
+        topics = changes.topics
+        changes.topics = []
+        keys = changes.keys
+        changes.keys = []
+        changes.key_indexes = []
         if keys:
             yield from self.feed.versions.add(changes.versions)
         yield from self.watches.fire(topics, keys)
@@ -382,7 +394,8 @@ class StateStore:
         If the feed no longer has all these changes, the result has a higher index than the request, so that a blocking query
         returns at once. Raises `Moved` if another Raft group serves the requested keys.
         """
-        min_index, prefix = request.min_query_index, request.key_prefix
+        min_index = request.min_query_index
+        prefix = request.key_prefix
         if get_followed_prefix(request) and not request.max_index:
             self.kv.find_excluded(prefix, can_move=True)
         if min_index > self.index or (min_index and selects_keys(request) and self.feed.has_transfer_after(min_index, prefix)):
@@ -441,7 +454,9 @@ class StateStore:
 
         If not, `is_registered` returns False without a trial registration.
         """
-        catalog, node, service = self.catalog, request.node, request.service
+        catalog = self.catalog
+        node = request.node
+        service = request.service
         if catalog.find_node(node) is None or len(request.checks or ()) > _MAX_CHECKS:
             return False
         if service is not None and catalog.find_service(node, service.id or service.service) is None:
@@ -450,7 +465,8 @@ class StateStore:
 
     def take_released_locks(self) -> list[tuple[str, int]]:
         """Return the keys that ended sessions have unlocked since the last call, each with its lock-delay in nanoseconds."""
-        released, self._changes.released_locks = self._changes.released_locks, []
+        released = self._changes.released_locks
+        self._changes.released_locks = []
         return released
 
     # --- Reads --------------------------------------------------------------------------------------------------------
@@ -477,10 +493,8 @@ class StateStore:
         return self.kv.ordered.is_large(prefix, LONG_LIST)
 
     def usage(self) -> Usage:
-        services, sizes = (
-            self.catalog.services,
-            [self.kv.size, *(state.large_bytes for state in self._database.features.values())],
-        )
+        services = self.catalog.services
+        sizes = [self.kv.size, *(state.large_bytes for state in self._database.features.values())]
         return Usage(len(self.catalog.nodes.rows), len(services.tag_counts), len(services.rows), len(self.kv.rows), sum(sizes))
 
     def has_tombstones(self, index: int) -> bool:

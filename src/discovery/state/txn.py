@@ -162,7 +162,9 @@ class Txn(msgspec.Struct, frozen=True):
 
     def _execute_kv(self, op: TxnKVOp) -> DirEntry | None:
         """Execute an operation on one key. Return the entry for its result, or None if the operation has no result."""
-        verb, given, kv = op.verb, op.dir_ent, self.kv
+        verb = op.verb
+        given = op.dir_ent
+        kv = self.kv
         if verb == "set":
             return kv.set(given.key, given.value, given.flags)
         if verb == "cas":

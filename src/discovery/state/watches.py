@@ -37,7 +37,8 @@ class _Signal:
 
     def notify(self) -> Iterator[None]:
         """Run the callbacks of all watches."""
-        watches, self.watches = self.watches, {}
+        watches = self.watches
+        self.watches = {}
         for watch in watches:
             watch.notify()
             yield

@@ -57,7 +57,8 @@ class Checkpointer:
         data is on disk.
         """
         self._thread = None
-        error, self._error = self._error, None
+        error = self._error
+        self._error = None
         if error is not None:
             raise error
         self._passes = (self._passes + 1) % PASSES

@@ -48,7 +48,8 @@ _ENTRIES_ROOT = 2
 _STATE_ROOT = 3
 _META_ROOT = 4
 
-_TABLE_INTERIOR, _TABLE_LEAF = 5, 13
+_TABLE_INTERIOR = 5
+_TABLE_LEAF = 13
 _MAX_LOCAL: Final = PAGE_SIZE - 35
 _MIN_LOCAL: Final = (PAGE_SIZE - 12) * 32 // 255 - 23
 """Maximum and minimum number of bytes of a large row that SQLite stores in the leaf. The rest is in overflow pages."""
@@ -131,7 +132,8 @@ class DamagedLog:
     # --- Rows ---
 
     def _read_meta(self) -> dict[str, bytes]:
-        page, values = self._read_page(_META_ROOT), {}
+        page = self._read_page(_META_ROOT)
+        values = {}
         for offset in _list_cells(page, 8):
             with suppress(*_INVALID):
                 size, start = _parse_varint(page, offset)
@@ -151,7 +153,8 @@ class DamagedLog:
 
         If it could not, the damage may hide further entries at the end of the log.
         """
-        previous, is_readable = self._state.base_index, False
+        previous = self._state.base_index
+        is_readable = False
         for number, page in self._find_leaves():
             is_readable = False
             for offset, index, values in self._list_rows(page):
@@ -159,8 +162,10 @@ class DamagedLog:
                     position = _Position(values[3], values[1], EntryKind(values[2]), number, offset)
                     if not self._is_deleted(index, position.write):
                         self._positions[index] = max(position, self._positions.get(index, position))
-                        self.last_index, self._writes = max(self.last_index, index), max(self._writes, position.write)
-                    is_readable, previous = index > previous, max(index, previous)
+                        self.last_index = max(self.last_index, index)
+                        self._writes = max(self._writes, position.write)
+                    is_readable = index > previous
+                    previous = max(index, previous)
                 elif is_readable := index == previous + 1 and len(values) == 6:
                     # The damage is in the content of this row.
                     previous = index
@@ -209,7 +214,8 @@ class DamagedLog:
             try:
                 key, values = self._parse_row(page, offset)
             except _INVALID:
-                key, values = 0, []
+                key = 0
+                values = []
             yield offset, key, values
 
     def _select_entries(self) -> dict[int, int]:
@@ -226,7 +232,8 @@ class DamagedLog:
             if position.kind is EntryKind.COMMAND and terms.get(index - 1, position.term) != position.term:
                 page = self._positions[index - 1].page
                 terms = {each: term for each, term in terms.items() if self._positions[each].page != page}
-            terms[index], newest_write = position.term, position.write
+            terms[index] = position.term
+            newest_write = position.write
         return terms
 
     # --- Pages ---
@@ -236,7 +243,8 @@ class DamagedLog:
 
         An unusable page is yielded as zeros.
         """
-        waiting, seen = [_ENTRIES_ROOT], set()
+        waiting = [_ENTRIES_ROOT]
+        seen = set()
         while waiting:
             number = waiting.pop()
             page = self._read_page(0 if number in seen else number)
@@ -266,7 +274,8 @@ class DamagedLog:
         local = size if size <= _MAX_LOCAL else _MIN_LOCAL + (size - _MIN_LOCAL) % (PAGE_SIZE - 4)
         local = local if local <= _MAX_LOCAL else _MIN_LOCAL
         record = bytearray(page[offset : offset + local])
-        following, seen = int.from_bytes(page[offset + local : offset + local + 4]), {0}
+        following = int.from_bytes(page[offset + local : offset + local + 4])
+        seen = {0}
         while len(record) < size and following not in seen:
             seen.add(following)
             overflow = self._read_page(following)
@@ -327,7 +336,8 @@ def _parse_record(record: bytes) -> list[Any]:
             values.append(serial_type - 8)
             continue
         size = (serial_type - 12) // 2 if serial_type >= 12 else _INTEGER_SIZES[serial_type]
-        value, start = record[start : start + size], start + size
+        value = record[start : start + size]
+        start = start + size
         if serial_type < 12:
             values.append(int.from_bytes(value, signed=True))
         elif serial_type % 2:

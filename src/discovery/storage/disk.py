@@ -36,7 +36,8 @@ _disk = Disk()
 def use_disk(disk: Disk) -> Iterator[None]:
     """Make all threads of this process use `disk` until the context ends."""
     global _disk
-    previous, _disk = _disk, disk
+    previous = _disk
+    _disk = disk
     try:
         yield
     finally:

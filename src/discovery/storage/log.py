@@ -280,7 +280,8 @@ class LogStore:
         if self.is_shrinking:
             self._shorten_files()
             return
-        end, size = self._base_index, 0
+        end = self._base_index
+        size = 0
         query = "SELECT length(data) FROM entries WHERE idx <= ? ORDER BY idx LIMIT ?"
         try:
             with closing(self._database.execute(query, (up_to, COMPACTION_STEP))) as rows:
@@ -402,7 +403,8 @@ class LogStore:
         """Return a value stored with the log, or None. Raise `CorruptLog` or `StorageFailed`."""
         with self._reading():
             values = dict(self._database.execute("SELECT key, value FROM meta").fetchall())
-        value, crc = values.get(key), values.get(key + CHECKSUM_SUFFIX)
+        value = values.get(key)
+        crc = values.get(key + CHECKSUM_SUFFIX)
         if value is None and crc is None:
             return None
         if not isinstance(value, bytes) or crc not in (None, compute_meta_crc(value)):
@@ -539,7 +541,8 @@ class LogStore:
                 raise CorruptLog(self.path, self._last_index + 1, f"the entry is missing, the next one is {index}")
             if write not in (self._writes, self._writes + 1):
                 raise CorruptLog(self.path, index, f"it belongs to write {write}, but the previous entry to write {self._writes}")
-            self._last_index, self._writes = index, write
+            self._last_index = index
+            self._writes = write
 
     def _write_state(self, database: sqlite3.Connection) -> None:
         values = (self._hard_state.term, self._hard_state.vote, self._base_index, self._last_index, self._writes)
@@ -630,7 +633,8 @@ def _check_header(path: Path) -> None:
     If the database file is missing or empty, SQLite deletes the write-ahead log. If the header has an invalid write version,
     SQLite opens the file and refuses only the later writes.
     """
-    header, wal = b"", path.with_name(path.name + "-wal")
+    header = b""
+    wal = path.with_name(path.name + "-wal")
     with suppress(FileNotFoundError), path.open("rb") as file:
         header = file.read(19)
     if not header and wal.exists() and wal.stat().st_size:

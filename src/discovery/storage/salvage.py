@@ -59,7 +59,8 @@ class Remains:
         for meta in reversed(self.files.list()):
             if self.terms.setdefault(meta.index, meta.term) != meta.term:
                 # A crash came between a received snapshot and the reset of the log.
-                self.terms, configurations = {meta.index: meta.term}, {}
+                self.terms = {meta.index: meta.term}
+                configurations = {}
             configurations[meta.index] = meta.configuration
             with suppress(CorruptSnapshot):
                 read_all(self.files.read_chunks(meta))
@@ -104,7 +105,8 @@ class SalvagedLog(msgspec.Struct, frozen=True):
                 batch.append(source.log.read(index))
                 if (size := size + len(batch[-1].data)) >= _WRITE_BYTES:
                     log.append(batch, None)
-                    batch, size = [], 0
+                    batch = []
+                    size = 0
             log.append(batch, hard_state)
 
 
@@ -121,7 +123,8 @@ def salvage_without_loss(remains: Remains) -> SalvagedLog | None:
 
 def _complete(target: Remains, sources: Sequence[Remains]) -> SalvagedLog:
     """Return the log of `target`, with its gaps filled from those `sources` whose logs provably match it at these indexes."""
-    terms, known = dict(target.terms), 0
+    terms = dict(target.terms)
+    known = 0
     # What one source adds can show that another one is equal too.
     while known < len(terms):
         known = len(terms)

@@ -200,7 +200,8 @@ class _SnapshotFile(LargeFile):
 
 
 def _read_state(path: Path, meta: SnapshotMeta) -> Iterator[bytes]:
-    digest, left = hashlib.sha256(), meta.size
+    digest = hashlib.sha256()
+    left = meta.size
     with ExitStack() as cleanup:
         file = cleanup.enter_context(path.open("rb"))
         while left and (chunk := file.read(min(CHUNK_SIZE, left))):

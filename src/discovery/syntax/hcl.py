@@ -170,9 +170,11 @@ def _read_string(text: str, start: int) -> tuple[str, int]:
             part, position = _read_escape(text, position)
         elif text.startswith("${", position):
             end = _find_interpolation_end(text, position)
-            part, position = text[position:end], end
+            part = text[position:end]
+            position = end
         else:
-            part, position = character, position + 1
+            part = character
+            position = position + 1
         parts.append(part)
     raise SyntaxFault(start, "this text has no closing quote on its line")
 
@@ -181,9 +183,13 @@ def _read_escape(text: str, position: int) -> tuple[str, int]:
     letter = text[position + 1 : position + 2]
     if letter in _ESCAPES and letter:
         return _ESCAPES[letter], position + 2
-    start, length, base = position + 2, _CODE_POINTS.get(letter, 0), 16
+    start = position + 2
+    length = _CODE_POINTS.get(letter, 0)
+    base = 16
     if letter and letter in "01234567":
-        start, length, base = position + 1, _OCTAL_DIGITS, 8
+        start = position + 1
+        length = _OCTAL_DIGITS
+        base = 8
     digits = text[start : start + length]
     if not length or len(digits) < length:
         raise SyntaxFault(position, f"unknown escape '\\{letter}'; write a backslash as '\\\\'")
@@ -213,7 +219,8 @@ def _read_heredoc(text: str, start: int, opening: str) -> tuple[str, int]:
     closing = re.compile(rf"^([ \t]*){re.escape(word)}\r?$", re.MULTILINE).search(text, begin)
     if closing is None:
         raise SyntaxFault(start, f"this heredoc has no closing line {word}")
-    body, indent = text[begin : closing.start()], closing[1]
+    body = text[begin : closing.start()]
+    indent = closing[1]
     lines = body.splitlines(keepends=True)
     if indented and all(line.startswith(indent) for line in lines):
         body = "".join(line.removeprefix(indent) for line in lines)
@@ -235,7 +242,8 @@ class Parser(HclParser):  # type: ignore[misc]
 
     def parse(self, text: str) -> Table:
         """Return the content of `text`. Raises `SyntaxFault`."""
-        lexer, parser = self._lexer.clone(), copy(self._tables)
+        lexer = self._lexer.clone()
+        parser = copy(self._tables)
         lexer.input(text)
         brackets: list[int] = []
         parser.errorfunc = lambda token: _refuse(token, text, parser.symstack, brackets)

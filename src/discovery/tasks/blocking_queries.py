@@ -49,7 +49,9 @@ async def follow(
 
     Raises the `DiscoveryError` instead if `is_fatal(error)` is true or `on_error` is None. Other exceptions always propagate.
     """
-    clock, retry_seconds, was_early = asyncio.get_running_loop().time, pacing.first_retry_seconds, False
+    clock = asyncio.get_running_loop().time
+    retry_seconds = pacing.first_retry_seconds
+    was_early = False
     while True:
         started = clock()
         try:
@@ -62,7 +64,9 @@ async def follow(
             # All agents lose a server at the same moment, and must not return together.
             pause = runtime.current().rng.uniform(longest / 2, longest)
             on_error(error, round(pause, 2))
-            index, retry_seconds, was_early = index if pacing.keeps_index else 0, 2 * retry_seconds, False
+            index = index if pacing.keeps_index else 0
+            retry_seconds = 2 * retry_seconds
+            was_early = False
         else:
             if reached is None:
                 return
@@ -72,7 +76,9 @@ async def follow(
             is_early = reached == index and pause > 0
             # One early reply is normal, for example after a change of permissions, and must not delay the next change.
             must_pause = is_early and was_early
-            index, retry_seconds, was_early = reached, pacing.first_retry_seconds, is_early
+            index = reached
+            retry_seconds = pacing.first_retry_seconds
+            was_early = is_early
             if not must_pause:
                 continue
         await asyncio.sleep(pause)

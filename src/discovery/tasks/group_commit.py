@@ -30,7 +30,8 @@ async def wait_while_growing(items: Sized, limit: int) -> None:
     Return early when `items` has `limit` elements, or after `MAX_WORK_SECONDS`.
     """
     # On a busy loop, every iteration may add one.
-    count, end = 0, runtime.monotonic() + MAX_WORK_SECONDS
+    count = 0
+    end = runtime.monotonic() + MAX_WORK_SECONDS
     while count < len(items) < limit and runtime.monotonic() < end:
         count = len(items)
         await asyncio.sleep(0)
@@ -58,7 +59,8 @@ class GroupCommit(Generic[T]):
         """Add a request of `size` bytes to the open group, or to a new one if it does not fit."""
         self._open_bytes += size
         if not 0 < len(self._open) < MAX_GROUP or self._open_bytes > _MAX_GROUP_BYTES:
-            self._open, self._open_bytes = [], size
+            self._open = []
+            self._open_bytes = size
             execute = self._execute()
             assert execute is not None
             self._tasks.spawn(execute(self._open))

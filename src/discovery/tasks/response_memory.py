@@ -48,7 +48,10 @@ class _Block:
     __slots__ = ("client", "key", "size", "users")
 
     def __init__(self, key: int, client: str | None, size: int) -> None:
-        self.key, self.client, self.size, self.users = key, client, size, 0
+        self.key = key
+        self.client = client
+        self.size = size
+        self.users = 0
 
 
 class Share:
@@ -101,7 +104,8 @@ class Share:
 
     def close(self) -> None:
         """End the share. Tasks that have inherited it and outlive the request continue without a limit."""
-        self.is_closed, self.on_stall = True, None
+        self.is_closed = True
+        self.on_stall = None
         if self.memory is not None:
             self.memory.dequeue(self)
             self.release()
@@ -217,7 +221,8 @@ class ResponseMemory:
     def _end_stalled(self) -> None:
         self._timer = None
         stalled_before = asyncio.get_running_loop().time() - STALL_SECONDS
-        is_exceeded, is_full = self.used_bytes > MAX_BYTES, self._is_full()
+        is_exceeded = self.used_bytes > MAX_BYTES
+        is_full = self._is_full()
         for share, block in list(self._holders.items()):
             delays_others = block.client is not None and (is_full or block.client in self._waiting)
             if share.progress_at <= stalled_before and (is_exceeded or delays_others):

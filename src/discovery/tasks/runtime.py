@@ -137,7 +137,8 @@ _thread: Final = _ThreadState()
 @contextlib.contextmanager
 def use_runtime(runtime: Runtime) -> Iterator[None]:
     """Give `runtime` to all code that runs in this thread within the context, such as the tasks of an event loop."""
-    previous, _thread.runtime = _thread.runtime, runtime
+    previous = _thread.runtime
+    _thread.runtime = runtime
     try:
         yield
     finally:

@@ -187,7 +187,8 @@ class WorkScheduler:
 
         `is_long` marks long work, which does not get the priority of a client that has used little time.
         """
-        now, account = runtime.monotonic(), self._account or (client_address.get(), "")
+        now = runtime.monotonic()
+        account = self._account or (client_address.get(), "")
         is_light = not is_long and self.usage.get(account, now) < _LIGHT_SECONDS
         if not self._is_resuming and ((account, False) in self._waiting if is_light else self._waiting or self._left_over):
             return False
@@ -202,7 +203,8 @@ class WorkScheduler:
 
     async def wait(self, *, is_long: bool = False) -> None:
         """Wait until the calling task may run, in a later iteration."""
-        loop, account = asyncio.get_running_loop(), self._account or (client_address.get(), "")
+        loop = asyncio.get_running_loop()
+        account = self._account or (client_address.get(), "")
         if self._is_resuming:
             self.charge_to(None)
         resumed: asyncio.Future[None] = loop.create_future()
@@ -230,9 +232,11 @@ class WorkScheduler:
         now = runtime.monotonic()
         if self._account is not None and now > self._account_start:
             self.usage.add(self._account, now - self._account_start, now)
-        self._account, self._account_start = account, now
+        self._account = account
+        self._account_start = now
         if account is not None and account != self._last_account:
-            self._last_account, self._shared_until = account, now + _SHARED_SECONDS
+            self._last_account = account
+            self._shared_until = now + _SHARED_SECONDS
 
     def _set_due(self, queue: _Queue, now: float) -> None:
         heapq.heappush(self._due, (now + self.usage.get(queue[0], now), self._count(), queue))
@@ -243,7 +247,8 @@ class WorkScheduler:
             asyncio.get_running_loop().call_soon(self._continue)
 
     def _begin_resumed(self) -> None:
-        self._is_resuming, self._work_start = True, None
+        self._is_resuming = True
+        self._work_start = None
 
     def _continue(self) -> None:
         """Resume the next few waiting tasks. This runs once per event loop iteration while there is work."""
@@ -251,7 +256,9 @@ class WorkScheduler:
             self.charge_to(None)
             count = self._resumed_count
             self._resumed_count = max(1, count - len(self._left_over)) if self._left_over else min(_MAX_RESUMED, 2 * count)
-        self._is_active, self._is_resuming, self._work_start = False, False, None
+        self._is_active = False
+        self._is_resuming = False
+        self._work_start = None
         if self._saturated_since is None and not self._waiting:
             return
         now = runtime.monotonic()

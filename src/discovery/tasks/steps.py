@@ -95,7 +95,8 @@ async def release_in_steps(reply: object, *, keep: object = None) -> None:
 
     Freeing a million objects at once would block the event loop.
     """
-    pauses, shared = Pauses(), set(map(id, find_long_lists(keep)))
+    pauses = Pauses()
+    shared = set(map(id, find_long_lists(keep)))
     for items in find_long_lists(reply):
         while items and id(items) not in shared:
             del items[-_ITEMS_PER_BATCH:]

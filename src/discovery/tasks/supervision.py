@@ -42,8 +42,10 @@ def supervise(count: Callable[[], object], stop_agent: Callable[[], object]) -> 
 
     `count` is called for each such failure. `stop_agent` is called if work under `stop_agent_on_failure` fails.
     """
-    loop, supervisor = asyncio.get_running_loop(), _supervisor.get()
-    supervisor.count, supervisor.stop_agent = count, stop_agent
+    loop = asyncio.get_running_loop()
+    supervisor = _supervisor.get()
+    supervisor.count = count
+    supervisor.stop_agent = stop_agent
     loop.set_exception_handler(_on_loop_error)
 
     def on_thread_error(failure: threading.ExceptHookArgs) -> None:
@@ -69,7 +71,8 @@ def report_failure(event: str, error: BaseException) -> None:
     """
     supervisor = _supervisor.get()
     supervisor.count()
-    key, now = (event, type(error)), runtime.monotonic()
+    key = (event, type(error))
+    now = runtime.monotonic()
     if key not in supervisor.logged_at or now - supervisor.logged_at[key] >= _REPEATED_FAILURE_SECONDS:
         supervisor.logged_at[key] = now
         _log.error("internal error, please report it: %s", event, exc_info=error)

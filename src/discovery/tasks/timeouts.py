@@ -21,7 +21,8 @@ class MinimumRate:
     async def wait(self, sending: Awaitable[None], size: int) -> bool:
         """Await `sending`, which sends `size` bytes, and return True. If the client is too slow, cancel it and return False."""
         seconds = self._allowed_seconds + size / self.BYTES_PER_SECOND
-        deadline, timeout = runtime.monotonic() + seconds, asyncio.timeout(seconds)
+        deadline = runtime.monotonic() + seconds
+        timeout = asyncio.timeout(seconds)
         try:
             async with timeout:
                 await sending

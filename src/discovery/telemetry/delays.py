@@ -53,7 +53,8 @@ class Delays:
             now = runtime.monotonic()
             if self._operation is not None:
                 self.add(self._started, now)
-            self._operation, self._started = operation, now
+            self._operation = operation
+            self._started = now
 
     def relative_to(self, now: float) -> list[Period]:
         """Return the periods, including an unfinished one, as offsets from `now`.

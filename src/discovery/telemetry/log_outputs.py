@@ -88,17 +88,21 @@ class LogFile:
         permissions: int = _DEFAULT_PERMISSIONS,
         always_dated: bool = False,
     ) -> None:
-        self._permissions, self._always_dated = permissions, always_dated
+        self._permissions = permissions
+        self._always_dated = always_dated
         self._path = Path(f"{path}consul.log" if path.endswith("/") else path)
         stem, dot, extension = self._path.name.rpartition(".")
         self._stem, self._suffix = (f"{stem}-", f".{extension}") if dot else (f"{extension}-", ".log")
         if self._path.is_dir():
             # Without a trailing slash, the path is a prefix for files next to the directory.
             self._path = Path(f"{self._path}.log")
-        self._max_bytes, self._max_age, self._max_files = max_bytes, max_age, max_files
+        self._max_bytes = max_bytes
+        self._max_age = max_age
+        self._max_files = max_files
         if not always_dated and (self._path.parent == Path("/dev") or (self._path.exists() and not self._path.is_file())):
             # A rotation must not rename a device or a pipe.
-            self._max_bytes, self._max_age = 0, 0
+            self._max_bytes = 0
+            self._max_age = 0
         self._last_time_ns = 0
         self._open_next()
 

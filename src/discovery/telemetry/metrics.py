@@ -421,7 +421,8 @@ class Metrics:
 
         The key is the file and the subject of the certificate.
         """
-        text, labels = "Days until a certificate expires", ("file", "subject")
+        text = "Days until a certificate expires"
+        labels = ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
         self.count_dropped_log_lines: Callable[[], int] = lambda: 0
         self.count_lost_audit_records: Callable[[], int] = lambda: 0
@@ -539,7 +540,8 @@ class Metrics:
 
         The end of its name and its label `file` are those of the agent's own certificates, so the same alert applies.
         """
-        text, children = "Days until the certificate of the caller expires", [(("cert_file of Prometheus",), days_left)]
+        text = "Days until the certificate of the caller expires"
+        children = [(("cert_file of Prometheus",), days_left)]
         return await self._encode_without_host([Series("caller.tls.certificate.days_left", "gauge", text, ("file",), children)])
 
     async def _encode_without_host(self, gauges: Iterable[Series]) -> bytes:
@@ -610,7 +612,8 @@ class Metrics:
 
 
 def _window_json(name: str, labels: dict[str, str], counter: Counter) -> dict[str, object]:
-    window, scale = counter.finished, counter.scale if isinstance(counter, Sample) else PLAIN
+    window = counter.finished
+    scale = counter.scale if isinstance(counter, Sample) else PLAIN
     return {
         "Name": name,
         "Count": window.count,

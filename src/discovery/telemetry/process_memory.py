@@ -15,7 +15,9 @@ HIGH_MEMORY_USAGE: Final = 0.7
 Large reads, snapshots and the page cache of the Raft log need the rest.
 """
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 _MMAP_BYTES: Final = 4 << 20
 _MAX_RELEASED_BYTES: Final = 1 << 30
 """Maximum size of a process that returns free memory to the system.

@@ -58,7 +58,8 @@ async def encode_gauges(gauges: Iterable[Series]) -> bytes:
     parts: list[bytes] = []
     pauses = Pauses()
     for series in gauges:
-        children, repeated_lines = iter(series.children), 0
+        children = iter(series.children)
+        repeated_lines = 0
         while batch := list(islice(children, _CHILDREN_PER_STEP)):
             text = generate_latest(_Collector([series._replace(children=batch)]))
             parts.append(text.split(b"\n", repeated_lines)[-1])

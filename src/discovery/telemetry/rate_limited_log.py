@@ -38,7 +38,8 @@ class RateLimitedLog:
 
     def log(self, level: int, event: str, **values: object) -> None:
         """Log `event`, which must be a constant text, with `values` as fields, unless it was logged too recently."""
-        now, events = runtime.monotonic(), self._events.get()
+        now = runtime.monotonic()
+        events = self._events.get()
         next_at, suppressed = events.get(event, (0.0, 0))
         if now < next_at - self._debt:
             events[event] = next_at, suppressed + 1

@@ -185,7 +185,8 @@ async def _select_process(sock: socket.socket, process: int) -> None:
 
     Raises `ConnectionRefusedError` if the process is not running.
     """
-    loop, reply = asyncio.get_running_loop(), b""
+    loop = asyncio.get_running_loop()
+    reply = b""
     with suppress(ConnectionResetError, BrokenPipeError):
         await loop.sock_sendall(sock, bytes([CHILD_PROCESS, process]))
         reply = await loop.sock_recv(sock, 1)

@@ -466,7 +466,9 @@ async def _accept(listening: socket.socket) -> tuple[socket.socket, tuple[str, i
 
 
 async def _wait_until_readable(sock: socket.socket) -> None:
-    loop, readable, descriptor = asyncio.get_running_loop(), asyncio.Event(), sock.fileno()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    descriptor = sock.fileno()
     loop.add_reader(descriptor, readable.set)
     try:
         await readable.wait()

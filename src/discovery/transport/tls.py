@@ -150,7 +150,8 @@ def read_contexts(options: TlsOptions) -> TlsContexts:
         # OpenSSL takes several milliseconds to create its first context.
         return TlsContexts(options, None, None)
     files = _read_files(options)
-    incoming, outgoing = _create_context(ssl.PROTOCOL_TLS_SERVER, options), None
+    incoming = _create_context(ssl.PROTOCOL_TLS_SERVER, options)
+    outgoing = None
     if options.alpn_protocols:
         incoming.set_alpn_protocols(options.alpn_protocols)
     if options.verify_incoming:
@@ -312,7 +313,8 @@ def _check_own_name(options: TlsOptions) -> None:
     # Only servers with TLS need this module, which takes long to load.
     from cryptography import x509
 
-    certificate, name = x509.load_pem_x509_certificate(Path(options.cert_file).read_bytes()), _server_name(options)
+    certificate = x509.load_pem_x509_certificate(Path(options.cert_file).read_bytes())
+    name = _server_name(options)
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -330,7 +332,8 @@ def _create_context(protocol: int, options: TlsOptions) -> AlertingContext:
     if options.min_version not in _VERSIONS:
         raise InvalidTls("tls_min_version", f"tls_min_version is {options.min_version!r}, expected one of {', '.join(_VERSIONS)}")
     context.minimum_version = _VERSIONS[options.min_version]
-    context.allowed_common_names, context.allowed_hosts = options.allowed_common_names, options.allowed_hosts
+    context.allowed_common_names = options.allowed_common_names
+    context.allowed_hosts = options.allowed_hosts
     _set_ciphers(context, options.cipher_suites)
     _load_authorities(context, options)
     _load_certificate(context, options)

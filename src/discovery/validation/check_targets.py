@@ -81,11 +81,13 @@ def parse_url(text: str, base: Url | None = None) -> Url:
     if base is not None:
         if scheme is None and authority is None:
             if not path:
-                path, query = base.path, query or base.query
+                path = base.path
+                query = query or base.query
             elif not path.startswith("/"):
                 path = f"{base.path.rpartition('/')[0]}/{path}"
             return msgspec.structs.replace(base, path=_remove_dot_segments(path), query=query)
-        scheme, path = scheme or base.scheme, _remove_dot_segments(path)
+        scheme = scheme or base.scheme
+        path = _remove_dot_segments(path)
     scheme = (scheme or "").lower()
     if scheme not in DEFAULT_PORTS:
         raise HttpError(f'unsupported protocol scheme "{scheme}"')
@@ -103,7 +105,8 @@ def _parse_authority(authority: str) -> tuple[str, str, str]:
         raise HttpError("invalid host or port in URL: expected host, host:port or [address]:port")
     address, name, port = parts.groups("")
     if address:
-        host, shown = address.replace("%25", "%"), f"[{address.partition('%')[0]}]" if ":" in address else address
+        host = address.replace("%25", "%")
+        shown = f"[{address.partition('%')[0]}]" if ":" in address else address
     else:
         host = shown = encode_name(unquote(name))
     if host and not is_valid_host(host):

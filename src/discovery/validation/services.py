@@ -153,7 +153,8 @@ def _validate_proxy(proxy: Proxy, connect: Connect, *, has_listener: bool) -> It
 
 
 def _validate_upstreams(upstreams: Sequence[Upstream]) -> Iterator[str]:
-    destinations, listeners = set(), set()
+    destinations = set()
+    listeners = set()
     for upstream in upstreams:
         if error := _validate_upstream(upstream):
             yield error

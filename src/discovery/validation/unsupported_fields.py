@@ -173,7 +173,8 @@ def _build_scope_gap(owners: tuple[str, ...], path: str) -> Gap:
 
 def _list_proxy_gaps(owners: tuple[str, ...], prefix: str) -> Iterator[Gap]:
     """Yield the rows of `GAPS` for fields that a registration's `Proxy` shares with proxy-defaults and service-defaults."""
-    path, optional = f"{prefix}EnvoyExtensions", ", ".join(f"`{name}`" for name in _OPTIONAL_EXTENSIONS)
+    path = f"{prefix}EnvoyExtensions"
+    optional = ", ".join(f"`{name}`" for name in _OPTIONAL_EXTENSIONS)
     yield Gap(owners, path, _REMOVE, Effect.CLOSES_PROXY, _is_protective, f"with `Required`, or other than {optional}")
     yield Gap(owners, path, "extensions are not applied", applies=lambda each: not _is_protective(each), condition=optional)
     yield Gap(
@@ -196,7 +197,8 @@ def _build_unread_keys(owners: tuple[str, ...], path: str, keys: tuple[str, ...]
 
 
 def _list_route_gaps(path: str) -> Iterator[Gap]:
-    owners, effect = ("http-route",), Effect.REFUSES_REQUESTS
+    owners = ("http-route",)
+    effect = Effect.REFUSES_REQUESTS
     yield Gap(owners, f"{path}.JWT", _CHECK_TOKENS, effect, _having("Providers"))
     yield Gap(owners, f"{path}.ExtAuthz", _REMOVE, effect, _having("Enabled"))
     yield Gap(owners, f"{path}.ExtProc", _REMOVE, effect)

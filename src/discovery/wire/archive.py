@@ -20,7 +20,9 @@ from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import NEWER_FORMAT_ADVICE, InvalidRequest, NewerFormat, RequestFailed
 from discovery.model.feature import START_BYTES
 
-_META, _STATE, _CHECKSUMS = "meta.json", "state.bin", "SHA256SUMS"
+_META = "meta.json"
+_STATE = "state.bin"
+_CHECKSUMS = "SHA256SUMS"
 _MEMBERS: Final = (_META, _STATE, _CHECKSUMS)
 _SIZE_LIMITS: Final = {_META: 1 << 20, _STATE: 1 << 63, _CHECKSUMS: 4096}
 """Maximum size in bytes of each file in the archive."""
@@ -84,8 +86,11 @@ class Packer:
         self._state_size = meta.size
         self._document = msgspec.json.encode(meta)
         self._pending = bytearray(_encode_member(_META, self._document) + _encode_member_header(_STATE, meta.size))
-        self._digest, self._written = hashlib.sha256(), 0
-        self._gzip_header, self._gzip_checksum, self._gzip_size = _GZIP_HEADER, 0, 0
+        self._digest = hashlib.sha256()
+        self._written = 0
+        self._gzip_header = _GZIP_HEADER
+        self._gzip_checksum = 0
+        self._gzip_size = 0
 
     def add(self, state: Iterable[bytes]) -> Iterator[bytes]:
         """Add the next chunks of the state, and yield the pieces of the archive that are now complete."""
@@ -108,9 +113,12 @@ class Packer:
         yield _LAST_DEFLATE_BLOCK + struct.pack("<II", self._gzip_checksum, self._gzip_size % 2**32)
 
     def _compress_pending(self) -> bytes:
-        piece, self._pending = self._pending, bytearray()
-        header, self._gzip_header = self._gzip_header, b""
-        self._gzip_checksum, self._gzip_size = zlib.crc32(piece, self._gzip_checksum), self._gzip_size + len(piece)
+        piece = self._pending
+        self._pending = bytearray()
+        header = self._gzip_header
+        self._gzip_header = b""
+        self._gzip_checksum = zlib.crc32(piece, self._gzip_checksum)
+        self._gzip_size = self._gzip_size + len(piece)
         if self._state_size <= _SMALL_STATE_BYTES:
             level = 6
         else:
@@ -125,7 +133,8 @@ def _encode_member(name: str, content: bytes) -> bytes:
 
 def _encode_member_header(name: str, size: int) -> bytes:
     member = tarfile.TarInfo(name)
-    member.size, member.mode = size, 0o600
+    member.size = size
+    member.mode = 0o600
     return member.tobuf(tarfile.USTAR_FORMAT if size < _USTAR_LIMIT_BYTES else tarfile.GNU_FORMAT)
 
 
@@ -155,7 +164,8 @@ def verify(file: BinaryIO, check_state: Callable[[Iterator[bytes]], object] = it
             elif chunk:
                 yield chunk
 
-    state, state_error = read_all(), None
+    state = read_all()
+    state_error = None
     try:
         check_state(state)
     except RequestFailed as error:

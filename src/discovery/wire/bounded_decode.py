@@ -138,7 +138,8 @@ class _Scanner:
         long_list: _LongList | None = None
         rest_values = rest_containers = 0
         for _ in range(values // 2):
-            key_start, position = position, self._skip(position)
+            key_start = position
+            position = self._skip(position)
             before = self._values, self._containers
             if long_list is None and _is_list(self._data[position]) and self._read_item_count(position)[0] >= _LONG_LIST:
                 start = position
@@ -160,7 +161,8 @@ class _Scanner:
         if count > MAX_ELEMENTS:
             _refuse(f"one of its lists has {count} elements, the limit is {MAX_ELEMENTS}")
         chunks: list[_Chunk] = []
-        start, first = position, 0
+        start = position
+        first = 0
         before = self._values, self._containers
         for number in range(1, count + 1):
             size = _SIZES[self._data[position]]
@@ -172,7 +174,8 @@ class _Scanner:
             is_full = self._values - before[0] >= _VALUES_PER_STEP or self._containers - before[1] >= _CONTAINERS_PER_STEP
             if is_full or number == count:
                 chunks.append(_Chunk(b"\xdd" + (number - first).to_bytes(4, "big"), start, position))
-                start, first = position, number
+                start = position
+                first = number
                 before = self._values, self._containers
                 yield
         return chunks, position
@@ -191,7 +194,8 @@ class _Scanner:
 
     def _skip(self, position: int) -> int:
         """Count one value with all that it contains, and return the position after it. Raises `DecodeError`, `IndexError`."""
-        data, sizes = self._data, _SIZES
+        data = self._data
+        sizes = _SIZES
         values = containers = 0
         remaining = 1
         outer: list[int] = []

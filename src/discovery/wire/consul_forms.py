@@ -201,7 +201,8 @@ def _from_go(value: Any, field: str, *, is_free: bool) -> Any:
         if not isinstance(value, int | float | None):
             raise TypeError(f"{type(value).__name__} is not a value that JSON can express")
         return value
-    document, pointers = {}, _POINTERS.get(field, ())
+    document = {}
+    pointers = _POINTERS.get(field, ())
     for key, item in value.items():
         name = str(key, errors="replace")
         converted = _from_go(item, name, is_free=is_free)

@@ -176,7 +176,8 @@ def make_decoder(value_type: Hashable) -> Callable[[Buffer], Any]:
 def make_fallback_decoder(value_type: Hashable) -> Callable[[Buffer], Any]:
     """Return a function that decodes all valid encodings of a type, without the fast path."""
     info = inspect.type_info(value_type)
-    convert, make_zero = _make_converter(info), _get_zero_factory(info)
+    convert = _make_converter(info)
+    make_zero = _get_zero_factory(info)
 
     def decode_data(data: Buffer) -> Any:
         value = unpack(data)
@@ -260,13 +261,15 @@ class _Scanner:
 
     def read_batches(self, count: int) -> Iterator[tuple[memoryview, int]]:
         """Yield the next `count` objects in batches. Each batch is a pair: the encoded objects, and how many they are."""
-        start, length = self.position, 0
+        start = self.position
+        length = 0
         for _ in range(count):
             self._read(self._unpacker.skip)
             length += 1
             if length == _DECODED_ITEMS or self.position - start >= _DECODED_BYTES:
                 yield self._data[start : self.position], length
-                start, length = self.position, 0
+                start = self.position
+                length = 0
         if length:
             yield self._data[start : self.position], length
 
@@ -444,7 +447,8 @@ def _get_zero_factory(info: inspect.Type) -> ZeroFactory:
 
 
 def _make_sequence_converter(collection_type: type, item_type: inspect.Type) -> Converter:
-    convert, make_zero = _make_converter(item_type), _get_zero_factory(item_type)
+    convert = _make_converter(item_type)
+    make_zero = _get_zero_factory(item_type)
 
     def to_sequence(value: object) -> object:
         if type(value) is not list:
@@ -467,7 +471,9 @@ def _make_tuple_converter(info: inspect.TupleType) -> Converter:
 
 
 def _make_dict_converter(key_type: inspect.Type, value_type: inspect.Type) -> Converter:
-    convert_key, convert, make_zero = _make_converter(key_type), _make_converter(value_type), _get_zero_factory(value_type)
+    convert_key = _make_converter(key_type)
+    convert = _make_converter(value_type)
+    make_zero = _get_zero_factory(value_type)
 
     def to_dict(value: object) -> object:
         if type(value) is not dict:

@@ -115,7 +115,8 @@ def _encode_connect(connect: records.Connect) -> bytes:
 
 
 def _encode_proxy(proxy: records.Proxy) -> bytes:
-    transparent, logs = proxy.transparent_proxy or records.TransparentProxy(), proxy.access_logs or records.AccessLogs()
+    transparent = proxy.transparent_proxy or records.TransparentProxy()
+    logs = proxy.access_logs or records.AccessLogs()
     paths = [
         encode_message(
             {1: path.listener_port, 2: path.path, 3: path.local_path_port, 4: path.protocol, 5: path.parsed_from_check}

@@ -149,12 +149,14 @@ def _read_common_header(data: bytes, prefix: bytes) -> tuple[int, str] | None:
         return None
     first = data[start]
     if first < 0x80:
-        seq, end = first, start + 1
+        seq = first
+        end = start + 1
     else:
         unsigned = _UNSIGNED_FORMATS.get(first)
         if unsigned is None or len(data) < start + unsigned.size:
             return None
-        seq, end = unsigned.unpack_from(data, start)[0], start + unsigned.size
+        seq = unsigned.unpack_from(data, start)[0]
+        end = start + unsigned.size
     method = _read_method(data[end:])
     return None if method is None else (seq, method)
 
@@ -248,11 +250,13 @@ class MessageParser:
                 if self._header_end is None:
                     self._header_end = end
                     continue
-                header_start, body_start = start - self._consumed, self._header_end - self._consumed
+                header_start = start - self._consumed
+                body_start = self._header_end - self._consumed
                 body = view[body_start : end - self._consumed]
                 keeps_source = len(body) >= _LONG_BODY_BYTES and end - self._consumed == len(source)
                 messages.append(Message(bytes(view[header_start:body_start]), body if keeps_source else bytes(body)))
-                self._header_end, start = None, end
+                self._header_end = None
+                start = end
         return messages, start - self._consumed
 
     def _find_object_ends(self, data: bytes, stream_end: int) -> list[int]:

@@ -99,7 +99,8 @@ class Message:
 
     def _read_field(self, data: bytes, position: int) -> int:
         tag, position = read_varint(data, position)
-        number, kind = tag >> 3, tag & 7
+        number = tag >> 3
+        kind = tag & 7
         if kind == _VARINT:
             self._integers[number], position = read_varint(data, position)
             return position

@@ -34,7 +34,10 @@ In other yamux implementations, the accept backlog limits only the streams that 
 """
 
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
-SYN, ACK, FIN, RST = 1, 2, 4, 8
+SYN = 1
+ACK = 2
+FIN = 4
+RST = 8
 NORMAL, PROTOCOL_ERROR, INTERNAL_ERROR = range(3)
 
 _HEADER: Final = struct.Struct(">BBHII")
@@ -266,7 +269,8 @@ class Session:
 
     def take_drained_streams(self) -> list[int]:
         """Return the streams whose queue has become empty since the last call."""
-        drained, self._drained = self._drained, []
+        drained = self._drained
+        self._drained = []
         return drained
 
     def _send_frame(self, kind: int, flags: int, stream_id: int, value: int) -> None:
@@ -306,7 +310,8 @@ class Session:
         if self._partial_header:
             data = self._partial_header + data
             self._partial_header = b""
-        position, size = 0, len(data)
+        position = 0
+        size = len(data)
         while position < size:
             if self._payload_remaining:
                 position = self._receive_payload(data, position)
@@ -316,7 +321,8 @@ class Session:
             else:
                 self._receive_header(*_HEADER.unpack_from(data, position))
                 position += _HEADER.size
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return events
 
     def _receive_header(self, version: int, kind: int, flags: int, stream_id: int, length: int) -> None:

@@ -315,7 +315,8 @@ class Resource:
             self.print_object(args, create_client(args).put(path, body).json())
 
     def create_group(self, more: Mapping[str, Action] | None = None, read_flags: tuple[Flag, ...] = ()) -> Group:
-        usage, plural = f"acl {self.name}", self.plural.replace("-", " ")
+        usage = f"acl {self.name}"
+        plural = self.plural.replace("-", " ")
         one = f"an {self.display_name}" if self.display_name.startswith("a") else f"a {self.display_name}"
         key_flag = Flag(self.key, help=f"Name of the {self.display_name}." if self.key == "name" else _ID_HELP)
         name_flags: tuple[Flag, ...] = (

@@ -101,7 +101,8 @@ def _allow_anonymous_reads(client: Client) -> None:
 def _format_tokens(tokens: dict[str, Any]) -> str:
     lines = [f"{f'{name} token:':<19}{token['SecretID']}" for name, token in tokens.items()]
     if "DNS" in tokens:
-        agent, dns = tokens["Agent"]["SecretID"], tokens["DNS"]["SecretID"]
+        agent = tokens["Agent"]["SecretID"]
+        dns = tokens["DNS"]["SecretID"]
         settings = f'acl {{\n  tokens {{\n    agent = "{agent}"\n    dns   = "{dns}"\n  }}\n}}'
         lines += ["", "Store the management token safely. Add the others to the configuration of every agent:", "", settings]
     return "\n".join(lines)
@@ -215,7 +216,8 @@ def _set_agent_token(args: Arguments) -> None:
 
 def _translate_rules(args: Arguments) -> None:
     require_arguments(1, args.positional, "Error! Missing TRANSLATE argument")
-    rules, client = read_value(args.positional[0]), create_client(args)
+    rules = read_value(args.positional[0])
+    client = create_client(args)
     if args.flag("token-accessor") or args.flag("token-secret"):
         token = rules.decode(errors="replace").strip()
         accessor = "self" if args.flag("token-secret") else token

@@ -118,7 +118,11 @@ _CONFIG_FLAGS: Final = (
     _ConfigFlag("ui-dir", "ui_dir", "Directory with the files of the web UI."),
 )
 
-_CONFIG_FILE, _CONFIG_DIR, _CONFIG_FORMAT, _DEV, _HCL = "config-file", "config-dir", "config-format", "dev", "hcl"
+_CONFIG_FILE = "config-file"
+_CONFIG_DIR = "config-dir"
+_CONFIG_FORMAT = "config-format"
+_DEV = "dev"
+_HCL = "hcl"
 _ETCD_CONFIG: Final = "etcd-config"
 _OTHER_FLAGS: Final = (
     Flag(

@@ -13,7 +13,8 @@ from discovery.cli.values import require_arguments
 
 def _run(args: Arguments) -> int:
     require_arguments(1, args.positional, "Missing CHECK_ID argument")
-    client, check_id = create_node_client(args), args.positional[0]
+    client = create_node_client(args)
+    check_id = args.positional[0]
     with error_context(f'Error running check "{check_id}"'):
         if node := args.text("node"):
             result = send_command(client, node, "run-check", CheckID=check_id).json()["Check"]

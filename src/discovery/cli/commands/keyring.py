@@ -84,7 +84,9 @@ def _run(args: Arguments) -> int:
 
 
 def _rotate(args: Arguments) -> None:
-    client, params, new_key = create_client(args), _build_relay_params(args), _create_key()
+    client = create_client(args)
+    params = _build_relay_params(args)
+    new_key = _create_key()
     with Progress("Rotating the key") as progress:
         for action, key in _plan_rotation(client, params, new_key):
             if not is_json(args):

@@ -139,11 +139,14 @@ def _put(args: Arguments) -> None:
     with error_context("Error! Failed writing data"):
         done = create_client(args).put(key_path(key), data, params).json()
     if args.flag("acquire"):
-        success, failure = f"Success! Lock acquired on: {key}", "Error! Did not acquire lock"
+        success = f"Success! Lock acquired on: {key}"
+        failure = "Error! Did not acquire lock"
     elif args.flag("release"):
-        success, failure = f"Success! Lock released on: {key}", "Error! Did not release lock"
+        success = f"Success! Lock released on: {key}"
+        failure = "Error! Did not release lock"
     else:
-        success, failure = f"Success! Data written to: {key}", f"Error! Did not write to {key}: CAS failed"
+        success = f"Success! Data written to: {key}"
+        failure = f"Error! Did not write to {key}: CAS failed"
     if not done:
         raise CommandError(failure)
     print_result(args, success, {"Key": key})
@@ -281,7 +284,9 @@ def _parse_entry(number: int, item: object) -> KeyChange:
     """Return key, flags and value. Raise `ValueError`."""
     if not isinstance(item, dict):
         raise ValueError(f"entry {number} is not an object")
-    key, flags, value = item.get("key"), item.get("flags", 0), item.get("value", "")
+    key = item.get("key")
+    flags = item.get("flags", 0)
+    value = item.get("value", "")
     if not isinstance(key, str) or not key:
         raise ValueError(f"entry {number} has no key")
     if type(flags) is not int or not 0 <= flags < 2**64 or not isinstance(value, str | None):

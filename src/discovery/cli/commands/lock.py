@@ -51,7 +51,8 @@ def _run_lock(args: Arguments) -> int:
     if args.number("monitor-retry") < 0:
         raise CommandError("Number for 'monitor-retry' must be >= 0")
     # As in Consul, `a//b` and `a/b` name the same lock.
-    prefix, arguments = posixpath.normpath("/" + args.positional[0]).lstrip("/"), args.positional[1:]
+    prefix = posixpath.normpath("/" + args.positional[0]).lstrip("/")
+    arguments = args.positional[1:]
     name = args.text("name") or f"Consul lock for '{' '.join(arguments)}' at '{prefix}'"
     client = create_client(args)._replace(timeout_seconds=REQUEST_TIMEOUT_SECONDS)
     try:
@@ -109,7 +110,8 @@ def _acquire(
     lock = _create_lock(args, client, prefix, session.id)
     _log(args, "Attempting lock acquisition")
     timeout = args.duration("timeout")
-    deadline, failure = Deadline(timeout.seconds if timeout else None), ""
+    deadline = Deadline(timeout.seconds if timeout else None)
+    failure = ""
     while True:
         try:
             # A session that still exists is kept: it may hold the lock, if only the response was lost.
@@ -190,13 +192,15 @@ def _monitor_lock(lock: DistributedLock, session: Session, retries: int, guard: 
 
     Stop when the lock is lost, or when a check still fails after `retries` retries.
     """
-    index, failures = 0, 0
+    index = 0
+    failures = 0
     while failures <= retries:
         try:
             sent_at = read_clock()
             is_held, index = lock.check_held(index)
         except (RequestError, LockError):
-            index, failures = 0, failures + 1
+            index = 0
+            failures = failures + 1
             if failures <= retries:
                 time.sleep(_RETRY_SECONDS)
             continue

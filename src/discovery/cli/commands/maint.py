@@ -34,9 +34,11 @@ def _run_maint(args: Arguments) -> None:
 
 
 def _change_maintenance(args: Arguments, client: Client) -> None:
-    enable, service = args.flag("enable"), args.text("service")
+    enable = args.flag("enable")
+    service = args.text("service")
     params = {"enable": "true", "reason": args.text("reason")} if enable else {"enable": "false"}
-    verb, kind = "enabling" if enable else "disabling", "service" if service else "node"
+    verb = "enabling" if enable else "disabling"
+    kind = "service" if service else "node"
     path = f"/v1/agent/service/maintenance/{service}" if service else "/v1/agent/maintenance"
     with error_context(f"Error {verb} {kind} maintenance"):
         if node := args.text("node"):

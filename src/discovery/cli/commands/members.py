@@ -71,7 +71,8 @@ def _build_detailed_rows(members: list[dict[str, Any]]) -> list[list[str]]:
 def _join(args: Arguments) -> None:
     if not args.positional:
         raise UsageError("At least one address to join must be specified.")
-    client, joined = create_client(args), []
+    client = create_client(args)
+    joined = []
     for address in args.positional:
         try:
             client.put(f"/v1/agent/join/{address}", params={"wan": "1" if args.flag("wan") else ""})

@@ -26,8 +26,10 @@ def _list_peers(args: Arguments) -> None:
     rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol", "Commit Index", "Trails Leader By"]]
     leader_index = max((server.get("LastIndex", 0) for server in configuration["Servers"] if server["Leader"]), default=0)
     for server in configuration["Servers"]:
-        state, voter = "leader" if server["Leader"] else "follower", str(server["Voter"]).lower()
-        protocol, index = server["ProtocolVersion"] or "<=1", server.get("LastIndex", 0)
+        state = "leader" if server["Leader"] else "follower"
+        voter = str(server["Voter"]).lower()
+        protocol = server["ProtocolVersion"] or "<=1"
+        index = server.get("LastIndex", 0)
         lag = max(0, leader_index - index)
         unit = "commit" if lag == 1 else "commits"
         # Only the leader knows the indexes of the others, and Consul 1.8 reports none.
@@ -41,7 +43,8 @@ def _list_peers(args: Arguments) -> None:
 
 
 def _remove_peer(args: Arguments) -> None:
-    address, peer_id = args.text("address"), args.text("id")
+    address = args.text("address")
+    peer_id = args.text("id")
     if not address and not peer_id:
         raise CommandError("Error removing peer: an address or id is required for the peer to remove")
     if address and peer_id:

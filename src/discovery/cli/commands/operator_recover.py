@@ -172,7 +172,8 @@ def _format_plan(plan: RecoveryPlan) -> str:
 def _build_survivor_rows(plan: RecoveryPlan) -> list[list[str]]:
     rows = [["Survivor", "Term", "Last entry (term/index)", "Snapshot (term/index)", "Directory"]]
     for survivor in plan.survivors:
-        last, snapshot = f"{survivor.last_term}/{survivor.last_index}", f"{survivor.snapshot_term}/{survivor.snapshot_index}"
+        last = f"{survivor.last_term}/{survivor.last_index}"
+        snapshot = f"{survivor.snapshot_term}/{survivor.snapshot_index}"
         rows.append([survivor.id, str(survivor.term), last, snapshot, str(survivor.directory)])
     return rows
 

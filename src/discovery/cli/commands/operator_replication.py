@@ -28,7 +28,8 @@ def has_problem(replication: dict[str, Any]) -> bool:
 def _show_status(args: Arguments) -> int:
     with error_context("Error reading the state of the replication"):
         report = create_client(args).get(REPLICATION_PATH).json()
-    primary, replications = report["PrimaryDatacenter"], report["Replications"]
+    primary = report["PrimaryDatacenter"]
+    replications = report["Replications"]
     if not primary:
         print_result(args, "This is the primary datacenter. It copies nothing.", report)
         return 0

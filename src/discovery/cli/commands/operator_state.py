@@ -54,10 +54,12 @@ def _repair(args: Arguments) -> None:
     with error_context("Error repairing the server"):
         server = client.put("/v1/operator/state/repair", params={"node": args.positional[0]}).json()
     print(f"Server {server['Node']} keeps its files in a folder differing-NUMBER, and gets the leader's state", file=sys.stderr)
-    remaining, pause = args.duration("timeout") / 1e9, _POLL_SECONDS
+    remaining = args.duration("timeout") / 1e9
+    pause = _POLL_SECONDS
     while True:
         time.sleep(min(pause, max(remaining, 0)))
-        remaining, pause = remaining - pause, min(2 * pause, _MAX_POLL_SECONDS)
+        remaining = remaining - pause
+        pause = min(2 * pause, _MAX_POLL_SECONDS)
         if not (problem := _find_problem(client, server["ID"])):
             print_result(args, f"Server {server['Node']} has the state of the majority", server)
             return

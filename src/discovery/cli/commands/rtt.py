@@ -18,7 +18,8 @@ from discovery.model.selection.distance import distance
 def _show_rtt(args: Arguments) -> None:
     if len(args.positional) not in (1, 2):
         raise UsageError("One or two node names must be specified")
-    client, wan = create_client(args), args.flag("wan")
+    client = create_client(args)
+    wan = args.flag("wan")
     names = args.positional if len(args.positional) == 2 else (args.positional[0], _read_own_name(client, wan=wan))
     if wan and not all(name.rpartition(".")[1] for name in names):
         raise CommandError("Node names must be specified as <node name>.<datacenter> with -wan")

@@ -24,7 +24,8 @@ def _register(args: Arguments) -> None:
     if args.text("datacenter"):
         _warn("-datacenter has no effect: the service is registered in the datacenter of the agent.")
     services = _read_files(args.positional, _warn) if args.positional else [_create_from_flags(args)]
-    client, done = create_client(args), []
+    client = create_client(args)
+    done = []
     for service in services:
         name = service.get("Name", "")
         with error_context(f'Error registering service "{name}"'):
@@ -42,7 +43,8 @@ def _deregister(args: Arguments) -> None:
     if args.positional and args.text("id"):
         raise CommandError("Service deregistration requires arguments or -id, not both.")
     services = _read_files(args.positional) if args.positional else [{"ID": args.text("id")}]
-    client, done = create_node_client(args), []
+    client = create_node_client(args)
+    done = []
     for service in services:
         service_id = service.get("ID") or service.get("Name", "")
         with error_context(f'Error deregistering service "{service_id}"'):

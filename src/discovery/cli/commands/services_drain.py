@@ -22,8 +22,10 @@ _POLL_SECONDS: Final = 0.25
 
 def _drain(args: Arguments) -> None:
     require_arguments(1, args.positional, "Missing SERVICE argument: the name of a service or the ID of an instance")
-    client, wait = create_node_client(args), args.duration("wait")
-    node, reason = args.text("node"), args.text("reason")
+    client = create_node_client(args)
+    wait = args.duration("wait")
+    node = args.text("node")
+    reason = args.text("reason")
     names = _find_instances(client, node, args.positional[0])
     ids = sorted(names)
     for service_id in ids:

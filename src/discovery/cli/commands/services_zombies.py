@@ -122,7 +122,8 @@ def _is_one_program(group: Sequence[HealthEntry]) -> bool:
 
     That holds for a single instance, and for services with different names on one node without a critical check.
     """
-    nodes, names = {entry["Node"]["Node"] for entry in group}, {entry["Service"]["Service"] for entry in group}
+    nodes = {entry["Node"]["Node"] for entry in group}
+    names = {entry["Service"]["Service"] for entry in group}
     return len(group) == 1 or (len(nodes) == 1 and len(names) == len(group) and not find_critical_checks(group))
 
 
@@ -147,7 +148,8 @@ _KEYS: Final = ("Service", "ID", "Node", "Address", "Reason", "Why")
 
 
 def _list_zombies(args: Arguments) -> None:
-    client, limit = create_client(args), args.duration("critical-for").seconds
+    client = create_client(args)
+    limit = args.duration("critical-for").seconds
     entries = _read_entries(client)
     long_critical: set[CriticalCheck] = set()
     if limit > 0:

@@ -102,7 +102,8 @@ def _describe_agent(args: Arguments) -> list[str]:
     """Return the parts of the file name that `-append-filename` selects, in Consul's order."""
     with error_context("Error reading the agent"):
         agent = create_client(args).get("/v1/agent/self").json()
-    config, is_leader = agent["Config"], agent["Stats"]["consul"].get("leader") == "true"
+    config = agent["Config"]
+    is_leader = agent["Stats"]["consul"].get("leader") == "true"
     parts = {"version": config["Version"], "dc": config["Datacenter"], "node": config["NodeName"]}
     parts["status"] = "leader" if is_leader else "follower"
     selected = args.text("append-filename").split(",")
@@ -309,7 +310,8 @@ def _restore_keys(args: Arguments, path: str) -> None:
     The changes are shown first. Each is written with check-and-set, so it cannot replace a value that was not compared.
     A locked key is left alone, because its value describes the current holder, and its deletion would end the lock.
     """
-    keys, prefixes = {key.removeprefix("/") for key in args.texts("key")}, tuple(map(_parse_prefix, args.texts("only")))
+    keys = {key.removeprefix("/") for key in args.texts("key")}
+    prefixes = tuple(map(_parse_prefix, args.texts("only")))
     # A comparison with stale values could skip keys that have changed.
     client = create_client(args)._replace(stale=False)
     comparing = Progress("Comparing keys with the snapshot", "bytes read")
@@ -320,8 +322,10 @@ def _restore_keys(args: Arguments, path: str) -> None:
             current = _read_current_keys(client.with_progress(comparing.advance), keys, prefixes)
         different = {key for key in saved.keys() | current.keys() if current.get(key, _ABSENT).digest != saved.get(key)}
         locked = {key for key in different if current.get(key, _ABSENT).is_locked}
-        written, deleted = sorted((different - locked) & saved.keys()), sorted(different - locked - saved.keys())
-        unchanged, is_done = len(saved.keys() - different), not args.flag("dry-run")
+        written = sorted((different - locked) & saved.keys())
+        deleted = sorted(different - locked - saved.keys())
+        unchanged = len(saved.keys() - different)
+        is_done = not args.flag("dry-run")
         print(_list_keys("Skipped, because a session has locked it", sorted(locked), None), end="", file=sys.stderr)
         if is_done and (written or deleted):
             print(_list_keys("Will write", written), _list_keys("Will delete", deleted), sep="", end="", file=sys.stderr)

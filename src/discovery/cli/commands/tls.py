@@ -38,7 +38,8 @@ def _save_certificate(args: Arguments, certificate: x509.Certificate, key: ec.El
 
 
 def _create_ca(args: Arguments) -> None:
-    domain, constraints = args.text("domain"), args.texts("additional-name-constraint")
+    domain = args.text("domain")
+    constraints = args.texts("additional-name-constraint")
     if args.flag("name-constraint"):
         constraints = (*constraints, domain, "localhost")
     elif constraints:
@@ -54,7 +55,8 @@ def _create_certificate(args: Arguments) -> None:
     role = _get_role(args)
     if args.text("node") and role != "server":
         raise CommandError("-node requires -server")
-    domain, datacenter = args.text("domain"), args.text("dc")
+    domain = args.text("domain")
+    datacenter = args.text("dc")
     ca_path = args.text("ca").replace("#DOMAIN#", domain)
     key_path = args.text("key").replace("#DOMAIN#", domain)
     authority = load_authority(ca_path, key_path)
@@ -63,8 +65,10 @@ def _create_certificate(args: Arguments) -> None:
             print(_SERVER_WARNING)
         print(f"==> Using {ca_path} and {key_path}")
     common_name = f"{role}.{datacenter}.{domain}"
-    names, key = _create_alternative_names(args, role, common_name), create_key()
-    subject, days = create_name(common_name), args.number("days")
+    names = _create_alternative_names(args, role, common_name)
+    key = create_key()
+    subject = create_name(common_name)
+    days = args.number("days")
     certificate = sign_certificate(authority, subject, names, USAGES[role], key.public_key(), days)
     _save_certificate(args, certificate, key, _find_free_stem(f"{datacenter}-{role}-{domain}"))
 

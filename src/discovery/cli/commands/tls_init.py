@@ -53,7 +53,8 @@ encrypt = {gossip_key}
 
 
 def _init(args: Arguments) -> None:
-    servers, clients = args.positional, args.texts("client") or (SHARED_CLIENT,)
+    servers = args.positional
+    clients = args.texts("client") or (SHARED_CLIENT,)
     _check_arguments(args, servers, clients)
     cluster = Cluster(tuple(servers), args.text("dc"), args.text("domain"))
     authority, files = open_authority(cluster.domain, may_create=True)
@@ -93,7 +94,8 @@ def _check_arguments(args: Arguments, servers: Sequence[str], clients: Sequence[
 
 
 def _format_configuration(args: Arguments, host: str, role: str, gossip_key: str) -> str:
-    servers, domain = args.positional, args.text("domain")
+    servers = args.positional
+    domain = args.text("domain")
     return _TEMPLATE.format(
         title="client agents" if host == SHARED_CLIENT else f"the {role} {host}",
         datacenter=json.dumps(args.text("dc")),
@@ -109,7 +111,8 @@ def _format_configuration(args: Arguments, host: str, role: str, gossip_key: str
 def _describe(args: Arguments, created: Sequence[str]) -> str:
     if not created:
         return "==> All hosts have their files already. Use `tls cert renew` to renew certificates."
-    target, name = args.text("config-dir"), program_name()
+    target = args.text("config-dir")
+    name = program_name()
     lines = ["==> Copy the content of each folder to its host:", ""]
     for host in created:
         machine = "every machine with a client agent" if host == SHARED_CLIENT else host

@@ -71,7 +71,8 @@ def _find_certificates(authority_path: str) -> tuple[Sequence[str], dict[str, st
     """
     hosts = set(Path().glob("*/tls/agent.pem"))
     trusted = [one for path in (Path(authority_path), *Path().glob("*/tls/ca.pem")) for one in _read_all(path)]
-    paths, others = [], {}
+    paths = []
+    others = {}
     for path in sorted(path for path in Path().rglob("*") if path.suffix in (*_PEM_SUFFIXES, *_BUNDLE_SUFFIXES)):
         found = _read_all(path)
         if path in hosts:
@@ -125,7 +126,8 @@ def _read_certificate(path: str) -> x509.Certificate:
 
 def _sign_again(former: x509.Certificate, authority: Authority, days: int) -> x509.Certificate:
     extensions = {type(extension.value): extension.value for extension in former.extensions}
-    names, usages = extensions.get(x509.SubjectAlternativeName), extensions.get(x509.ExtendedKeyUsage)
+    names = extensions.get(x509.SubjectAlternativeName)
+    usages = extensions.get(x509.ExtendedKeyUsage)
     return sign_certificate(
         authority,
         former.subject,

@@ -33,7 +33,8 @@ _ASSUMED: Final = {
 
 def _run(parsed: Arguments) -> int:
     """Validate the configuration and return the exit code. Warnings are printed to stderr."""
-    paths, etcd_file = tuple(map(Path, parsed.positional)), parsed.text("etcd-config")
+    paths = tuple(map(Path, parsed.positional))
+    etcd_file = parsed.text("etcd-config")
     if not all(parsed.positional) or not (paths or etcd_file):
         raise CommandError("Must specify at least one config file or directory")
     features = parsed.load_schema().features

@@ -92,7 +92,8 @@ def open_authority(domain: str, *, may_create: bool) -> tuple[Authority, Files]:
 
     If there is no authority and `may_create` is set, create one. Only a new authority has files to write. Raises `CommandError`.
     """
-    certificate, key = Path(f"{domain}-agent-ca.pem"), Path(f"{domain}-agent-ca-key.pem")
+    certificate = Path(f"{domain}-agent-ca.pem")
+    key = Path(f"{domain}-agent-ca-key.pem")
     if not may_create or certificate.exists() or key.exists():
         return load_authority(str(certificate), str(key)), {}
     authority = create_authority("", _CA_DAYS)
@@ -106,7 +107,8 @@ def create_tls_files(
 
     The files are the authority's certificate, and a new key with its certificate if the folder has none yet.
     """
-    key_path, certificate_path = Path(folder, "tls/agent-key.pem"), Path(folder, "tls/agent.pem")
+    key_path = Path(folder, "tls/agent-key.pem")
+    certificate_path = Path(folder, "tls/agent.pem")
     files = {Path(folder, "tls/ca.pem"): encode_certificate(authority.certificate)}
     if key_path.exists() != certificate_path.exists():
         raise CommandError(f"{folder}/tls has only one of agent.pem and agent-key.pem. Delete it to get a new pair.")

@@ -298,7 +298,8 @@ def _find_stale_datacenters(record: _Record, own: str) -> list[str]:
     """
     expected = {"encrypt": record.gossip_key, "initial_management": record.tokens["management"]}
     expected |= {name: record.tokens[name] for name in INITIAL_POLICIES}
-    datacenters, servers = _find_datacenters(record), list_hosts("server")
+    datacenters = _find_datacenters(record)
+    servers = list_hosts("server")
     stale = {
         datacenters[host]
         for host in servers
@@ -339,7 +340,8 @@ def _list_tokens(record: _Record) -> list[HostToken]:
 
 
 def _send_tokens(tokens: Sequence[HostToken], record: _Record) -> list[HostToken]:
-    primary, datacenters = record.get_primary(), _find_datacenters(record)
+    primary = record.get_primary()
+    datacenters = _find_datacenters(record)
     servers = [host for host in list_hosts("server") if datacenters[host] == primary]
     return create_missing(tokens, servers, _OPERATOR + record.get_suffix(primary), record.tokens["management"])
 
@@ -351,7 +353,8 @@ def _create_new_tokens(tokens: Sequence[HostToken], record: _Record | None) -> t
     """
     if not tokens:
         return True, []
-    names, command = [f"      {token.description}" for token in tokens], f"{program_name()} init -create-tokens"
+    names = [f"      {token.description}" for token in tokens]
+    command = f"{program_name()} init -create-tokens"
     reason = "the servers do not run yet"
     if record is not None:
         try:
@@ -379,7 +382,8 @@ def _require_record(args: Arguments, record: _Record | None, flag: str, *allowed
 
 
 def _replace_tokens(args: Arguments, record: _Record) -> None:
-    primary, datacenters = record.get_primary(), _find_datacenters(record)
+    primary = record.get_primary()
+    datacenters = _find_datacenters(record)
     servers = [host for host in list_hosts("server") if datacenters[host] == primary]
     if not servers:
         raise CommandError(f"No folder is for a server of {primary}. Run `{program_name()} init` with the servers.")
@@ -399,7 +403,8 @@ def _replace_tokens(args: Arguments, record: _Record) -> None:
 def _retire(args: Arguments, record: _Record) -> None:
     if len(args.texts("retire")) > 1:
         raise UsageError("-retire takes one machine. Run the command once for each")
-    name, datacenters = args.texts("retire")[0].rstrip("/"), _find_datacenters(record)
+    name = args.texts("retire")[0].rstrip("/")
+    datacenters = _find_datacenters(record)
     chosen = args.text("dc") if "dc" in args.explicit else ""
     folders = [folder for folder, datacenter in datacenters.items() if chosen in ("", datacenter)]
     if name not in folders:
@@ -437,7 +442,9 @@ def _find_datacenters(record: _Record | None) -> dict[str, str]:
 def _parse_arguments(args: Arguments, former: _Record | None, datacenters: Mapping[str, str]) -> tuple[Cluster, dict[str, str]]:
     """Return the cluster, and the folders of its client agents with their node names, including those of earlier runs."""
     named = [(_parse_host(host), node) for node, _, host in (text.rpartition("=") for text in args.texts("client"))]
-    servers, clients, datacenter = tuple(map(_parse_host, args.positional)), [host for host, _ in named], args.text("dc")
+    servers = tuple(map(_parse_host, args.positional))
+    clients = [host for host, _ in named]
+    datacenter = args.text("dc")
     check_names(servers, clients, datacenter)
     wan_servers = tuple(host for host in list_hosts("server") if datacenters.get(host, datacenter) != datacenter)
     if len({":" in host for host in (*servers, *clients, *wan_servers) if is_ip(host)}) > 1:
@@ -451,12 +458,14 @@ def _parse_arguments(args: Arguments, former: _Record | None, datacenters: Mappi
     for flag, directory in directories.items():
         if not _DIRECTORY.fullmatch(directory):
             raise CommandError(f"-{flag}={directory} is not an absolute path of letters, digits and the signs ._-@:+")
-    primary, suffix = _choose_primary(args, former, datacenters), former.get_suffix(datacenter) if former else ""
+    primary = _choose_primary(args, former, datacenters)
+    suffix = former.get_suffix(datacenter) if former else ""
     for host in (*servers, *clients):
         if former and datacenters.get(host, datacenter) != datacenter:
             raise CommandError(f"{host} has files here, and needs the options -dc={datacenters[host]} -domain={former.domain}")
     known = [host for host in list_hosts("client") if host not in servers and datacenters.get(host) == datacenter]
-    config_dir, backup_dir = directories["config-dir"], directories["backup-dir"]
+    config_dir = directories["config-dir"]
+    backup_dir = directories["backup-dir"]
     prefixes = _choose_history_prefixes(args, former)
     cluster = Cluster(servers, datacenter, args.text("domain"), config_dir, backup_dir, primary, wan_servers, suffix, prefixes)
     shared = SHARED_CLIENT + suffix
@@ -483,7 +492,8 @@ def _choose_primary(args: Arguments, former: _Record | None, datacenters: Mappin
         if args.flag("promote"):
             raise CommandError(f"-promote needs the directory with the files of all datacenters, but {RECORD_FILE} is missing")
         return ""
-    primary, servers = former.get_primary(), {datacenters[host] for host in list_hosts("server")}
+    primary = former.get_primary()
+    servers = {datacenters[host] for host in list_hosts("server")}
     is_new = datacenter not in (primary, *servers)
     # A forgotten or mistyped option must not add a datacenter to the wrong directory, or promote an empty one.
     if former.domain != args.text("domain") or (is_new and "dc" not in args.explicit):
@@ -537,7 +547,8 @@ def _check_directory(cluster: Cluster, clients: Sequence[str]) -> None:
 
     For example, a server of an earlier run is not named again. An even number of servers for a new datacenter is refused too.
     """
-    known, count = [host for host in list_hosts("server") if host not in cluster.wan_servers], len(cluster.servers)
+    known = [host for host in list_hosts("server") if host not in cluster.wan_servers]
+    count = len(cluster.servers)
     if not Path(RECORD_FILE).exists():
         if known and Path(GOSSIP_KEY_FILE).exists():
             raise CommandError("This directory is from `tls init`. Add hosts with that command, or use an empty directory.")
@@ -642,7 +653,8 @@ def _format_token_files(record: _Record, suffix: str) -> Files:
 
 def _format_environment(cluster: Cluster) -> str:
     addresses = [format_https_address(host) for host in cluster.servers]
-    urls, operator = " ".join(f"https://{address}" for address in addresses), _OPERATOR + cluster.suffix
+    urls = " ".join(f"https://{address}" for address in addresses)
+    operator = _OPERATOR + cluster.suffix
     return _ENVIRONMENT.format(notice=NOTICE, address=addresses[0], variable=SERVERS_VARIABLE, urls=urls, operator=operator)
 
 
@@ -654,14 +666,16 @@ def _write_files(
     args: Arguments, cluster: Cluster, clients: Mapping[str, str], initial: Files, record: _Record, former: _Record | None
 ) -> _Changes:
     """Create the missing files, and with `-overwrite` replace the settings that differ. Raises `CommandError`."""
-    settings, overwrites = _format_settings(cluster, clients, record), args.flag("overwrite")
+    settings = _format_settings(cluster, clients, record)
+    overwrites = args.flag("overwrite")
     found = _read_existing(settings)
     secrets = _reproduce_secrets(former) if former else {}
     edits = find_edits(found, settings, [secrets, *_reproduce_settings(cluster, clients, former)]) if former else {}
     if overwrites and edits and not args.flag("discard-edits"):
         raise CommandError(describe_edits(edits))
     # Files without a checksum get one while the values that they were written from are still known.
-    checksums, others = read_checksums(), _read_existing(path for path in secrets if path not in settings)
+    checksums = read_checksums()
+    others = _read_existing(path for path in secrets if path not in settings)
     unedited = {path: data for path, data in found.items() if path not in edits}
     for path, data in others.items():
         if str(path) not in checksums and list_settings(data) == list_settings(secrets[path]):

@@ -91,7 +91,8 @@ def find_edits(found: Files, wanted: Files, earlier: Sequence[Mapping[Path, byte
 
     `wanted` has the content that this run would write. Each item of `earlier` has what an earlier run can have written.
     """
-    checksums, edits = read_checksums(), {}
+    checksums = read_checksums()
+    edits = {}
     for path, data in found.items():
         versions = [*(files[path] for files in earlier if path in files), wanted[path]]
         if str(path) in checksums:

@@ -19,7 +19,8 @@ def replace_servers(text: str, old: Sequence[str], new: Sequence[str]) -> str:
 
     Other items of these lists remain. The URL of an added server gets the parameters and options of the first old one.
     """
-    removed, added = set(old) - set(new), [address for address in new if address not in old]
+    removed = set(old) - set(new)
+    added = [address for address in new if address not in old]
 
     def is_affected(addresses: Sequence[str]) -> bool:
         # A job for one chosen server must not grow.

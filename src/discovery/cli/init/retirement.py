@@ -48,7 +48,9 @@ class Retirement:
     """Retirement of the machine `name`: the host of a folder, or the node name of a machine without a folder."""
 
     def __init__(self, name: str, datacenter: Datacenter, *, has_folder: bool) -> None:
-        self._name, self._datacenter, self._has_folder = name, datacenter, has_folder
+        self._name = name
+        self._datacenter = datacenter
+        self._has_folder = has_folder
         self._own_node = read_setting(Path(name, "secrets.hcl"), "node_name") if has_folder else ""
         self._is_server = name in datacenter.servers
         self._others = [host for host in datacenter.servers if host != name]
@@ -278,7 +280,8 @@ class Retirement:
         """Return what was removed, and the steps that remain."""
         if not self.removed:
             return f"==> {self._name} is not a folder here, nor a member or node of {self._datacenter.name}. Nothing was changed."
-        program, rotate = program_name(), f'Run "{program_name()} keyring rotate".'
+        program = program_name()
+        rotate = f'Run "{program_name()} keyring rotate".'
         if self._is_server:
             steps = [
                 f"Disable its service. {rotate} Until then, the server can join again.",

@@ -44,7 +44,8 @@ def replace_tokens(
     folders = [name for name in names if name not in shared]
     tokens |= {found.secret: found for folder in folders if (found := own[folder])}
     recovery = filter(None, (read_setting(Path(folder, "secrets.hcl"), "agent_recovery") for folder in folders))
-    secrets, accessors = {secret: runtime.create_uuid() for secret in (*tokens, *recovery)}, []
+    secrets = {secret: runtime.create_uuid() for secret in (*tokens, *recovery)}
+    accessors = []
     for secret, token in tokens.items():
         response = client.with_token(secret).get("/v1/acl/token/self", accept=(200, 403))
         # After a leak, the operator may have deleted the old token first.
@@ -64,7 +65,9 @@ def _rewrite_files(secrets: Mapping[str, str]) -> list[Path]:
     """Replace each key of `secrets` by its value, and return the changed files."""
     # The record comes first, so that `init -overwrite` can complete an interrupted run.
     paths = [Path(RECORD_FILE), *sorted(path for pattern in _PATTERNS for path in Path().glob(pattern))]
-    changed, unedited, checksums = {}, {}, read_checksums()
+    changed = {}
+    unedited = {}
+    checksums = read_checksums()
     for path in paths:
         data = former = read_file(str(path), "Error reading the secrets")
         for old, new in secrets.items():

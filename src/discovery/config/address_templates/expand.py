@@ -49,7 +49,8 @@ def expand_addresses(text: str, interfaces: Callable[[], Interfaces]) -> str:
 def _create_functions(everything: Interfaces) -> Functions:
     forwardable = _include("flags", "forwardable", everything)
     preferred = _sort("default,type,size", _include("flags", "up", forwardable))
-    private, public = _include("rfc", "6890", preferred), _exclude("rfc", "6890", preferred)
+    private = _include("rfc", "6890", preferred)
+    public = _exclude("rfc", "6890", preferred)
     by_size = _sort("type,size", everything)
 
     def get_interface_ip(pattern: str) -> str:
@@ -336,7 +337,8 @@ def _calculate_one(operation: str, number: int, interface: InterfaceAddress) -> 
 
     A result that is out of range wraps around, either within the network or within the whole address space.
     """
-    address, network = interface.address, _get_network(interface)
+    address = interface.address
+    network = _get_network(interface)
     if operation == "address":
         return replace(interface, address=type(address)((int(address) + number) % 2**address.max_prefixlen))
     if operation == "network":

@@ -78,7 +78,8 @@ def _scan(text: str) -> Iterator[str | list[str]]:
     while opening := _OPENING.search(text, position):
         yield text[position : opening.start()]
         comment = _COMMENT.match(text, opening.end())
-        position, tokens = (comment or opening).end(), []
+        position = (comment or opening).end()
+        tokens = []
         while not (closing := _CLOSING.match(text, position)):
             token = _TOKEN.match(text, position)
             if token is None or comment:
@@ -236,14 +237,16 @@ class _Interpreter:
             values.append(self._resolve(operand, scope))
             if name in ("and", "or") and bool(values[-1]) == (name == "or"):
                 return values[-1]
-        function, values = self._functions[name], [*values, *piped]
+        function = self._functions[name]
+        values = [*values, *piped]
         signature = inspect.signature(function)
         try:
             bound = signature.bind(*values)
         except TypeError:
             raise TemplateError(f"{name} takes the arguments ({', '.join(signature.parameters)}), got {len(values)}") from None
         for parameter in signature.parameters.values():
-            value, kind = bound.arguments.get(parameter.name), get_origin(parameter.annotation) or parameter.annotation
+            value = bound.arguments.get(parameter.name)
+            kind = get_origin(parameter.annotation) or parameter.annotation
             if kind in (str, int, list) and type(value) is not kind:
                 raise TemplateError(f"{name} expects {parameter.name} as {_describe(kind())}, got {_describe(value)}")
         try:

@@ -29,7 +29,8 @@ def list_interfaces() -> list[InterfaceAddress]:
     # Imported here, because an agent with explicit addresses does not need it.
     import psutil
 
-    default, found = _find_default_interface(), []
+    default = _find_default_interface()
+    found = []
     try:
         all_flags = {name: state.flags.split(",") for name, state in psutil.net_if_stats().items()}
     except FileNotFoundError:

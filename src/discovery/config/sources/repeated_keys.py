@@ -36,7 +36,8 @@ def _clean(document: Document, node: Node, path: str, is_json: bool, warnings: l
     last = {entry.key: entry for entry in node.entries}
     kept = []
     for entry in node.entries:
-        later, label = last[entry.key], f"{path}{entry.key}"
+        later = last[entry.key]
+        label = f"{path}{entry.key}"
         if later is entry or not (is_json or (isinstance(entry.node, Scalar) and isinstance(later.node, Scalar))):
             kept.append(Entry(entry.key, entry.offset, _clean(document, entry.node, f"{label}.", is_json, warnings)))
             continue

@@ -36,7 +36,8 @@ def pass_connection(sender: socket.socket, connection: socket.socket, client_add
 
 async def accept_connections(receiver: socket.socket, serve: Callable[[socket.socket, str], Awaitable[None]]) -> None:
     """Call `serve` with each connection and its client's address."""
-    loop, has_arrived = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    has_arrived = asyncio.Event()
     receiver.setblocking(False)
     loop.add_reader(receiver, has_arrived.set)
     try:

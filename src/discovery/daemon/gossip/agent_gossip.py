@@ -317,7 +317,8 @@ class GossipPools:
 
     def _flood_join_wan(self, member: Member) -> None:
         """Bring a server of the LAN pool into the WAN pool, so that joining one server of a datacenter is enough."""
-        server, port = parse_server(member), member.tags.get("wan_join_port", "")
+        server = parse_server(member)
+        port = member.tags.get("wan_join_port", "")
         if self.wan is None or server is None or server.status != ALIVE or not port.isdecimal():
             return
         wan_names = {each.name for each in self.wan_members() if each.status == ALIVE}

@@ -122,7 +122,8 @@ class MergeRules:
         for member in members:
             if member.status is MemberStatus.LEFT:
                 continue
-            datacenter, segment = member.tags.get("dc", ""), member.tags.get("segment", "")
+            datacenter = member.tags.get("dc", "")
+            segment = member.tags.get("segment", "")
             if datacenter != self._datacenter:
                 raise RefusedMerge(f"Member '{member.name}' part of wrong datacenter '{datacenter}'")
             if segment:

@@ -82,7 +82,9 @@ async def _join_until_reached(
 
     The goal alone is not enough, because the agent may have found the servers of a different cluster than the configured one.
     """
-    failures, failed_seconds, has_contacted = 0, 0.0, False
+    failures = 0
+    failed_seconds = 0.0
+    has_contacted = False
     # The first pauses are short, so that agents that start together do not wait for a whole interval.
     pause = min(interval, _FIRST_PAUSE_SECONDS)
     while True:
@@ -99,7 +101,8 @@ async def _join_until_reached(
             values = fields(cluster=cluster, retry_interval=f"{interval:g}s", error=error)
             _log.warning("Join cluster failed, will retry", extra=values)
         else:
-            failures, failed_seconds = 0, 0.0
+            failures = 0
+            failed_seconds = 0.0
             if not has_contacted:
                 _log.info(
                     "Join cluster completed. Synced with initial agents", extra=fields(cluster=cluster, num_agents=contacted)

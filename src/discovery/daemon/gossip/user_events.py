@@ -49,7 +49,8 @@ class UserEvents:
         if event is None or not self._matches_agent(event):
             return
         self._events.append(msgspec.structs.replace(event, l_time=l_time))
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)

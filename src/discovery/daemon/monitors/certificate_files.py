@@ -112,7 +112,8 @@ class CertificateMonitor:
             current = files, self._certificates.without_files
             if current != reported or runtime.monotonic() >= next_report:
                 await self._report(*current)
-                reported, next_report = current, runtime.monotonic() + _REPORT_SECONDS
+                reported = current
+                next_report = runtime.monotonic() + _REPORT_SECONDS
             await sleep_until_tick()
             found = await CONFIG_THREADS.run(read_file_versions, files)
             # An operator may copy a certificate and its key one after the other, so wait until no file changes any more.

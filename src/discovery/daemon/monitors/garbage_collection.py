@@ -87,7 +87,8 @@ class CollectionSchedule:
         """Record the current size of the heap, and return whether the heap has grown enough for a full collection."""
         self._lowest = HeapSize(*map(min, self._lowest, size))
         growth = self._growth if now - self._collected_at < _SLOW_SECONDS else _SLOW_GROWTH
-        lowest, tasks = self._lowest, size.tasks - self._lowest.tasks
+        lowest = self._lowest
+        tasks = size.tasks - self._lowest.tasks
         return (
             size.resident_bytes > lowest.resident_bytes * (1 + growth) + tasks * _TASK_BYTES
             or size.blocks > lowest.blocks * (1 + growth) + tasks * _TASK_BLOCKS
@@ -99,7 +100,8 @@ class CollectionSchedule:
             for lowest, high, low in zip(self._lowest[:2], before[:2], after[:2], strict=True)
         )
         self._growth = _LOW_GROWTH if was_useful else _HIGH_GROWTH
-        self._lowest, self._collected_at = after, now
+        self._lowest = after
+        self._collected_at = now
 
 
 async def collect_when_grown(metrics: Metrics, interval_seconds: float = _INTERVAL_SECONDS) -> None:
@@ -107,7 +109,8 @@ async def collect_when_grown(metrics: Metrics, interval_seconds: float = _INTERV
     schedule = CollectionSchedule(measure_heap(), runtime.monotonic())
     while True:
         await sleep_until_tick(interval_seconds)
-        before, started = measure_heap(), runtime.monotonic()
+        before = measure_heap()
+        started = runtime.monotonic()
         if not schedule.is_due(before, started):
             continue
         objects = gc.collect()

@@ -53,9 +53,11 @@ class LoopLagMonitor:
             self._timer.cancel()
 
     def _schedule(self, lag: float) -> None:
-        now, processor_seconds = self._loop.time(), runtime.thread_time()
+        now = self._loop.time()
+        processor_seconds = runtime.thread_time()
         is_idle = processor_seconds - self._processor_seconds + lag < _IDLE_SHARE * (now - self._started)
-        self._started, self._processor_seconds = now, processor_seconds
+        self._started = now
+        self._processor_seconds = processor_seconds
         self._due = find_next_tick(now) if is_idle and not self._is_server else now + LAG_INTERVAL_SECONDS
         self._timer = self._loop.call_at(self._due, self._on_timer)
         self._clock.expect_wake_up(self._due - now)

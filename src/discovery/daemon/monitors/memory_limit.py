@@ -34,10 +34,13 @@ async def warn_of_low_memory(interval_seconds: float = _WARNING_INTERVAL_SECONDS
     warned_usage = warned_at = 0.0
     while True:
         await asyncio.sleep(interval_seconds)
-        used, limit, now = read_resident_bytes(), read_memory_limit(), runtime.monotonic()
+        used = read_resident_bytes()
+        limit = read_memory_limit()
+        now = runtime.monotonic()
         usage = used / limit
         if usage > HIGH_MEMORY_USAGE and (usage > warned_usage + _REPEAT_GROWTH or now > warned_at + _REPEAT_SECONDS):
-            warned_usage, warned_at = usage, now
+            warned_usage = usage
+            warned_at = now
             _log.warning(
                 "memory is running out, and every server holds all data in memory; delete data or give all servers more memory",
                 extra=fields(used_mib=used >> 20, limit_mib=limit >> 20),

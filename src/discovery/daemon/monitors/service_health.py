@@ -86,7 +86,8 @@ def _count_instances(
     oldest: tuple[int, str] | None = None
     for key in tuple(catalog.services.by_name[folded_name]):
         yield
-        node, row = catalog.nodes.rows.get(key[0]), catalog.services.rows.get(key)
+        node = catalog.nodes.rows.get(key[0])
+        row = catalog.services.rows.get(key)
         if node is None or row is None or not sees_instance(node.node, row.service):
             continue
         if key[0] not in node_statuses:

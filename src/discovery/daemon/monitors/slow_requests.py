@@ -48,10 +48,13 @@ class SlowRequestLog:
 
     async def _write_lines(self) -> None:
         await asyncio.sleep(_COLLECTION_SECONDS)
-        waiting, self._waiting = self._waiting, []
-        suppressed, self._suppressed = self._suppressed, 0
+        waiting = self._waiting
+        self._waiting = []
+        suppressed = self._suppressed
+        self._suppressed = 0
         leader = await self._fetch_delays()
-        now, pauses = runtime.monotonic(), Pauses()
+        now = runtime.monotonic()
+        pauses = Pauses()
         blocked = self._loop_delays.relative_to(now)
         for request, ended in waiting:
             parts = split_duration(request, ended - now, blocked, leader)

@@ -30,7 +30,8 @@ _command_body: Final = Decoder(AgentCommand)
     reply=dict[str, CheckRun],
 )
 async def send_command(context: RequestContext) -> Reply:
-    node, command = context.require_subpath("Missing node name"), await context.decode_body(_command_body)
+    node = context.require_subpath("Missing node name")
+    command = await context.decode_body(_command_body)
     validate_command(command)
     try:
         result = await context.call(AGENT_COMMAND_SEND, SendRequest(node=node, command=command, **context.request_fields()))

@@ -36,7 +36,8 @@ class _PendingCommand:
         self.result: asyncio.Future[a.CommandResult] = asyncio.get_running_loop().create_future()
 
     def describe_timeout(self) -> str:
-        agent, limit = f'The agent of node "{self.node}"', f"{a.MAX_AGE_SECONDS:g} s"
+        agent = f'The agent of node "{self.node}"'
+        limit = f"{a.MAX_AGE_SECONDS:g} s"
         if self.is_taken:
             return f"{agent} has received the command, but reported no result within {limit}. It may have been executed."
         return (

@@ -14,7 +14,8 @@ from .schedule import BackupSchedule
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    options, server = agent.options, agent.server
+    options = agent.options
+    server = agent.server
     assert server is not None
     owner = f"{options.datacenter}-{options.node_name}"
     agent.start_task(

@@ -112,7 +112,8 @@ class Reporter:
         self._file_thread = ThreadPool("callers-file", 1)
 
     async def run(self) -> None:
-        counter, paid_until = self._counter, 0.0
+        counter = self._counter
+        paid_until = 0.0
         while True:
             size = await self._save_and_report()
             now = runtime.monotonic()
@@ -176,7 +177,8 @@ class Reporter:
             return len(data)
         counter.correct(reply.time)
         if reply.is_stored:
-            self._sent, self._failures = record, 0
+            self._sent = record
+            self._failures = 0
             if 2 * sum(not entry.is_known for entry in record.entries) > r.MAX_OTHER_ENTRIES:
                 await self._read_registered()
         else:
@@ -220,7 +222,8 @@ class Reporter:
         return any(r.TAG in each.tags for each, _ in servers) and all(FEATURE.name in each.capabilities for _, each in servers)
 
     def _create_report(self, data: bytes) -> Report:
-        datacenter, token = self._agent.options.datacenter, self._agent.tokens.node_token
+        datacenter = self._agent.options.datacenter
+        token = self._agent.tokens.node_token
         return Report(datacenter=datacenter, token=token, node=self._node, secret=self._secret, record=data)
 
     async def _call(self, data: bytes) -> ReportReply:

@@ -111,11 +111,13 @@ def _find_reason(record: Record, cluster: Cluster) -> str:
 
 def _find_gaps(record: Record, *, is_gone: bool) -> Iterator[_Period]:
     """Yield the earlier times in which an agent ran without counting, or lost its counts, oldest first."""
-    end, tolerance = record.first, CLOCK_TOLERANCE_SECONDS
+    end = record.first
+    tolerance = CLOCK_TOLERANCE_SECONDS
     for period in record.periods:
         if period.start - end > tolerance:
             yield _Period(s.GAP, end, period.start)
-        end, tolerance = period.end, RESTART_SECONDS if period.is_stopped else 0
+        end = period.end
+        tolerance = RESTART_SECONDS if period.is_stopped else 0
     if is_gone and (not record.periods or not record.periods[-1].is_stopped or record.time > end + CLOCK_TOLERANCE_SECONDS):
         # It may have counted until its next report was due.
         yield _Period(s.GAP, end, record.time + SILENT_SECONDS)
@@ -125,8 +127,10 @@ class _Builder:
     """Parts of one answer, to which the records and the replies of other datacenters are added."""
 
     def __init__(self, request: s.ReadRequest, identity: Identity, cluster: Cluster) -> None:
-        self._request, self._cluster = request, cluster
-        self._service, self._node = to_key(request.service), to_key(request.node)
+        self._request = request
+        self._cluster = cluster
+        self._service = to_key(request.service)
+        self._node = to_key(request.node)
         self._may_read = cache(lambda resource, name: identity.authorizer.allows(resource, Access.READ, name))
         # The actual rules decide, or the ACLs' report mode would list `acl:read` as missing for every reader.
         self._sees_tokens = identity.authorizer.actual.allows(ACL, Access.READ, "")
@@ -159,7 +163,8 @@ class _Builder:
         self._is_hidden = not (self.may_ask and all(rules.allows_all(resource, Access.READ) for resource in resources))
 
     def add_record(self, record: Record) -> None:
-        cluster, reason = self._cluster, _find_reason(record, self._cluster)
+        cluster = self._cluster
+        reason = _find_reason(record, self._cluster)
         is_gone = not reason and to_key(record.node) not in cluster.members
         if record.periods:
             self._first = min(self._first, record.periods[0].start)
@@ -191,7 +196,8 @@ class _Builder:
 
     def _selects(self, entry: Entry) -> bool:
         """Return whether the question is about the service of `entry`."""
-        request, cluster = self._request, self._cluster
+        request = self._request
+        cluster = self._cluster
         if self._service and entry.service != self._service:
             return False
         if not (request.service or request.unused or request.missing or request.origin):
@@ -277,7 +283,8 @@ class _Builder:
             yield
 
     def finish(self) -> Generator[None, None, s.ReadReply]:
-        request, cluster = self._request, self._cluster
+        request = self._request
+        cluster = self._cluster
         if request.origin:
             names = self._used
         elif request.unused:
@@ -317,7 +324,8 @@ class _Builder:
 
     def _concerns_peers(self, unused: list[str]) -> bool:
         """Return whether cluster peers may use a service that the question is about."""
-        request, exported = self._request, self._cluster.exported
+        request = self._request
+        exported = self._cluster.exported
         if request.origin or request.node:
             return False
         names: Collection[str]
@@ -331,5 +339,6 @@ class _Builder:
 
 
 def _combine(one: s.Caller, other: s.Caller) -> s.Caller:
-    first, last = min(one.first, other.first), max(one.last, other.last)
+    first = min(one.first, other.first)
+    last = max(one.last, other.last)
     return replace(one, count=one.count + other.count, first=first, last=last, open=one.open or other.open)

@@ -167,7 +167,9 @@ class Collector:
         Otherwise an answer could not tell an agent that has turned the feature on from one that has just joined, and would not
         lack such an agent once gossip has forgotten it.
         """
-        store, earlier, noted = self._require_store(), set[str](), dict[str, int]()
+        store = self._require_store()
+        earlier: set[str] = set()
+        noted: dict[str, int] = {}
         while True:
             with suppress(StoreUnavailable):
                 times = await store.read_times()
@@ -194,7 +196,8 @@ class Collector:
             with suppress(TimeoutError):
                 async with asyncio.timeout(r.IDLE_SECONDS), self._changed:
                     await self._changed.wait_for(lambda: self._urgent > request.after)
-        store_id, urgent = store.id, self._urgent
+        store_id = store.id
+        urgent = self._urgent
         page = await store.read_changes(request.after if request.store_id == store_id else 0)
         end = page.end if page.has_more else max(page.end, urgent)
         return Changes(store_id=store_id, records=page.records, end=end, has_more=page.has_more)
@@ -213,8 +216,11 @@ class Collector:
                 await sleep_until_tick(_SEARCH_SECONDS)
 
     async def _copy(self, source: _Source) -> None:
-        store, link, address = self._require_store(), self._server.leader_link, source.address
-        last, pause = Changes(), _PAUSE_SECONDS
+        store = self._require_store()
+        link = self._server.leader_link
+        address = source.address
+        last = Changes()
+        pause = _PAUSE_SECONDS
         while True:
             request = ChangesRequest(
                 store_id=last.store_id,
@@ -228,9 +234,12 @@ class Collector:
                     await store.put_copies(reply.records, int(runtime.time()))
             except DiscoveryError as error:
                 _log.debug("records of callers not copied, will retry", extra=fields(server=address, error=error.text))
-                is_settled, pause = pause > _PAUSE_SECONDS, min(2 * pause, _MAX_PAUSE_SECONDS)
+                is_settled = pause > _PAUSE_SECONDS
+                pause = min(2 * pause, _MAX_PAUSE_SECONDS)
             else:
-                last, is_settled, pause = reply, True, _PAUSE_SECONDS
+                last = reply
+                is_settled = True
+                pause = _PAUSE_SECONDS
                 if last.has_more:
                     continue
             if is_settled:

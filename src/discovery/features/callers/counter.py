@@ -77,7 +77,9 @@ class Counter:
 
     def _update(self, held: Iterable[_Lookup], *, is_stopped: bool = False) -> r.Record:
         now = max(self._start, int(runtime.monotonic() + self._offset))
-        pending, self._pending, self._pending_bytes = self._pending, {}, 0
+        pending = self._pending
+        self._pending = {}
+        self._pending_bytes = 0
         self.has_pending.clear()
         uses = [self._create_entry(lookup, count, now, is_open=False) for lookup, count in pending.items()]
         uses += [self._create_entry(lookup, 0, now, is_open=not is_stopped) for lookup in held]
@@ -93,8 +95,10 @@ class Counter:
 
     def correct(self, time: float) -> None:
         """Set the clock to the current time of a server."""
-        offset, now = time - runtime.monotonic(), int(time)
-        difference, confirmed = round(offset - self._offset), self.confirmed
+        offset = time - runtime.monotonic()
+        now = int(time)
+        difference = round(offset - self._offset)
+        confirmed = self.confirmed
 
         def move(old: int) -> int:
             return min(now, old if old <= confirmed else max(confirmed + 1, old + difference))

@@ -78,8 +78,10 @@ class Reader:
         return ReadReply()
 
     async def _describe_cluster(self) -> Cluster:
-        server, store = self._server, self._server.store
-        catalog, instances = store.catalog, store.catalog.services
+        server = self._server
+        store = self._server.store
+        catalog = store.catalog
+        instances = store.catalog.services
         agents: dict[str, str] = {}
         addresses: dict[str, str] = {}
         async for nodes in in_batches(list(catalog.nodes.rows.values())):

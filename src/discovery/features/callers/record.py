@@ -238,7 +238,8 @@ def limit(record: Record, now: int, max_shared: int = MAX_SHARED_ENTRIES, count:
 
     `count` combines the counts of folded entries. Only the agent may add them: a server sees the same entries in each report.
     """
-    oldest, stale = now - RETENTION_SECONDS, now - _STALE_SECONDS
+    oldest = now - RETENTION_SECONDS
+    stale = now - _STALE_SECONDS
     services: dict[Key, list[Entry]] = {}
     # Earlier callers keep their entries, so that a flood of tags or addresses cannot replace them. A folded entry comes last.
     for entry in sorted(record.entries, key=lambda entry: (entry.address == ANY, entry.first)):

@@ -189,12 +189,14 @@ def _select(connection: sqlite3.Connection, node: str) -> Iterator[tuple[bytes, 
 
 def _read_page(after: int, connection: sqlite3.Connection) -> Page:
     records: list[bytes] = []
-    size, end = 0, after
+    size = 0
+    end = after
     for sequence, data in connection.execute("SELECT sequence, record FROM records WHERE sequence > ? ORDER BY 1", [after]):
         if size > _PAGE_BYTES:
             return Page(records, end, has_more=True)
         records.append(data)
-        size, end = size + len(data), sequence
+        size = size + len(data)
+        end = sequence
     return Page(records, end, has_more=False)
 
 

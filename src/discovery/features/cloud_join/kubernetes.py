@@ -93,7 +93,8 @@ async def _configure(kubeconfig: str) -> Configuration:
     # A file with a token may end with a newline, which a header must not contain.
     configuration.api_key = {name: token.strip() for name, token in configuration.api_key.items()}
     # A proxy cannot reach the IP address of the own cluster.
-    url, configuration.trust_env = urlsplit(str(configuration.host)), False
+    url = urlsplit(str(configuration.host))
+    configuration.trust_env = False
     is_remote = url.scheme == "https" and not re.fullmatch(r"localhost|[\d.]+|.*:.*", url.hostname or "")
     if is_remote and not configuration.proxy and not urllib.request.proxy_bypass(url.netloc):
         configuration.proxy = urllib.request.getproxies().get("https")
@@ -115,7 +116,8 @@ async def _load_kubeconfig(paths: str, configuration: Configuration) -> None:
 
 async def _fetch_page(client: ApiClient, namespace: str, query: Mapping[str, Any]) -> Any:
     """Return a list of pods as JSON. To build the library's objects would block the event loop much longer."""
-    host, content = urlsplit(str(client.configuration.host)).hostname, bytearray()
+    host = urlsplit(str(client.configuration.host)).hostname
+    content = bytearray()
     try:
         response: Any = await CoreV1Api(client).list_namespaced_pod(
             namespace, limit=100, _preload_content=False, _request_timeout=20, **query
@@ -139,7 +141,8 @@ def describe_client_error(error: Exception) -> str:
 
 def _find_address(pod: Any, *, host_network: bool) -> str:
     """Return the address of a pod, or an empty string if it has none or is not ready."""
-    status, metadata = pod.get("status", {}), pod["metadata"]
+    status = pod.get("status", {})
+    metadata = pod["metadata"]
     is_ready = all(each["status"] == "True" for each in status.get("conditions", ()) if each["type"] == "Ready")
     address_field = "hostIP" if host_network else "podIP"
     host: str = status.get(address_field, "") if is_ready and status.get("phase") == "Running" else ""

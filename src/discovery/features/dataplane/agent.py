@@ -24,16 +24,19 @@ from .bootstrap import get_bootstrap_params
 from .calls import add_method, identify, require_default_tenancy, require_token
 from .servers import ServerWatch
 
-_SERVER_WATCH, _ENVOY_BOOTSTRAP = 1, 3
+_SERVER_WATCH = 1
+_ENVOY_BOOTSTRAP = 3
 _FEATURES: Final = encode_message({1: [encode_message({1: each, 2: True}) for each in (_SERVER_WATCH, _ENVOY_BOOTSTRAP)]})
-_TCP, _UDP = 1, 2
+_TCP = 1
+_UDP = 2
 _MAX_DNS_BYTES: Final = 65_535
 _MAX_ENTRY_FIELDS: Final = 4
 
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    server, shared_limits = agent.server, agent.mode.request_limit
+    server = agent.server
+    shared_limits = agent.mode.request_limit
     assert server is not None
     assert isinstance(shared_limits, RequestLimits)
     limits = PortLimits(shared_limits, agent.options.limits.client_request_rate, is_server=lambda _: False)
@@ -80,7 +83,8 @@ async def _list_features(server: ServerContext, _request: Message, call: Call) -
 
 
 async def _query_dns(agent: AgentContext, server: ServerContext, request: Message, call: Call) -> bytes:
-    packet, protocol = request.get_bytes(1), request.get_integer(2)
+    packet = request.get_bytes(1)
+    protocol = request.get_integer(2)
     if protocol not in (_TCP, _UDP):
         raise GrpcError(Status.INVALID_ARGUMENT, f"the protocol is {protocol}, expected {_TCP} for TCP or {_UDP} for UDP")
     token = (call.metadata.token or agent.tokens.default) if server.identities.enabled else None

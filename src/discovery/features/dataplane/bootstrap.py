@@ -26,7 +26,9 @@ _KINDS: Final = {"": 1, CONNECT_PROXY: 2, "mesh-gateway": 3, TERMINATING_GATEWAY
 
 async def get_bootstrap_params(server: ServerContext, request: Message, call: Call) -> bytes:
     require_default_tenancy(partition=request.get_text(4), namespace=request.get_text(5))
-    node_id, node_name, proxy_id = request.get_text(1), request.get_text(2), request.get_text(6) or request.get_text(3)
+    node_id = request.get_text(1)
+    node_name = request.get_text(2)
+    proxy_id = request.get_text(6) or request.get_text(3)
     if not (node_id or node_name):
         raise GrpcError(Status.INVALID_ARGUMENT, "the request names no node, expected its ID or its name")
     # The proxy may have been registered a moment ago, and `consul-dataplane` exits if it is not found.

@@ -28,8 +28,10 @@ class ServerWatch:
         """Encoded list, by whether it has WAN addresses. It is empty while the task does not run."""
 
     async def serve(self, request: Message, call: Call) -> None:
-        is_wan, identities = bool(request.get_integer(1)), self._server.identities
-        changed, sent = asyncio.Event(), None
+        is_wan = bool(request.get_integer(1))
+        identities = self._server.identities
+        changed = asyncio.Event()
+        sent = None
         try:
             while True:
                 await call.drain()
@@ -68,7 +70,8 @@ class ServerWatch:
         A server that sees no majority alive lists the whole configuration. It may be the one that is cut off, and a client tries
         only the servers of its last list, so it could never leave.
         """
-        server, configuration = self._server, self._server.replica.configuration
+        server = self._server
+        configuration = self._server.replica.configuration
         alive = {each.id: each for each in server.list_servers() if each.status == ALIVE}
         sees_majority = 2 * len(alive.keys() & configuration.voters()) > len(configuration.voters())
         rows: dict[bool, list[bytes]] = {False: [], True: []}

@@ -127,7 +127,8 @@ async def serve(agent: AgentContext, backend: ServerBackend) -> AsyncIterator[No
     """Serve the API on all configured URLs. Raises `StartFailed`."""
     options = agent.options
     server = EtcdServer(backend, _etcd_options(options), agent.metrics)
-    etcd, timeout = options.etcd, options.limits.https_handshake_timeout
+    etcd = options.etcd
+    timeout = options.limits.https_handshake_timeout
     get_context = partial(agent.certificates.get_feature_context, "etcd")
     try:
         for texts, listen in ((etcd.listen_client_urls, server.listen), (etcd.listen_metrics_urls, server.listen_for_monitoring)):

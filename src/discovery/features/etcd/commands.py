@@ -22,9 +22,11 @@ from .api.version import SERVER_VERSION
 from .settings.table import EXPERIMENTAL, EXPERIMENTAL_PREFIX, SETTINGS, EtcdSetting, Kind
 from .settings.values import EtcdValue
 
-_CONFIG_FILE, _VERSION = "config-file", "version"
+_CONFIG_FILE = "config-file"
+_VERSION = "version"
 _PREFIX: Final = "ETCD_"
-_OWN_PATH, _OWN_HCL = "DISCOVERY_CONFIG", "DISCOVERY_HCL"
+_OWN_PATH = "DISCOVERY_CONFIG"
+_OWN_HCL = "DISCOVERY_HCL"
 _FLAG_TYPES: Final = {
     Kind.BOOL: FlagType.BOOL,
     Kind.TEXT: FlagType.TEXT,
@@ -76,7 +78,8 @@ def _combine(parsed: Arguments, environment: Mapping[str, str]) -> Sources:
     # The flag for the file overrides its variable, and with a file, etcd does not look for conflicts.
     file = parsed.text(_CONFIG_FILE) or environment.get(f"{_PREFIX}CONFIG_FILE", "")
     variables = _read_variables(environment, frozenset() if file else parsed.explicit, is_checked=not file)
-    path, fragment = environment.get(_OWN_PATH), environment.get(_OWN_HCL)
+    path = environment.get(_OWN_PATH)
+    fragment = environment.get(_OWN_HCL)
     return Sources(
         etcd_file=file,
         etcd_flags=tuple(value for value in (*flags, *variables) if value.name not in (_CONFIG_FILE, _VERSION)),

@@ -38,7 +38,8 @@ def parse_url(text: str, *, allows_any_port: bool = False) -> Url:
     invalid = ValueError(f'invalid URL "{text}", expected http://HOST:PORT or https://HOST:PORT')
     try:
         parts = urlsplit(text)
-        host, port = parts.hostname, parts.port
+        host = parts.hostname
+        port = parts.port
     except ValueError:
         raise invalid from None
     if (

@@ -37,7 +37,8 @@ _ELECTION_SECONDS: Final = (0.005, 50.0)
 
 def read_retention(etcd: Etcd) -> float:
     """Return how much history remains: seconds, or revisions in the mode `revision`. 0: all. Raises `ValueError`."""
-    text, is_periodic = etcd.auto_compaction_retention, etcd.auto_compaction_mode == "periodic"
+    text = etcd.auto_compaction_retention
+    is_periodic = etcd.auto_compaction_mode == "periodic"
     if text.isdecimal():
         return int(text) * (3600 if is_periodic else 1)
     if not is_periodic or text.startswith("-"):
@@ -183,7 +184,8 @@ def _check_tls(etcd: Etcd) -> Iterator[tuple[str, str]]:
 
 
 def _check_peer_tls(options: Options) -> Iterator[tuple[str, str]]:
-    etcd, rpc = options.etcd, options.tls.internal_rpc
+    etcd = options.etcd
+    rpc = options.tls.internal_rpc
     is_mutual = rpc.verify_incoming and rpc.verify_outgoing
     if etcd.exchange_gossip_keys and not is_mutual:
         yield "exchange_gossip_keys", "the keys would be open to all. Set verify_incoming and verify_outgoing"
@@ -221,7 +223,8 @@ def find_warnings(options: Options, settings: Settings) -> Iterator[str]:
 
 
 def _find_keys_without_effect(options: Options, settings: Settings) -> Iterator[str]:
-    etcd, rpc = options.etcd, options.tls.internal_rpc
+    etcd = options.etcd
+    rpc = options.tls.internal_rpc
     # etcd's file also sets this key for a single member, and has its own warnings.
     if etcd.initial_cluster and not settings["etcd.initial_cluster"].alias and not options.derived.initial_members:
         yield "etcd.initial_cluster has no effect unless it lists this node_name and bootstrap_expect servers, at least two"

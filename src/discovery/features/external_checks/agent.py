@@ -153,7 +153,8 @@ class RunningCheck:
         if check.service_id and 0 < self.target.spec.deregister_critical_service_after.seconds <= self._critical_seconds:
             service = NodeService(id=check.service_id, service=check.service_name)
             return [TxnOp(check=TxnCheckOp("delete-cas", check)), TxnOp(service=TxnServiceOp("delete", check.node, service))]
-        status, output = self.result.status, "" if discard_output else self.result.output
+        status = self.result.status
+        output = "" if discard_output else self.result.output
         is_output_due = output != check.output and runtime.monotonic() - self.written_at >= output_interval_seconds
         if status == check.status and not is_output_due:
             return []
@@ -290,7 +291,9 @@ class ExternalMonitor:
         while True:
             agents = find_agents(self._agent.gossip.members())
             if agents != self._agents:
-                self._agents, self._owners, assigned = agents, {}, None
+                self._agents = agents
+                self._owners = {}
+                assigned = None
             if assigned is not self._targets:
                 assigned = self._targets
                 await self._assign(assigned if self._node_name in agents else {})
@@ -299,7 +302,8 @@ class ExternalMonitor:
     async def _assign(self, targets: dict[CheckKey, Target]) -> None:
         """Run those of the targets that belong to this agent, and stop all other checks."""
         pauses = Pauses()
-        known, self._owners = self._owners, {}
+        known = self._owners
+        self._owners = {}
         for key, target in targets.items():
             await pauses.pause_if_due()
             self._owners[key] = known.get(key) or choose_agent(key, self._agents)
@@ -345,7 +349,8 @@ class ExternalMonitor:
                     self._warn("result of an external check not stored, will retry", node=key[0], check=key[1], error=error)
 
     async def _write(self, running: RunningCheck) -> None:
-        options, check = self._agent.options, running.target.check
+        options = self._agent.options
+        check = running.target.check
         ops = running.build_transaction(
             output_interval_seconds=options.check_update_interval, discard_output=options.discard_check_output
         )
@@ -364,6 +369,7 @@ class ExternalMonitor:
             running.result = None
             _log.info("external service deregistered, its check was critical for too long", extra=fields(**values))
         elif reply.results and (written := reply.results[0].check):
-            running.target, running.written_at = running.target._replace(check=written), runtime.monotonic()
+            running.target = running.target._replace(check=written)
+            running.written_at = runtime.monotonic()
             if written.status != check.status:
                 _log.info("external check changed", extra=fields(status=written.status, **values))

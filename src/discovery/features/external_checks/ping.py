@@ -72,6 +72,7 @@ def _open_socket(family: socket.AddressFamily) -> socket.socket:
 
 def _encode_request(family: socket.AddressFamily) -> bytes:
     """Return an echo request with the checksum of RFC 1071. For IPv6, the kernel replaces the checksum."""
-    kind, payload = _REQUEST_TYPES[family], runtime.create_secret(_PAYLOAD_BYTES)
+    kind = _REQUEST_TYPES[family]
+    payload = runtime.create_secret(_PAYLOAD_BYTES)
     checksum = -int.from_bytes(_HEADER.pack(kind, 0) + payload) % 0xFFFF
     return _HEADER.pack(kind, checksum) + payload

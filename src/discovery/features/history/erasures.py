@@ -68,7 +68,8 @@ class _Endpoints:
 
     async def report(self, request: s.ErasuresRequest, *, is_from_server: bool) -> s.Erasures:
         """Store a recorder's report if it has changed, and return its erasures. Wait for a new one if it has executed all."""
-        server, state = self._server, await self._read_state()
+        server = self._server
+        state = await self._read_state()
         reported = s.KeyRecorder(request.node, request.prefixes, request.digest) if request.prefixes else None
         replaced = [each for each in state.list_recorders(request.node) if each.prefixes not in request.kept]
         if replaced != ([reported] if reported else []):

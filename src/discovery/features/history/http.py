@@ -163,7 +163,8 @@ async def _call_erase(context: RequestContext, *, is_check: bool) -> Reply:
 
 async def _list_rows(context: RequestContext, table: str) -> Reply:
     request = _parse_request(context, table)
-    agent, reader = context.api.agent, context.api.share(OwnHistory).reader
+    agent = context.api.agent
+    reader = context.api.share(OwnHistory).reader
     if reader and request.datacenter == agent.datacenter and fold(request.preferred_agent) in ("", fold(agent.node_name)):
         reply = await reader.read(request, await context.identify())
     else:
@@ -229,7 +230,8 @@ def _parse_request(context: RequestContext, table: str) -> HistoryRequest:
             raise InvalidRequest(f"Invalid parameters: {first} and {second} exclude each other")
     if "node-checks" in params and not params.get("service"):
         raise InvalidRequest("Invalid parameter node-checks: it needs the parameter service")
-    since, until = _parse_time(context, "since"), _parse_time(context, "until")
+    since = _parse_time(context, "since")
+    until = _parse_time(context, "until")
     if since is not None and until is not None and since > until:
         raise InvalidRequest("Invalid period: since is later than until")
     return HistoryRequest(

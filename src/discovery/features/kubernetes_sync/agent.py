@@ -20,7 +20,8 @@ from .synchronizer import Synchronizer
 async def run(agent: AgentContext) -> AsyncIterator[None]:
     # The messages of the library quote responses and the output of credential programs.
     logging.getLogger("kubernetes_asyncio").setLevel(logging.CRITICAL)
-    options, settings = agent.options, agent.options.kubernetes_sync
+    options = agent.options
+    settings = agent.options.kubernetes_sync
     if not agent.is_standby:
         mirror = Mirror(partial(connect, settings.kubeconfig), with_nodes=bool(NODE_ADDRESS_TYPES[settings.node_port_address]))
         read_token = partial(_read_token, agent, settings.token_file)

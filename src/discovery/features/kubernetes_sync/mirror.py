@@ -43,7 +43,8 @@ class Outage:
     """Failures in a row of one side. They are logged as `event`, but the same one only every few minutes."""
 
     def __init__(self, event: str, end: str) -> None:
-        self._event, self._end = event, end
+        self._event = event
+        self._end = end
         self._started_at: float | None = None
         self._logged = ("", 0.0)
         self._pause = 0.25
@@ -65,7 +66,9 @@ class Outage:
     def end(self) -> None:
         if self._started_at is not None:
             _log.info(self._end, extra=fields(after_seconds=round(self.seconds)))
-        self._started_at, self._logged, self._pause = None, ("", 0.0), 0.25
+        self._started_at = None
+        self._logged = ("", 0.0)
+        self._pause = 0.25
 
 
 class Mirror:
@@ -194,7 +197,8 @@ class Mirror:
 
     def take_changes(self) -> list[Key]:
         """Return the Services whose instances may have changed since the last call."""
-        changed, self._changed = self._changed, set()
+        changed = self._changed
+        self._changed = set()
         if self._have_nodes_changed:
             changed.update(key for key, service in self.services.items() if service.spec.type == "NodePort")
         self._have_nodes_changed = False

@@ -79,7 +79,8 @@ def build_wanted(
     service: Service, slices: Iterable[EndpointSlice], nodes: Mapping[Key, Node], settings: KubernetesSync
 ) -> Wanted:
     """Return the instances of a Service. A bad name or port leaves it out, and any other bad value is left out itself."""
-    key, annotations = service.key, service.metadata.annotations
+    key = service.key
+    annotations = service.metadata.annotations
     if matches(key.namespace, settings.deny_namespaces) or not matches(key.namespace, settings.allow_namespaces):
         return Wanted()
     try:
@@ -101,14 +102,17 @@ def build_wanted(
     if "." in name or len(name) > _MAX_LABEL_LENGTH:
         expected = f"at most {_MAX_LABEL_LENGTH} characters without a dot"
         problems.append(f"DNS cannot find the name {name}: set the annotation {ANNOTATION_PREFIX}service-name to {expected}")
-    tags, weights, meta = _read_tags(service, problems), _read_weights(service, problems), _build_meta(service, problems)
+    tags = _read_tags(service, problems)
+    weights = _read_weights(service, problems)
+    meta = _build_meta(service, problems)
     instances: dict[str, NodeService] = {}
     for target in _list_targets(service, slices, nodes, settings, problems):
         ports = _list_ports(port_names, target.ports, choice)
         if ports is None:
             problems.append(f'endpoints left out: they lack the port "{choice or port_names[0]}"')
             continue
-        port, address = find_default_port(ports), target.addresses[0]
+        port = find_default_port(ports)
+        address = target.addresses[0]
         tagged = {"lan_ipv6" if ":" in each else "lan_ipv4": ServiceAddress(each, port) for each in target.addresses}
         instance = NodeService(
             id=fold(f"{key.name}.{key.namespace}.{address}-{port}"),
@@ -226,7 +230,9 @@ def _list_targets(
     service: Service, slices: Iterable[EndpointSlice], nodes: Mapping[Key, Node], settings: KubernetesSync, problems: list[str]
 ) -> Iterator[_Target]:
     """Yield the pods, or the addresses that lead to them. Without a ready pod there are none."""
-    spec, pods, address_types = service.spec, _list_pods(service, slices), NODE_ADDRESS_TYPES[settings.node_port_address]
+    spec = service.spec
+    pods = _list_pods(service, slices)
+    address_types = NODE_ADDRESS_TYPES[settings.node_port_address]
     if spec.external_ips or (spec.type == "LoadBalancer" and not settings.load_balancer_endpoints):
         ports = {port.name or "": port.port for port in spec.ports if port.port}
         addresses = spec.external_ips or [each.ip or each.hostname for each in service.status.load_balancer.ingress]
@@ -288,7 +294,8 @@ def admit(
     A name looks free while its owner is deployed again. So a lost claim stays lost, and because a restart forgets that,
     a chosen name also yields to other nodes.
     """
-    admission, advice = Admission({}, set(), {}, set()), "Choose another name, or add it to shared_names"
+    admission = Admission({}, set(), {}, set())
+    advice = "Choose another name, or add it to shared_names"
 
     def refuse(claim: Claim, reason: str) -> None:
         admission.refused.add(claim.key)

@@ -98,7 +98,9 @@ class Synchronizer:
         read_token: Callable[[], Awaitable[str]],
         metrics: Metrics,
     ) -> None:
-        self._mirror, self._delegate, self._settings = mirror, delegate, settings
+        self._mirror = mirror
+        self._delegate = delegate
+        self._settings = settings
         self._read_token = read_token
         self._options: dict[str, Any] = {"datacenter": datacenter}
         self._outage = Outage(
@@ -178,7 +180,9 @@ class Synchronizer:
                 else:
                     other_ids[fold(instance.id)] = fold(instance.service)
         changed = {key for key in stored.keys() | self._stored.keys() if stored.get(key, {}) != self._stored.get(key, {})}
-        self._node, self._stored, self._other_ids = found.node, stored, other_ids
+        self._node = found.node
+        self._stored = stored
+        self._other_ids = other_ids
         self._changed_by_others |= changed
         self._pending |= changed | self._errors.keys()
 
@@ -237,7 +241,8 @@ class Synchronizer:
 
     def _require_own_node(self) -> Node:
         """Return the node as it should be, with the index 0 if it is new. Raises `RequestFailed` if it is not ours."""
-        name, identity = self._settings.node_name, self._mirror.services.get(_CLUSTER_SERVICE)
+        name = self._settings.node_name
+        identity = self._mirror.services.get(_CLUSTER_SERVICE)
         if identity is None:
             raise RequestFailed(f"the Service {_CLUSTER_SERVICE}, which identifies the Kubernetes cluster, does not exist")
         meta = {EXTERNAL_SOURCE: KUBERNETES_SOURCE, _CLUSTER_META: identity.metadata.uid}
@@ -259,7 +264,8 @@ class Synchronizer:
 
     async def _plan(self) -> list[_Write]:
         """Return the writes for the pending Services. Removals come first, because a dead instance does more harm."""
-        mirror, pauses = self._mirror, Pauses()
+        mirror = self._mirror
+        pauses = Pauses()
         for key in mirror.take_changes():
             self._pending.add(key)
             if service := mirror.services.get(key):
@@ -267,7 +273,8 @@ class Synchronizer:
             else:
                 self._wanted.pop(key, None)
             await pauses.pause_if_due()
-        registered, before = set(filter(self._is_registered, self._wanted)), self._admission
+        registered = set(filter(self._is_registered, self._wanted))
+        before = self._admission
         self._admission = admit(self._wanted, registered, before.holders, self._foreign, self._settings.shared_names, self._lost)
         self._pending |= before.refused ^ self._admission.refused
         writes = []
@@ -340,6 +347,7 @@ def _split(writes: Iterable[_Write]) -> Iterator[list[_Write]]:
         size += len(msgspec.msgpack.encode(write.instance))
         if len(batch) == _MAX_OPERATIONS or size >= _MAX_BYTES:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch

@@ -145,7 +145,8 @@ def _read_rule(acl: AccessControl, request: schema.BindingRuleReadRequest) -> Qu
 
 def _rules_of(acl: AccessControl, method: str) -> list[BindingRule]:
     """Return the rules of a method, or all if it is empty."""
-    rows, method = acl.binding_rules.rows, fold(method)
+    rows = acl.binding_rules.rows
+    method = fold(method)
     return [rows[rule_id] for rule_id in sorted(rows) if method in ("", fold(rows[rule_id].auth_method))]
 
 

@@ -92,7 +92,8 @@ def measure_sources(sources: Sequence[Sequence[ConfigEntry] | None], entry: Conf
 def _measure_rules(route: ConfigEntry) -> int:
     size = 0
     for rule in route.get("Rules") or [{"Services": route.get("Services")}]:
-        matches, services = rule.get("Matches") or [{}], rule.get("Services") or [{}]
+        matches = rule.get("Matches") or [{}]
+        services = rule.get("Services") or [{}]
         shared = PART_BYTES + measure_bytes([rule.get("Filters"), rule.get("ResponseFilters")])
         size += len(matches) * (len(services) * shared + measure_bytes(services)) + len(services) * measure_bytes(matches)
     return size * len(route.get("Hostnames") or [""])
@@ -100,8 +101,10 @@ def _measure_rules(route: ConfigEntry) -> int:
 
 def measure_gateway(gateway: ConfigEntry, routes: Iterable[ConfigEntry]) -> Size:
     """Return the size of an API gateway with those of `routes` that name it."""
-    listeners, name = len(gateway.get("Listeners") or ()), fold(gateway["Name"])
-    comparisons, size = listeners, 0
+    listeners = len(gateway.get("Listeners") or ())
+    name = fold(gateway["Name"])
+    comparisons = listeners
+    size = 0
     for route in routes:
         parents = route.get("Parents") or ()
         if own := [parent for parent in parents if fold(parent["Name"]) == name]:
@@ -129,7 +132,8 @@ def find_size_problems(kind: str, name: str, size: Size) -> Problems:
 
 def find_oversized(rows: EntryRows, datacenter: str) -> Iterator[tuple[str, str, str]]:
     """Yield kind, name and excess of all entries, API gateways and chains. The excess is empty for those within the limits."""
-    checker, routes = ChainChecker(lambda kind, name: rows.get((kind, fold(name))), datacenter), list_routes(rows)
+    checker = ChainChecker(lambda kind, name: rows.get((kind, fold(name))), datacenter)
+    routes = list_routes(rows)
     chains: set[str] = set()
     for (kind, name), entry in rows.items():
         size = measure_stored(measure_gateway, entry, routes) if kind == GATEWAY else measure_stored(measure_entry, entry)

@@ -94,7 +94,8 @@ class LeafCertificates:
         is_new = entry is None
         if entry is None:
             entry = await self._create(subject, token)
-        entry.used_at, entry.token = runtime.monotonic(), token
+        entry.used_at = runtime.monotonic()
+        entry.token = token
         if 0 < min_index >= entry.certificate.modify_index:
             await _wait_for_change(entry, token, wait_seconds)
             is_new = True

@@ -50,7 +50,8 @@ _OPTIONS: Final = GrpcOptions(
 
 @asynccontextmanager
 async def run(agent: AgentContext) -> AsyncIterator[None]:
-    server, options = agent.server, agent.options
+    server = agent.server
+    options = agent.options
     assert server is not None
     routes = _create_routes(server)
     agent.grpc.routes |= routes

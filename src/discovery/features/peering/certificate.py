@@ -80,16 +80,20 @@ class ServerCertificate:
 
     async def _renew_and_wait(self) -> None:
         """Request a certificate, and wait until it is due, or until a restore or a later cleanup has removed its root."""
-        server, certificates = self._server, await load_certificates()
+        server = self._server
+        certificates = await load_certificates()
         datacenter = server.options.datacenter
         csr, key = await asyncio.to_thread(certificates.create_signing_request, agent_uri("unused", datacenter, "unused"))
         await server.replica.finish_entry()
         roots = self._read_roots()
         issued = await server.dispatcher.call(PEERING_SIGN_SERVER, CaSignRequest(datacenter=datacenter, csr=csr))
-        self._chain, self._key, self._context = issued.cert_pem, key, None
+        self._chain = issued.cert_pem
+        self._key = key
+        self._context = None
         self._is_issued.set()
         _log.info("certificate for the connections of peers issued", extra=fields(valid_until=issued.valid_before))
-        received_at, used = runtime.time(), roots.value[:1]
+        received_at = runtime.time()
+        used = roots.value[:1]
         # With a wrong clock, or just before the authority expires, each new certificate is due at once.
         renew_at = max(choose_renewal_time(issued, server.rng) / 1e9, received_at + ROTATION_SECONDS)
         while received_at <= (now := runtime.time()) < renew_at:
@@ -101,7 +105,8 @@ class ServerCertificate:
     def _read_roots(self) -> QueryResult[list[tuple[str, str]]]:
         """Return the ID of each root with the current trust domain. The active root is first."""
         tables = self._server.store.feature(MeshState).connect_ca
-        found, authority = tables.roots(), tables.authority().value
+        found = tables.roots()
+        authority = tables.authority().value
         domain = trust_domain(authority.cluster_id) if authority else ""
         roots = sorted(to_public(found.value), key=lambda root: not root.active)
         return QueryResult(found.index, [(root.id, domain) for root in roots], found.topics)

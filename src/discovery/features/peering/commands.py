@@ -22,7 +22,8 @@ def _build_path(name: str) -> str:
 
 
 def _generate_token(args: Arguments) -> None:
-    name, addresses = _require(args, "name"), args.text("server-external-addresses")
+    name = _require(args, "name")
+    addresses = args.text("server-external-addresses")
     body = {"PeerName": name, "Meta": args.pairs("meta"), "ServerExternalAddresses": addresses.split(",") if addresses else None}
     with error_context(f"Error generating peering token for {name}"):
         reply = create_client(args).post("/v1/peering/token", body).json()
@@ -100,7 +101,8 @@ def _delete(args: Arguments) -> None:
 
 
 def _export(args: Arguments) -> None:
-    name, peers = _require(args, "name"), _require(args, "consumer-peers")
+    name = _require(args, "name")
+    peers = _require(args, "consumer-peers")
     if "" in peers.split(","):
         raise UsageError('Invalid peer ""')
     client = create_client(args)

@@ -116,8 +116,12 @@ class Exporter:
         send: Callable[[wire.Response], None],
         drain: Callable[[], Awaitable[None]],
     ) -> None:
-        self._server, self._store, self._peer_name = server, server.store, peering.name
-        self._status, self._send, self._drain = status, send, drain
+        self._server = server
+        self._store = server.store
+        self._peer_name = peering.name
+        self._status = status
+        self._send = send
+        self._drain = drain
         self._subscribed: set[str] = set()
         self._outdated: dict[Resource, None] = {}
         self._has_work = asyncio.Event()
@@ -222,7 +226,8 @@ class Exporter:
             self._forget_response(resource)
             self._count += 1
             nonce = f"{self._count:08x}"
-            self._sent[resource], self._by_nonce[nonce] = (nonce, digest), resource
+            self._sent[resource] = (nonce, digest)
+            self._by_nonce[nonce] = resource
             self._send(wire.Response(*resource, content, nonce))
 
     def _find_trust_domain(self) -> str:
@@ -231,19 +236,25 @@ class Exporter:
 
     async def _update_list(self) -> None:
         exports = self._store.feature(State).list_exports(self._peer_name)
-        names, mesh_names = exports.value.names, exports.value.mesh_services
+        names = exports.value.names
+        mesh_names = exports.value.mesh_services
         gateways = self._store.catalog_reads.gateways("mesh-gateway") if mesh_names else None
         self._watch(_LIST, (*exports.topics, *(gateways.topics if gateways else ())))
         self._entry_watch = self._store.watches.watch((entry_topic("exported-services", "default"),))
         self._respond(_LIST, wire.encode_list(names))
 
-        old_gateways, self._gateways = self._gateways, list(map(_hide_details, gateways.value)) if gateways else []
-        listed, sidecars = {fold(name): name for name in names}, {fold(name) + SIDECAR_SUFFIX: name for name in mesh_names}
+        old_gateways = self._gateways
+        self._gateways = list(map(_hide_details, gateways.value)) if gateways else []
+        listed = {fold(name): name for name in names}
+        sidecars = {fold(name) + SIDECAR_SUFFIX: name for name in mesh_names}
         changed = (listed.keys() ^ self._names) | {key for key, _ in sidecars.items() ^ self._sidecars.items()}
         if old_gateways != self._gateways:
             changed |= sidecars.keys()
-        old, pauses = self._services, Pauses()
-        self._services, self._names, self._sidecars = {}, set(listed), sidecars
+        old = self._services
+        pauses = Pauses()
+        self._services = {}
+        self._names = set(listed)
+        self._sidecars = sidecars
         # A service outside the mesh gets an empty sidecar, which removes the one that an earlier stream may have sent.
         for name in names if wire.SERVICE in self._subscribed else ():
             sidecar = listed.get(fold(name) + SIDECAR_SUFFIX, name + SIDECAR_SUFFIX)
@@ -263,8 +274,10 @@ class Exporter:
 
     async def _update_service(self, resource: Resource) -> None:
         """Send the instances with one name. It is that of a listed service, of a sidecar, or of both."""
-        name, problem = resource[1], ""
-        is_listed, mesh_name = fold(name) in self._names, self._sidecars.get(fold(name), "")
+        name = resource[1]
+        problem = ""
+        is_listed = fold(name) in self._names
+        mesh_name = self._sidecars.get(fold(name), "")
         topics: list[Topic] = [service_topic(fold(name))] if is_listed else []
         if mesh_name:
             topics += (CONFIG_ENTRIES, *self._store.feature(MeshState).connect_ca.roots().topics)
@@ -278,7 +291,8 @@ class Exporter:
         if is_listed:
             instances += await self._read_instances(name)
         encoded: list[bytes] = []
-        size, pauses = 0, Pauses()
+        size = 0
+        pauses = Pauses()
         for instance in instances:
             data = encode_instance(instance if instance.service.kind else _hide_details(instance))
             if (size := size + len(data) + 8) > _MAX_CONTENT_BYTES or len(encoded) == wire.MAX_INSTANCES:
@@ -300,7 +314,9 @@ class Exporter:
         return [instance for instance in instances if not instance.service.kind]
 
     def _read_proxies(self, name: str) -> list[CheckServiceNode]:
-        mesh, domain, datacenter = self._store.feature(MeshState), self._find_trust_domain(), self._server.options.datacenter
+        mesh = self._store.feature(MeshState)
+        domain = self._find_trust_domain()
+        datacenter = self._server.options.datacenter
         chain = mesh.chains.compile(name, datacenter, ChainOverrides(), domain).value
         targets = [target for _, target in sorted(chain.targets.items()) if not target.peer]
         if not domain or any(target.service == records.CONSUL_SERVICE for target in targets):

@@ -62,7 +62,10 @@ class Importer:
     def __init__(
         self, server: ServerContext, peering: s.Peering, status: PeerStatus, acknowledge: Callable[[wire.Request], None]
     ) -> None:
-        self._server, self._peering, self._status, self._acknowledge = server, peering, status, acknowledge
+        self._server = server
+        self._peering = peering
+        self._status = status
+        self._acknowledge = acknowledge
         self._state = server.store.feature(State)
         self._allowed: set[str] = set()
         """Services that the peer may send. Until its first list, they are those of the stored one."""
@@ -76,7 +79,8 @@ class Importer:
 
     async def handle(self, response: wire.Response) -> None:
         """Apply a response, and acknowledge it. Raises `DiscoveryError` if the log does not take a valid change."""
-        name, size = response.resource_id, len(response.content or b"") + len(response.resource_id) + len(response.nonce) + 1024
+        name = response.resource_id
+        size = len(response.content or b"") + len(response.resource_id) + len(response.nonce) + 1024
         is_early = response.type_url == wire.SERVICE and name.endswith(s.SIDECAR_SUFFIX) and fold(name) not in self._allowed
         if is_early and (response.content or self._early) and self._early_bytes + size <= _MAX_EARLY_BYTES:
             self._early.append(response)
@@ -96,7 +100,9 @@ class Importer:
                 await pauses.pause_if_due()
 
     async def _apply(self, response: wire.Response) -> None:
-        type_url, name, problem = response.type_url, response.resource_id, ""
+        type_url = response.type_url
+        name = response.resource_id
+        problem = ""
         try:
             await self._import(response)
         except InvalidMessage as error:
@@ -150,11 +156,13 @@ class Importer:
         if self._state.find_open(self._peering.id) is None:
             return
         stored = self._get_imports().catalog.services.by_name
-        batch, count = list[s.ServiceImport](), 0
+        batch: list[s.ServiceImport] = []
+        count = 0
         for name, size in [(name, len(stored[name])) for name in stored if name not in kept]:
             if count + size > MAX_REMOVALS:
                 await asyncio.gather(*map(self._server.replica.propose, batch))
-                batch, count = [], 0
+                batch = []
+                count = 0
             batch.append(s.ServiceImport(self._peering.id, name, []))
             count += size
 
@@ -183,7 +191,8 @@ class Importer:
         instances, problem = await run_in_steps(select_valid(name, content))
         known = [each for each in instances if imports.catalog.find_service(each.node.node, each.service.id)]
         if self._server.replica.space.is_low and len(known) < len(instances):
-            instances, problem = known, "new instances are left out, because the importing leader has too little disk space"
+            instances = known
+            problem = "new instances are left out, because the importing leader has too little disk space"
         # At the limit, the known instances still get their updates, if these fit.
         for attempt in (instances, known, []):
             growth = await run_in_steps(imports.predict(name, attempt))
@@ -203,7 +212,8 @@ class Importer:
         domain, roots, _ = wire.decode_trust_bundle(content)
         if len(domain) > _MAX_HOST_LENGTH or not _TRUST_DOMAIN.fullmatch(domain := fold(domain)):
             raise InvalidRequest(f"the trust domain {domain!r:.100} is not a host name")
-        peering, checker = self._peering, await load_module(f"{__package__}.roots")
+        peering = self._peering
+        checker = await load_module(f"{__package__}.roots")
         await self._server.replica.finish_entry()
         authority = self._server.store.feature(MeshState).connect_ca.authority().value
         if authority is None:
@@ -236,7 +246,8 @@ def read_names(content: bytes) -> Generator[None, None, tuple[list[str], str]]:
     """
     if len(content) > MAX_LIST_BYTES:
         raise InvalidRequest(f"the list has {len(content)} bytes, expected at most {MAX_LIST_BYTES}")
-    names, problem = set[str](), ""
+    names: set[str] = set()
+    problem = ""
     for count, name in enumerate(map(wire.decode_text, wire.split_list(content)), 1):
         if count > MAX_SERVICES:
             raise InvalidRequest(f"the list has more than {MAX_SERVICES} services. Export fewer of them")
@@ -254,7 +265,8 @@ def select_valid(name: str, content: bytes) -> Generator[None, None, tuple[list[
     Raises `InvalidMessage` if the message is not a list of instances.
     """
     found: dict[tuple[str, str], CheckServiceNode] = {}
-    size, problem = 0, ""
+    size = 0
+    problem = ""
     for count, data in enumerate(wire.split_list(content), 1):
         if count > wire.MAX_INSTANCES:
             return list(found.values()), f"instances are left out, because one service may have at most {wire.MAX_INSTANCES}"
@@ -273,7 +285,8 @@ def select_valid(name: str, content: bytes) -> Generator[None, None, tuple[list[
 
 def _validate(name: str, instance: CheckServiceNode) -> CheckServiceNode:
     """Return an instance in the form in which it is stored. Raises `InvalidRequest`."""
-    node, service = instance.node, instance.service
+    node = instance.node
+    service = instance.service
     if fold(service.service) != fold(name):
         raise InvalidRequest(f"it belongs to the service {service.service!r:.100}")
     if not node.node or not service.id:

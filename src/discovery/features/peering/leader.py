@@ -100,7 +100,8 @@ class Streams:
                 await wait_for_peerings(self._server)
         finally:
             if self._tasks is tasks:
-                self._tasks, self._peers = None, {}
+                self._tasks = None
+                self._peers = {}
             for call in list(self._calls.values()):
                 call.fail(GrpcError(Status.FAILED_PRECONDITION, "node is not a leader anymore; cannot continue streaming"))
             await tasks.cancel_all()
@@ -122,7 +123,8 @@ class Streams:
             elif all(credentials) and credentials != peer.credentials:
                 if peer.dialer is not None:
                     peer.dialer.cancel()
-                peer.credentials, peer.status.failure = credentials, ""
+                peer.credentials = credentials
+                peer.status.failure = ""
                 peer.dialer = tasks.spawn(keep_running(self._dial, peering.id, peer.status))
 
     # --- Dialer -------------------------------------------------------------------------------------------------------
@@ -130,9 +132,11 @@ class Streams:
     async def _dial(self, peering_id: str, status: PeerStatus) -> None:
         if (peering := self._state.find_open(peering_id)) and peering.state == s.ESTABLISHING:
             await asyncio.sleep(FIRST_PAUSE_SECONDS)
-        pause, first = MIN_PAUSE_SECONDS, 0
+        pause = MIN_PAUSE_SECONDS
+        first = 0
         while status is self.find_status(peering_id) and (peering := self._state.find_open(peering_id)):
-            addresses, failures = peering.dial_addresses, []
+            addresses = peering.dial_addresses
+            failures = []
             for position in range(first, first + len(addresses)):
                 address = addresses[position % len(addresses)]
                 has_worked, error = await self._dial_once(peering, status, address)
@@ -141,7 +145,8 @@ class Streams:
                 if has_worked:
                     status.failure = f"the stream to {address} has ended: {error}"
                     # That server has probably lost its leadership, or is down.
-                    pause, first = MIN_PAUSE_SECONDS, position + 1
+                    pause = MIN_PAUSE_SECONDS
+                    first = position + 1
                     break
                 failures.append((address, error))
             else:
@@ -272,7 +277,8 @@ class Streams:
 
 def _plan_contact(peering: s.Peering, status: PeerStatus) -> s.ContactChange | None:
     """Return the command that makes the stored state of a peering agree with its status, or None if it does."""
-    now, last_contact = runtime.monotonic(), status.last_receive or Timestamp()
+    now = runtime.monotonic()
+    last_contact = status.last_receive or Timestamp()
     is_connected = status.is_connected and now - status.heard_at < SILENCE_SECONDS
     if is_connected:
         error = status.describe_problems()

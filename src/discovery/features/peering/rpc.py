@@ -97,7 +97,8 @@ class Peerings:
         if server.agent_options.ports.grpc_tls <= 0:
             raise RequestFailed("TLS for gRPC must be enabled when generating peering tokens: set ports.grpc_tls on all servers")
         roots = await self._read_roots()
-        addresses, secret = await self._wait_for_addresses(), runtime.create_uuid()
+        addresses = await self._wait_for_addresses()
+        secret = runtime.create_uuid()
         token = Token(
             ca=[root.root_cert.rstrip("\n") + "\n" for root in roots.roots or ()],
             manual_server_addresses=request.server_external_addresses or None,
@@ -113,7 +114,8 @@ class Peerings:
         return await self._server.dispatcher.call(CONNECT_CA_ROOTS, DCSpecificRequest(datacenter=self._server.options.datacenter))
 
     async def _wait_for_addresses(self) -> list[str]:
-        deadline, index = runtime.monotonic() + _ADDRESS_WAIT_SECONDS, 0
+        deadline = runtime.monotonic() + _ADDRESS_WAIT_SECONDS
+        index = 0
         while (remaining := deadline - runtime.monotonic()) > 0:
             found = await self._server.blocking_queries.run(lambda: self._state.list_server_addresses(), index, remaining)
             if found.value:
@@ -141,7 +143,8 @@ class Peerings:
     async def establish(self, request: s.EstablishRequest) -> Empty:
         server = self._server
         _require_valid(request.peer_name, request.meta)
-        token, roots = decode_token(request.peering_token), await self._read_roots()
+        token = decode_token(request.peering_token)
+        roots = await self._read_roots()
         if token.server_name == format_server_name(server.options.datacenter, roots.trust_domain):
             raise InvalidRequest(
                 f'cannot create a peering within the same cluster "{token.server_name}": use the token at the other cluster',
@@ -218,7 +221,8 @@ def _require_valid(name: str, meta: Mapping[str, str] | None) -> None:
 async def _obtain_secret(peering: s.Peering, establishment_secret: str) -> str:
     """Exchange the secret of a token for a stream secret, at any server of the acceptor. Raises `RequestFailed`."""
     message = wire.encode_exchange_request(peering.peer_id, establishment_secret)
-    last_round, reasons = runtime.monotonic() + _RETRY_SECONDS, dict[str, str]()
+    last_round = runtime.monotonic() + _RETRY_SECONDS
+    reasons: dict[str, str] = {}
     with suppress(TimeoutError):
         async with asyncio.timeout(_ESTABLISH_SECONDS):
             while runtime.monotonic() < last_round:

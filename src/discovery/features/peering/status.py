@@ -40,15 +40,19 @@ class PeerStatus:
         self._busy_until = -math.inf
 
     def note_message(self) -> None:
-        self.last_receive, self.heard_at = Timestamp(runtime.time_ns()), runtime.monotonic()
+        self.last_receive = Timestamp(runtime.time_ns())
+        self.heard_at = runtime.monotonic()
         if not self.is_connected:
-            self.is_connected, self.changed_at, self.failure = True, self.heard_at, ""
+            self.is_connected = True
+            self.changed_at = self.heard_at
+            self.failure = ""
 
     def note_end(self) -> None:
         """Forget the problems of a stream. The next one sends everything again."""
         self._problems.clear()
         if self.is_connected:
-            self.is_connected, self.changed_at = False, runtime.monotonic()
+            self.is_connected = False
+            self.changed_at = runtime.monotonic()
 
     def set_problem(self, source: str, subject: str, text: str, seconds: float = math.inf) -> None:
         """Remember for `seconds` why data is not exchanged. An empty text removes the problem with this source and subject."""

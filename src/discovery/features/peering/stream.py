@@ -62,7 +62,10 @@ class Session:
         stream: Stream,
         count_bytes: Callable[[], int] | None = None,
     ) -> None:
-        self._server, self._peering, self._status, self._stream = server, peering, status, stream
+        self._server = server
+        self._peering = peering
+        self._status = status
+        self._stream = stream
         self._count_bytes = count_bytes
         self._exporter = Exporter(server, peering, status, self._send_response, self._drain)
         self._patience_seconds = DIALER_TIMEOUT_SECONDS
@@ -156,7 +159,8 @@ class Session:
 
     async def _receive_all(self, remote: s.Remote | None) -> None:
         """Process the peer's messages until it sends `Terminated`."""
-        status, pauses = self._status, Pauses()
+        status = self._status
+        pauses = Pauses()
         message = await self._receive_message()
         if not isinstance(message, wire.Heartbeat):
             self._patience_seconds = CONSUL_DIALER_TIMEOUT_SECONDS

@@ -26,7 +26,8 @@ async def dial(addresses: Sequence[str], server_name: str, roots: Sequence[str])
     Raises `GrpcError` with the status `UNAVAILABLE`, whose text has the reasons for the first addresses.
     """
     context = _create_context(server_name, roots)
-    reasons, failure = [], GrpcError
+    reasons = []
+    failure = GrpcError
     for address in addresses:
         try:
             async with asyncio.timeout(DIAL_SECONDS):

@@ -142,7 +142,8 @@ def decode(data: bytes) -> StreamMessage | None:
             error = (status.get_integer(1), status.get_text(2)) if inner.get_repeated(5) else None
             return Request(inner.get_text(3), nonce=inner.get_text(2), peer_id=inner.get_text(1), error=error)
         case 3:
-            type_url, resource = inner.get_text(2), _get_message(inner, 4)
+            type_url = inner.get_text(2)
+            resource = _get_message(inner, 4)
             content = resource.get_bytes(2) if inner.get_repeated(4) and resource.get_text(1) == type_url else None
             return Response(type_url, inner.get_text(3), content, inner.get_text(1), inner.get_integer(5))
         case 4:

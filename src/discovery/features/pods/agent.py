@@ -41,7 +41,8 @@ class _Readiness:
 
     async def run(self) -> None:
         while True:
-            previous, self.reason = self.reason, await self._explain_unready()
+            previous = self.reason
+            self.reason = await self._explain_unready()
             if self.reason and self.reason != previous:
                 _log.info("pod is not ready", extra=fields(reason=self.reason))
             elif previous and not self.reason:
@@ -82,7 +83,8 @@ async def _remove_absent_servers(agent: AgentContext, server: ServerContext) -> 
     """Mark failed servers as left a minute or two after their removal from Raft. That deregisters their nodes."""
     previous: set[str] = set()
     while True:
-        peers, datacenter = server.replica.configuration.ids(), server.options.datacenter
+        peers = server.replica.configuration.ids()
+        datacenter = server.options.datacenter
         absent = {
             each.name for each in find_servers(server.members(), datacenter) if each.status == FAILED and each.id not in peers
         }
@@ -105,7 +107,8 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         joined_at = runtime.monotonic() + _JOIN_SECONDS
         server.autopilot.hooks.awaits_members = lambda: max(0.0, joined_at - runtime.monotonic())
         server.add_leader_task(partial(_remove_absent_servers, agent, server))
-    host, port = agent.options.bind_addr, agent.options.pod.probe_port
+    host = agent.options.bind_addr
+    port = agent.options.pod.probe_port
     with opening(f"the readiness probe on {join_host_port(host, port)}"):
         listener = await asyncio.get_running_loop().create_server(partial(_Probe, readiness), host, port)
     agent.start_task(readiness.run)

@@ -36,7 +36,8 @@ class ServerPod:
 
     def _observe(self) -> Quorum:
         server = self._server
-        peers, has_zones = server.replica.configuration.servers, bool(server.autopilot.settings.redundancy_zone_tag)
+        peers = server.replica.configuration.servers
+        has_zones = bool(server.autopilot.settings.redundancy_zone_tag)
         standbys = [peer.id for peer in peers if not peer.voter]
         if standbys and not has_zones:
             replicas = {each.id for each in server.list_servers() if not each.voter}
@@ -84,7 +85,9 @@ class ServerPod:
 
     async def wait_until_dispensable(self) -> None:
         """Wait until the cluster keeps its quorum without this server, but at most for `pod.stop_timeout`."""
-        log, seconds, reason = self._server.log, self._server.agent_options.pod.stop_timeout, ""
+        log = self._server.log
+        seconds = self._server.agent_options.pod.stop_timeout
+        reason = ""
         try:
             async with asyncio.timeout(seconds):
                 while need := await self._explain_need():

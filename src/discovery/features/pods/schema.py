@@ -34,7 +34,8 @@ class Quorum(msgspec.Struct, frozen=True, kw_only=True):
         the cluster cannot lose a voter. A missing voter may have no pod, after scaling or the loss of a volume. Only among three
         voters does it always imply an unready pod. The other two then stay ready, which keeps that pod evictable.
         """
-        is_voter, working = server_id in self.voters, self.list_current_voters()
+        is_voter = server_id in self.voters
+        working = self.list_current_voters()
         if server_id not in self.current:
             return "the leader has not sent the whole log to this server yet"
         if not is_voter and server_id not in self.standbys:

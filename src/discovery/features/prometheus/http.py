@@ -48,7 +48,9 @@ async def list_targets(context: RequestContext) -> Reply:
     result, by_name, services_in_panic = await read_services(context, names=context.params.get_all("service"))
     if not result.reply.nodes and context.api.identities.enabled:
         await _refuse_hidden_catalog(context)
-    groups, datacenter, pauses = [], context.datacenter, Pauses()
+    groups = []
+    datacenter = context.datacenter
+    pauses = Pauses()
     for instances in (await context.translate(by_name)).values():
         for instance in instances:
             groups.append(_build_group(instance, datacenter))
@@ -61,7 +63,8 @@ async def _refuse_hidden_catalog(context: RequestContext) -> None:
 
     Every catalog contains its servers, so only that part, or the catalog of a cluster peer, can be empty.
     """
-    identity, peer = await context.identify(), context.params.get("peer")
+    identity = await context.identify()
+    peer = context.params.get("peer")
     authorizer = authorize_imports(identity.authorizer) if peer else identity.authorizer
     if context.datacenter == context.api.agent.datacenter:
         for resource in (SERVICE, NODE):
@@ -76,7 +79,8 @@ async def _refuse_hidden_catalog(context: RequestContext) -> None:
 
 
 def _build_group(instance: CheckServiceNode, datacenter: str) -> TargetGroup:
-    node, service = instance.node, instance.service
+    node = instance.node
+    service = instance.service
     labels = {
         "__meta_consul_address": node.address,
         "__meta_consul_dc": node.datacenter if node.peer_name else datacenter,

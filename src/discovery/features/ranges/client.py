@@ -93,7 +93,8 @@ class _ClientGroups(AgentGroups):
 
 
 async def run(client: ClientContext) -> None:
-    options, call = client.options, client.call_unmetered
+    options = client.options
+    call = client.call_unmetered
     groups = _ClientGroups(client)
     router = RangeRouter(groups, options.performance.rpc_hold_timeout, lambda _, method, request, __: call(method, request))
 

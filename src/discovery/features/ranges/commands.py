@@ -93,7 +93,8 @@ def _describe_ranges(status: RangeList, prefix: str) -> str:
 
 
 def _create(args: Arguments) -> None:
-    prefix, client = _read_prefix(args), create_client(args)
+    prefix = _read_prefix(args)
+    client = create_client(args)
 
     def describe_rest() -> str:
         status = _read_list(client)
@@ -122,7 +123,8 @@ def _update(args: Arguments) -> None:
 
 
 def _delete(args: Arguments) -> None:
-    prefix, client = _read_prefix(args), create_client(args)
+    prefix = _read_prefix(args)
+    client = create_client(args)
 
     def describe_rest() -> str:
         status = _read_list(client)
@@ -139,7 +141,8 @@ def _delete(args: Arguments) -> None:
 
 def _split(args: Arguments) -> None:
     require_arguments(1, args.positional, "Missing KEY argument")
-    key, client = args.positional[0], create_client(args)
+    key = args.positional[0]
+    client = create_client(args)
 
     def describe_rest() -> str:
         status = _read_list(client)
@@ -196,7 +199,8 @@ def _format_range(row: RangeStatus, prefix: PrefixStatus | None) -> list[str]:
 
 def _drain(args: Arguments) -> None:
     require_arguments(1, args.positional, "Missing SERVER argument")
-    client, path = create_client(args), f"{_PATH}/drain/{args.positional[0]}"
+    client = create_client(args)
+    path = f"{_PATH}/drain/{args.positional[0]}"
     with error_context("Error draining server"):
         server = (client.delete if args.flag("cancel") else client.put)(path).json()["Server"]
     if args.flag("cancel"):

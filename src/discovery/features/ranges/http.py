@@ -40,7 +40,8 @@ async def list_ranges(context: RequestContext) -> Reply:
 
 @documented("Starts to move the keys under a prefix into a range.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
 async def create_ranged_prefix(context: RequestContext) -> Reply:
-    prefix, settings = context.require_subpath(_MISSING_PREFIX), await context.decode_body(_settings_body)
+    prefix = context.require_subpath(_MISSING_PREFIX)
+    settings = await context.decode_body(_settings_body)
     request = control.CreateRequest(
         prefix=prefix,
         replicas=control.DEFAULT_REPLICAS if settings.replicas is None else settings.replicas,
@@ -55,7 +56,8 @@ async def create_ranged_prefix(context: RequestContext) -> Reply:
 
 @documented("Changes the settings of a ranged prefix.", subpath="{prefix}", params=COMMON, body=PrefixSettings)
 async def update_ranged_prefix(context: RequestContext) -> Reply:
-    prefix, settings = context.require_subpath(_MISSING_PREFIX), await context.decode_body(_settings_body)
+    prefix = context.require_subpath(_MISSING_PREFIX)
+    settings = await context.decode_body(_settings_body)
     if settings.depth is not None:
         raise InvalidRequest("The depth of a ranged prefix cannot change. Delete the prefix and create it again.")
     request = control.UpdateRequest(

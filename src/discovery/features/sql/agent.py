@@ -92,7 +92,8 @@ class _ProcessLink:
             self._channel.send(self._settings)
 
     async def serve(self, channel: Channel) -> None:
-        metrics, tokens = self._agent.metrics, TokenWatcher(self._agent.mode.identities, channel)
+        metrics = self._agent.metrics
+        tokens = TokenWatcher(self._agent.mode.identities, channel)
         self._channel = channel
         channel.send(self._settings)
         try:

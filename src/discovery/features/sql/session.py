@@ -177,7 +177,8 @@ class Session:
 
     def end_implicit(self) -> None:
         """Commit, unless `BEGIN` has opened a transaction. The call needs no `begin_implicit` before it."""
-        was_implicit, self._is_implicit = self._is_implicit, False
+        was_implicit = self._is_implicit
+        self._is_implicit = False
         if was_implicit and self.status == IDLE:
             with self._run_statement():
                 self._commit()
@@ -198,7 +199,8 @@ class Session:
         self._rollback()
         self._channels.unlisten(None)
         self._channels.commit()
-        executor, self._executor = self._executor, None
+        executor = self._executor
+        self._executor = None
         if executor is not None:
             executor.close()
             self._instances.release(executor.instance)

@@ -105,7 +105,8 @@ def _make_unique(names: list[str]) -> list[str]:
     """Append a number to repeated names, so that no column is missing from a JSON object."""
     unique: list[str] = []
     for name in names:
-        candidate, number = name, 1
+        candidate = name
+        number = 1
         while candidate in unique:
             number += 1
             candidate = f"{name}:{number}"

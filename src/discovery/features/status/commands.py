@@ -85,7 +85,8 @@ def _read_dns_report(client: Client, name: str) -> _Json:
     if reply["Returned"]:
         return {"Status": _WELL, "Summary": _describe_presence(name, reply), **reply}
     first = reply["Obstacles"][0]
-    reason, step = first["Reason"], first["NextStep"]
+    reason = first["Reason"]
+    step = first["NextStep"]
     if "Answers" not in reply and "." in name:
         reason = "Before release 0.5, an agent examines only the name of a service, without tag and domain."
         return {"Status": _UNKNOWN, "Summary": f"It is unknown whether {name} is in DNS. {reason}"}
@@ -319,7 +320,8 @@ def _list_sentences(report: _Json) -> Iterator[str]:
 def _format_cluster(cluster: _Json) -> str:
     if cluster["Servers"] is None:
         return f"Cluster: {cluster['Leader']} leads. The health of the servers needs operator:read."
-    unhealthy, total = cluster["UnhealthyServers"], cluster["Servers"]
+    unhealthy = cluster["UnhealthyServers"]
+    total = cluster["Servers"]
     servers = f"{total - len(unhealthy)} of {total}" + (f" (not {format_names(unhealthy)})" if unhealthy else "")
     return (
         f"Cluster: {cluster['Leader']} leads. Healthy servers: {servers}. Servers that may fail: {cluster['FailureTolerance']}."

@@ -168,7 +168,8 @@ def _identify(instance: CheckServiceNode) -> tuple[str, str]:
 
 async def examine(context: RequestContext, text: str) -> DnsStatus:
     """Examine a DNS name, or else the service with this name. Raise `DiscoveryError` if the catalog cannot be read."""
-    agent, identity = context.api.agent, await context.identify()
+    agent = context.api.agent
+    identity = await context.identify()
     # A single label is always a service, because `consul` is both a service and the usual domain.
     name = _parse(text) if "." in text else ()
     lookup = classify(name, _get_dns(context).zones) if name else OutOfZone()
@@ -345,7 +346,8 @@ class _Examination:
     async def _examine_query(
         self, lookup: PreparedQueryLookup, served: dict[tuple[str, str], Endpoint], served_from: str
     ) -> _Findings:
-        token, is_stale = self._context.token, self._dns.options.allows_stale_reads
+        token = self._context.token
+        is_stale = self._dns.options.allows_stale_reads
         request = PreparedQueryExecuteRequest(
             query_id_or_name=lookup.query, datacenter=self._datacenter, token=token, allow_stale=is_stale
         )
@@ -410,7 +412,8 @@ class _Examination:
         # Whether an alias resolves must not reveal a service that is hidden from the caller.
         is_hidden = bool(hosts) and all(hosts) and not self._reads_all
         if is_hidden and not _list_answers(await self._look_up(self._context.token)):
-            hosts, served = [], {}
+            hosts = []
+            served = {}
         obstacles: list[Obstacle] = []
         view = await self._read_dns_view(lookup) if len(hosts) < len(visible) else _DnsView(set())
         if not hosts and lookup is self._lookup and not view.instances.issuperset(map(_identify, visible)):
@@ -429,7 +432,8 @@ class _Examination:
     # --- Other names ---
 
     async def _examine_records(self, results: Sequence[LookupResult]) -> _Findings:
-        lookup, real = self._lookup, _list_answers(results)
+        lookup = self._lookup
+        real = _list_answers(results)
         if isinstance(lookup, VirtualLookup):
             self._is_partial = not self._authorizer.allows(SERVICE, Access.READ, lookup.service)
         elif isinstance(lookup, NodeLookup):
@@ -483,12 +487,14 @@ class _Examination:
         if not similar and len(folded) <= _MAX_COMPARED_CHARACTERS:
             names = {each.service for each in local if fold(each.service) != folded}
             similar = difflib.get_close_matches(folded, [each for each in names if len(each) <= _MAX_COMPARED_CHARACTERS], n=1)
-        cause, reason = Cause.NOT_REGISTERED, "no instance with this name is registered"
+        cause = Cause.NOT_REGISTERED
+        reason = "no instance with this name is registered"
         step = 'compare the name with "discovery catalog services", and repeat this command on the machine of the service'
         if "." in folded:
             reason = f'it is not a valid name in the domain "{format_name(self._dns.zones.primary)}", and {reason}'
             if self._dns.options.recursors and _parse(folded):
-                cause, reason = Cause.FORWARDED, f"{reason}, so this agent asks its recursors"
+                cause = Cause.FORWARDED
+                reason = f"{reason}, so this agent asks its recursors"
         elif lookup.tag or lookup.port_name:
             reason = f"no instance of {lookup.service} is registered"
         if similar:
@@ -500,7 +506,8 @@ class _Examination:
         is_plain = lookup == ServiceLookup(lookup.service, lookup.tag, lookup.datacenter)
         if not (is_plain and self._is_local and self._authorizer.allows(NODE, Access.READ, node)):
             return []
-        known, name = set(map(_identify, instances)), fold(lookup.service)
+        known = set(map(_identify, instances))
+        name = fold(lookup.service)
         local = [each for each in self._api.services.services().values() if fold(each.service) == name]
         return [
             self._create_unsynced(each.id, f"it with the tag {lookup.tag}" if lookup.tag else "it")
@@ -526,7 +533,8 @@ class _Examination:
         return Obstacle(Cause.NOT_SYNCED, reason, step + _RUN_DOCTOR)
 
     def _explain_check(self, instance: CheckServiceNode, check: HealthCheck, option: str) -> Obstacle:
-        node, service_id = instance.node.node, instance.service.id
+        node = instance.node.node
+        service_id = instance.service.id
         if check.check_id == SERF_CHECK_ID:
             step = f"start its agent, or {_RUN_DOCTOR}"
             return Obstacle(Cause.NODE_FAILED, f"the node {node} of {service_id} has failed", step)
@@ -562,7 +570,8 @@ class _Examination:
         self, lookup: ServiceLookup, instance: CheckServiceNode, view: _DnsView, query: PreparedQuery | None
     ) -> Obstacle:
         """Return why DNS has left out a healthy instance."""
-        node, service = instance.node.node, instance.service
+        node = instance.node.node
+        service = instance.service
         subject = f"{service.id} on {node}"
         if not self._name:
             reason = explain_service_name(lookup.service) or "it is too long with the domain"
@@ -662,12 +671,14 @@ def _explain_host(host: Name, subject: str) -> Obstacle:
 def _explain_missing_record(lookup: Lookup, zone: Name) -> Obstacle:
     match lookup:
         case NodeLookup():
-            reason, step = f"no node {lookup.node} with an address is registered", 'compare it with "discovery catalog nodes"'
+            reason = f"no node {lookup.node} with an address is registered"
+            step = 'compare it with "discovery catalog nodes"'
         case VirtualLookup():
             reason = f"{lookup.service} has no virtual IP"
             step = "use the name of a service of the mesh, in the datacenter of this agent"
         case ReverseLookup():
-            reason, step = "no node or service has this address", 'compare it with "discovery catalog nodes"'
+            reason = "no node or service has this address"
+            step = 'compare it with "discovery catalog nodes"'
         case _:
             forms = " or ".join(f"{each}.{format_name(zone)}" for each in ("[TAG.]NAME.service", "NAME.node", "NAME.query"))
             return Obstacle(Cause.NAME, "it names no service, node, prepared query or address", f"use a name such as {forms}")
@@ -676,7 +687,8 @@ def _explain_missing_record(lookup: Lookup, zone: Name) -> Obstacle:
 
 async def _explain_selector(lookup: ServiceLookup, instances: Sequence[CheckServiceNode]) -> Obstacle:
     """Return the obstacle of a tag or a named port that none of the `instances` has."""
-    cause, names = Cause.TAG if lookup.tag else Cause.PORT, set[str]()
+    cause = Cause.TAG if lookup.tag else Cause.PORT
+    names: set[str] = set()
     async for batch in in_batches(instances):
         for service in (each.service for each in batch):
             names.update(service.tags if lookup.tag else (port.name for port in service.ports or ()))

@@ -107,7 +107,8 @@ def _build_rows_request(context: RequestContext) -> schema.HealthRowsRequest:
     reply=RecentChangeList,
 )
 async def list_changes(context: RequestContext) -> Reply:
-    since, limit = _parse_number(context, "since", 0), _parse_limit(context)
+    since = _parse_number(context, "since", 0)
+    limit = _parse_limit(context)
     filters = parse_change_filters(context)
     fold_below = filters["key_prefix"] if "fold" in context.params else None
     request = schema.RecentChangesRequest(since=since, limit=limit, fold_below=fold_below, **filters, **context.query_options())
@@ -119,7 +120,8 @@ async def list_changes(context: RequestContext) -> Reply:
 
 @documented("Searches the names and values of keys.", params=(*COMMON, *CONSISTENCY, "q", "prefix", "limit"), reply=KeyMatchList)
 async def search_keys(context: RequestContext) -> Reply:
-    text, prefix = context.params.get("q"), context.params.get("prefix")
+    text = context.params.get("q")
+    prefix = context.params.get("prefix")
     if not 0 < len(text) <= _MAX_SEARCH_CHARACTERS:
         raise InvalidRequest(f"Invalid q: the text to search for must have 1 to {_MAX_SEARCH_CHARACTERS} characters")
     request = schema.KeySearchRequest(text=text, prefix=prefix, limit=_parse_limit(context), **context.query_options())

@@ -51,7 +51,8 @@ async def _prepare_first_visit(store: StateStore, reader: StatusReader) -> None:
     prepared = count = 0
     while True:
         await asyncio.sleep(_POLL_SECONDS)
-        previous, count = count, len(store.catalog.services.rows)
+        previous = count
+        count = len(store.catalog.services.rows)
         if count == previous and count - prepared >= _MANY_INSTANCES:
             prepared = count
             await reader.build_service_rows()

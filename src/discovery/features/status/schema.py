@@ -206,7 +206,8 @@ class HeldLocks(QueryMeta, frozen=True, kw_only=True):
 
 def merge_matches(request: KeySearchRequest, replies: list[KeyMatches]) -> KeyMatches:
     """Return the first matches of several Raft groups. Two of them have the same key if it has just moved."""
-    found, limit = {match.key: match for reply in replies for match in reply.matches}, min(request.limit, MAX_RESULTS)
+    found = {match.key: match for reply in replies for match in reply.matches}
+    limit = min(request.limit, MAX_RESULTS)
     is_truncated = len(found) > limit or any(reply.truncated for reply in replies)
     return replace(replies[-1], matches=[found[key] for key in sorted(found)[:limit]], truncated=is_truncated)
 

@@ -106,7 +106,8 @@ async def serve(context: RequestContext) -> Reply:
 
 
 def _render_page(context: RequestContext) -> bytes:
-    api, options = context.api, context.api.options
+    api = context.api
+    options = context.api.options
     # Client agents learn of a feature of the servers from the gossip tag with its name.
     enabled = set(options.enabled_features).union(*(member.tags for member in api.agent.members(wan=False) or ()))
     parameters = {

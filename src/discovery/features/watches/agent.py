@@ -96,7 +96,8 @@ class WatchRunner:
                 # With another default token, a watch may have another result at the same index.
                 default_token = self._agent.access.tokens.default
                 added = [(each, each.query.params.get("token", default_token)) for each in read_watches(self._agent.options)]
-                earlier, running = running, []
+                earlier = running
+                running = []
                 for settings, task in earlier:
                     if settings in added:
                         added.remove(settings)

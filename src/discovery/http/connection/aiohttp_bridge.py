@@ -185,7 +185,8 @@ def encode_start(request: HttpRequest, *, has_complete_body: bool) -> bytes:
     head = request.head
     connection = b"keep-alive" if head.keep_alive else b"close"
     if has_complete_body:
-        framing, body = b"Content-Length: %d" % len(request.body), request.body
+        framing = b"Content-Length: %d" % len(request.body)
+        body = request.body
     else:
         framing = b"Transfer-Encoding: chunked" if head.is_chunked else b"Content-Length: %d" % head.content_length
         body = encode_part(request, request.body, is_last=False)

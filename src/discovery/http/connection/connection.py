@@ -409,7 +409,8 @@ class Connection(BaseConnection):
 
         Return whether the event is ready, which means that the request's token could be identified without calling a server.
         """
-        head_end, audit = data.find(_END_OF_HEAD), self._guard.audit
+        head_end = data.find(_END_OF_HEAD)
+        audit = self._guard.audit
         if self._event is None and head_end >= 0 and audit is not None:
             try:
                 self._event = audit.begin(self._shared.parser.parse(data[:head_end], self.remote))
@@ -418,7 +419,8 @@ class Connection(BaseConnection):
         return self._event is not None and self._event.auth is not None
 
     def _finish_event(self, status: int) -> PendingRecord:
-        event, self._event = self._event, None
+        event = self._event
+        self._event = None
         return None if event is None or self._guard.audit is None else self._guard.audit.finish(event, status)
 
     def _send_after(self, record: asyncio.Future[None], send: Callable[[], None]) -> None:
@@ -437,7 +439,9 @@ class Connection(BaseConnection):
 
     async def _audit(self, audit: AuditLog, request: HttpRequest, answer: Answer) -> Response:
         """Await the handler's response, write the request's audit event, and then return the response."""
-        event, self._event, status = self._event or audit.begin(request), None, 0
+        event = self._event or audit.begin(request)
+        self._event = None
+        status = 0
         try:
             await audit.identify(event)
             response = await answer()
@@ -889,7 +893,8 @@ class Connection(BaseConnection):
 
     def _take_subscribers(self) -> Subscribers | None:
         """Return the blocking queries that wait for this response, and forget them, so that they are notified only once."""
-        subscribers, self._refreshing_for = self._refreshing_for, None
+        subscribers = self._refreshing_for
+        self._refreshing_for = None
         return subscribers
 
     # --- Sending -----------------------------------------------------------------------------------------------------

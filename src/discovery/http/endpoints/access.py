@@ -167,7 +167,8 @@ async def create_check_test(context: RequestContext, access: Access) -> Callable
     """Return a function that says whether the request's token has `access` to a check of this agent."""
     if not context.api.identities.enabled:
         return lambda check: True
-    authorizer, node = (await context.identify()).authorizer, context.api.agent.node_name
+    authorizer = (await context.identify()).authorizer
+    node = context.api.agent.node_name
     return lambda check: authorizer.allows(
         *((SERVICE, access, check.service_name) if check.service_name else (NODE, access, node))
     )

@@ -154,7 +154,8 @@ async def read_host(context: RequestContext) -> Reply:
 
 def _read_memory_usage() -> dict[str, int]:
     page_size = os.sysconf("SC_PAGE_SIZE")
-    total, free = page_size * os.sysconf("SC_PHYS_PAGES"), page_size * os.sysconf("SC_AVPHYS_PAGES")
+    total = page_size * os.sysconf("SC_PHYS_PAGES")
+    free = page_size * os.sysconf("SC_AVPHYS_PAGES")
     return {"total": total, "available": free, "free": free, "used": total - free}
 
 
@@ -163,7 +164,8 @@ async def _read_disk_usage() -> dict[str, object]:
         usage = await asyncio.wait_for(_ROOT_DISK_THREAD.run(os.statvfs, "/"), _ROOT_DISK_SECONDS)
     except TimeoutError:
         raise RequestFailed(f"the root file system did not respond within {_ROOT_DISK_SECONDS:g} s; check its disk") from None
-    total, free = usage.f_blocks * usage.f_frsize, usage.f_bavail * usage.f_frsize
+    total = usage.f_blocks * usage.f_frsize
+    free = usage.f_bavail * usage.f_frsize
     return {"path": "/", "total": total, "free": free, "used": total - free}
 
 
@@ -171,7 +173,8 @@ async def _read_disk_usage() -> dict[str, object]:
 async def read_metrics(context: RequestContext) -> Reply:
     accept = context.request.headers.get("Accept", "")
     accepts_prometheus = "version=0.0.4" in accept or "application/openmetrics-text" in accept
-    metrics, sees_service = context.api.metrics, await _create_read_test(context, SERVICE)
+    metrics = context.api.metrics
+    sees_service = await _create_read_test(context, SERVICE)
     if context.params.get("format") != "prometheus" and not accepts_prometheus:
         return context.json_reply(metrics.as_json(sees_service))
     if not context.api.options.prometheus:
@@ -232,7 +235,8 @@ def _selects_wan(context: RequestContext) -> bool:
 
 @documented("Lists the members of the gossip pool.", params=("pretty", "wan", "segment", "filter"), reply=list[MemberInfo] | None)
 async def list_members(context: RequestContext) -> Reply:
-    segment, wan = context.params.get("segment"), _selects_wan(context)
+    segment = context.params.get("segment")
+    wan = _selects_wan(context)
     if segment not in ("", _ALL_SEGMENTS):
         if wan:
             raise InvalidRequest("Cannot provide a segment with wan=true")

@@ -74,16 +74,20 @@ def warn_of_owning_agent(context: RequestContext, request: RegisterRequest) -> N
 
     A service with `EnableTagOverride` gets no such warning, because the agent keeps tags that were written to the catalog.
     """
-    agent, service = context.api.agent, request.service
+    agent = context.api.agent
+    service = request.service
     has_records = not service.enable_tag_override if service else request.check or request.checks
     if request.datacenter not in ("", agent.datacenter) or not agent.has_living_agent(request.node):
         return
     if has_records and service:
-        name, remedy = f'the service "{service.id or service.service}"', "/v1/agent/service/register"
+        name = f'the service "{service.id or service.service}"'
+        remedy = "/v1/agent/service/register"
     elif has_records:
-        name, remedy = "the checks", "/v1/agent/check/register"
+        name = "the checks"
+        remedy = "/v1/agent/check/register"
     elif request.node_meta and not (service or request.skip_node_update):
-        name, remedy = "NodeMeta", "the key node_meta"
+        name = "NodeMeta"
+        remedy = "the key node_meta"
     else:
         return
     text = f'The agent of the node "{request.node}" will undo this write of {name} at its next sync.'

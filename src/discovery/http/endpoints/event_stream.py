@@ -59,7 +59,8 @@ async def stream(context: RequestContext) -> StreamResponse:
         # New permissions can reveal a prefix that is left out.
         for event in _encode_changes(reply, last_index, is_reset=not reply.complete or reply.excluded != excluded):
             await response.write(event)
-        last_index, excluded = reply.index, reply.excluded
+        last_index = reply.index
+        excluded = reply.excluded
         changes = await _wait_for_changes(context, msgspec.structs.replace(request, min_query_index=last_index), response)
         if changes is None:
             return response

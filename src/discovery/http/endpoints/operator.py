@@ -46,7 +46,8 @@ async def read_raft_configuration(context: RequestContext) -> Reply:
 
 @documented("Removes a server from the Raft configuration.", params=(*COMMON, "id", "address"))
 async def remove_raft_peer(context: RequestContext) -> Reply:
-    by_id, by_address = "id" in context.params, "address" in context.params
+    by_id = "id" in context.params
+    by_address = "address" in context.params
     if not by_id and not by_address:
         raise InvalidRequest("Must specify either ?id with the server's ID or ?address with IP:port of peer to remove")
     if by_id and by_address:

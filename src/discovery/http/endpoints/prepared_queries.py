@@ -139,9 +139,11 @@ async def execute(context: RequestContext) -> Reply:
     request = _build_execute_request(context, context.require_subpath("Missing query ID or name"))
     if request.use_cache:
         cached = await context.wait_for_servers(context.api.cache.get_simple(methods.PREPARED_QUERY_EXECUTE, request))
-        reply, cache_headers = cached.reply, cached.headers()
+        reply = cached.reply
+        cache_headers = cached.headers()
     else:
-        reply, cache_headers = await context.call(methods.PREPARED_QUERY_EXECUTE, request), b""
+        reply = await context.call(methods.PREPARED_QUERY_EXECUTE, request)
+        cache_headers = b""
     context.query_result = reply
     # As in Consul, the instances of a cluster peer count as remote ones.
     origin = f"{reply.peer_name}.peer" if reply.peer_name else reply.datacenter

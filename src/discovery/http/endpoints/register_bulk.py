@@ -79,7 +79,8 @@ async def _decode(context: RequestContext, body: bytes) -> list[RegisterRequest]
     if len(value) > MAX_ELEMENTS:
         raise TooLarge(f"Request contains too many registrations ({len(value)} > {MAX_ELEMENTS}), send several requests")
     registrations = []
-    pauses, checks = Pauses(), 0
+    pauses = Pauses()
+    checks = 0
     for position, item in enumerate(value):
         await pauses.pause_if_due()
         try:

@@ -227,7 +227,8 @@ def _split_blocking_parameters(query: str) -> tuple[str, str, int, int] | None:
             return None
         elif part:
             others.append(part)
-    index, wait = found.get("index") or "0", found.get("wait")
+    index = found.get("index") or "0"
+    wait = found.get("wait")
     if not (index.isascii() and index.isdigit()) or len(index) > _MAX_INDEX_DIGITS:
         return None
     try:

@@ -169,7 +169,8 @@ class KeyRequests:
 
     def _answer_reads(self, template: _Template) -> None:
         started = self._clock.perf_counter()
-        reads, template.waiting = template.waiting[:MAX_GROUP], template.waiting[MAX_GROUP:]
+        reads = template.waiting[:MAX_GROUP]
+        template.waiting = template.waiting[MAX_GROUP:]
         if template.waiting:
             self._loop.call_soon(self._answer_reads, template)
         if self._forwarded is not None:
@@ -225,7 +226,9 @@ class KeyRequests:
         if contact is None:
             return []
         response = _OK + self._encode_date() + leader_headers(contact.known, contact.age) + template.response
-        raw, pretty, compress = template.raw, self._pretty, template.request.head.accepts_gzip
+        raw = template.raw
+        pretty = self._pretty
+        compress = template.request.head.accepts_gzip
         responses = []
         needs_lease = not (template.stale or template.consistent)
         for entry in self._keys.read_keys(keys, template.token or self._tokens.default, needs_lease=needs_lease):
@@ -239,7 +242,9 @@ class KeyRequests:
         return responses
 
     async def _forward_reads(self, forward: _Forward, template: _Template, reads: list[_Read], started: float) -> None:
-        token, stale, consistent = template.token or self._tokens.default, template.stale, template.consistent
+        token = template.token or self._tokens.default
+        stale = template.stale
+        consistent = template.consistent
         requests = [
             KeyRequest(datacenter=self._datacenter, token=token, allow_stale=stale, require_consistent=consistent, key=read[1])
             for read in reads
@@ -248,9 +253,11 @@ class KeyRequests:
             outcomes = await forward(requests)
         except Exception as error:
             outcomes = [error] * len(reads)
-        seconds, count = self._clock.perf_counter() - started, 0
+        seconds = self._clock.perf_counter() - started
+        count = 0
         is_logged = seconds > SLOW_SECONDS or self._log.is_verbose()
-        start, compress = _OK + self._encode_date(), template.request.head.accepts_gzip
+        start = _OK + self._encode_date()
+        compress = template.request.head.accepts_gzip
         for (client, key, _), reply in zip(reads, outcomes, strict=True):
             if not (
                 type(reply) is IndexedDirEntries
@@ -408,7 +415,8 @@ class KeyRequests:
 
     def _is_suitable(self, request: HttpRequest) -> bool:
         """Return whether the request's headers allow the fast path. For example, a browser's requests need further checks."""
-        head, options = request.head, self._api.options
+        head = request.head
+        options = self._api.options
         if not head.keep_alive or head.is_http_1_0 or head.is_chunked or head.expects_continue:
             return False
         if head.is_from_browser or head.namespace or "Cache-Control" in request.headers:

@@ -30,7 +30,8 @@ class ReadResult(msgspec.Struct, frozen=True):
 
     async def to_reply(self, value: Any, *, services_in_panic: Sequence[str] = ()) -> Reply:
         """Return `value`, which was derived from `reply`, as JSON with the headers of the query."""
-        headers, policy = self.cache_headers, self.cache_policy
+        headers = self.cache_headers
+        policy = self.cache_policy
         if services_in_panic:
             counters = tuple(map(self.context.api.metrics.health_service_panic.of, services_in_panic))
             for counter in counters:

@@ -275,7 +275,8 @@ class RequestContext:
         unchecked_bytes = await self._accept_body(limit, too_large)
         if request.aiohttp is None:
             return request.body
-        content, body = request.content, bytearray()
+        content = request.content
+        body = bytearray()
         try:
             while not content.at_eof():
                 body += await content.readany()
@@ -293,7 +294,8 @@ class RequestContext:
         """Yield a body of any size in chunks. Raises `InvalidRequest` if the client sends nothing for 30 s."""
         unchecked_bytes = await self._accept_body(sys.maxsize, _TOO_LARGE)
         self.request.streams_body = True
-        content, size = self.request.content, 0
+        content = self.request.content
+        size = 0
         while not content.at_eof():
             try:
                 async with asyncio.timeout(_BODY_TIMEOUT_SECONDS):
@@ -385,7 +387,8 @@ class RequestContext:
         Raises `DiscoveryError`.
         """
         watched = await self._call(method, request)
-        reply, watch = watched.reply, watched.watch
+        reply = watched.reply
+        watch = watched.watch
         if watch is None or "near" in self.params or not is_decided_locally(method, request, self.api.agent.datacenter):
             return reply, None
         self.shared = watched.shared
@@ -490,7 +493,8 @@ class RequestContext:
         def count_bytes(encoded: Reply | None) -> int:
             return 0 if encoded is None else encoded.count_body_bytes()
 
-        accepts_gzip, share = self.request.head.accepts_gzip, response_share.get()
+        accepts_gzip = self.request.head.accepts_gzip
+        share = response_share.get()
         step = "json"
         while (encoded := await self.compute_once((step, accepts_gzip), encode, count_bytes)) is None:
             # Each query waits for its own memory. Otherwise all would wait behind the other responses of the first one's client.
@@ -521,7 +525,8 @@ class RequestContext:
 
         Lists are stored for `?cached`, and for watched queries at a client agent, which the response cache cannot serve.
         """
-        params, api = self.params, self.api
+        params = self.params
+        api = self.api
         is_watched = "cached" in params or (not api.agent.server and (cache_policy is not None or "index" in params))
         if not is_watched or self.pretty:
             return None

@@ -516,7 +516,8 @@ def _check_depth(body: bytes) -> None:
         # A value that is closed has as many levels as its closing brackets go up from the deepest one.
         if max(map(sub, deepest_before, depths)) > MAX_NESTING:
             raise DecodeError(f"exceeded max depth: the body has more than {MAX_NESTING} nested levels")
-        depth, deepest = depths[-1], deepest_before[-1]
+        depth = depths[-1]
+        deepest = deepest_before[-1]
 
 
 def _go_syntax_error(text: str, error: json.JSONDecodeError) -> str:

@@ -293,7 +293,8 @@ class ChunkedBody:
         If `data` has thousands of empty lines, decode only its beginning, so that the caller can pause.
         """
         self._chunks.parts.clear()
-        view, start = memoryview(data), 0
+        view = memoryview(data)
+        start = 0
         try:
             for end in islice(_possible_ends(data), _MAX_ENDS):
                 self._parser.feed_data(view[start:end])

@@ -109,7 +109,8 @@ class ReadCache:
             reply = await self._get_refreshed(method, request, former)
             if isinstance(reply, CachedReply):
                 return reply
-            request, former = reduce_wait(request, self._clock() - started), reply
+            request = reduce_wait(request, self._clock() - started)
+            former = reply
 
     async def _get_refreshed(self, method: Method[Any, Any], request: QueryOptions, former: Any) -> Any:
         """Make one attempt to answer `request` from the cache. Return a `CachedReply` if that succeeds.
@@ -136,7 +137,9 @@ class ReadCache:
         if former is not None and _differs_at_same_index(entry.reply, former):
             age = None
         elif 0 < request.min_query_index >= entry.reply.index:
-            started, first, age = self._clock(), former or entry.reply, None
+            started = self._clock()
+            first = former or entry.reply
+            age = None
             is_behind = False
             on_change = partial(self._identities.on_change, request.token)
             async with interrupted_by(on_change):
@@ -233,7 +236,8 @@ class ReadCache:
     async def _refresh(self, key: bytes, entry: _Entry, method: Method[Any, Any], request: QueryOptions) -> None:
         """Repeat the query while its reply is in use. Then remove the entry."""
         is_local = is_decided_locally(method, request, self._datacenter)
-        is_shared, wait_ns = is_local and self._identities.enabled, REFRESH_WAIT_NS if is_local else REMOTE_WAIT_NS
+        is_shared = is_local and self._identities.enabled
+        wait_ns = REFRESH_WAIT_NS if is_local else REMOTE_WAIT_NS
 
         async def read(index: int) -> int | None:
             if self._clock() - entry.used_at >= UNUSED_SECONDS:

@@ -53,13 +53,15 @@ async def encode_within(share: Share, value: Any, *, pretty: bool) -> list[bytes
         return [data]
     pauses = Pauses()
     parts: list[bytes] = []
-    size, is_held = 0, True
+    size = 0
+    is_held = True
     for part in _encode_parts(value, pretty=pretty):
         size += len(part)
         if part and size > LARGE_BYTES and not share.try_acquire():
             raise LimitReached
         if size > _MAX_HELD_BYTES and type(value) in (list, dict):
-            parts, is_held = [], False
+            parts = []
+            is_held = False
         elif part:
             parts.append(part)
         await pauses.pause_if_due()
@@ -76,7 +78,8 @@ def _encode_parts(value: Any, *, pretty: bool) -> Iterator[bytes]:
         size += len(piece)
         if size >= _PART_BYTES:
             yield b"".join(pending)
-            pending, size = [], 0
+            pending = []
+            size = 0
         else:
             yield b""
     yield b"".join(pending) + (b"\n" if pretty else b"")
@@ -130,7 +133,9 @@ def _encode_items(items: list[Any], depth: int | None) -> Iterator[bytes]:
         count = _count_rows(item) if type(item) in _NESTED else 1
         if batch and rows + count > _MAX_ROWS:
             yield separator + _strip(to_json(batch), depth)
-            batch, rows, separator = [], 0, _separator(depth)
+            batch = []
+            rows = 0
+            separator = _separator(depth)
         if count > _MAX_ROWS:
             yield separator + _indentation(depth)
             yield from _encode(item, None if depth is None else depth + 1)
@@ -152,7 +157,9 @@ def _encode_entries(entries: dict[str, Any], depth: int | None) -> Iterator[byte
         count = _count_rows(entries[key])
         if batch and rows + count > _MAX_ROWS:
             yield separator + _strip(to_json(batch), depth)
-            batch, rows, separator = {}, 0, _separator(depth)
+            batch = {}
+            rows = 0
+            separator = _separator(depth)
         if count > _MAX_ROWS:
             yield separator + _indentation(depth) + to_json(key) + (b":" if depth is None else b": ")
             yield from _encode(entries[key], None if depth is None else depth + 1)

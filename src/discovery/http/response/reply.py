@@ -85,7 +85,9 @@ class Reply(msgspec.Struct, gc=False):
     def set_body(self, parts: Sequence[bytes] | LazyParts) -> None:
         """Set the body, which consists of `parts`."""
         if isinstance(parts, LazyParts):
-            self.body, self.parts, self.compressible = b"", parts, False
+            self.body = b""
+            self.parts = parts
+            self.compressible = False
             return
         is_long = sum(map(len, parts)) >= _LONG_BODY_BYTES
         if is_long:

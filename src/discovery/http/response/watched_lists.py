@@ -61,7 +61,9 @@ class _EncodedList:
         # Without the index, a value that has changed from 1 to true would count as equal.
         if index == self.index and rows == self.rows:
             return True
-        known, pauses, size = self.encoded_rows, Pauses(), 0
+        known = self.encoded_rows
+        pauses = Pauses()
+        size = 0
         pieces = list(map(known.get, map(id, rows), [b""] * len(rows)))
         for position, piece in enumerate(pieces):
             size += len(piece)
@@ -78,7 +80,8 @@ class _EncodedList:
         self.rows = list(rows)
         pieces[0] = b"[" + pieces[0]
         pieces[-1] += b"]"
-        self.body, self.compressed = b",".join(pieces), b""
+        self.body = b",".join(pieces)
+        self.compressed = b""
         return True
 
     def cancel_timer(self) -> None:
@@ -130,7 +133,8 @@ class WatchedLists:
         encoded = self._use(key)
         async with encoded.lock:
             if encoded.candidates != (index, rows):
-                encoded.selection, encoded.candidates = await select(), (index, list(rows))
+                encoded.selection = await select()
+                encoded.candidates = (index, list(rows))
                 self._count(key, encoded)
             return encoded.selection
 

@@ -146,7 +146,9 @@ class LocalAliases:
 
     def _list_affected(self) -> list[Alias]:
         """Return the aliases that lead to a changed target, directly or through further aliases."""
-        targets, seen, aliases = list(self._changed), set(self._changed), []
+        targets = list(self._changed)
+        seen = set(self._changed)
+        aliases = []
         for target in targets:
             for alias in self._by_target.get(target, ()):
                 aliases.append(alias)
@@ -159,7 +161,8 @@ class LocalAliases:
 
     def _compute(self, aliases: list[Alias]) -> dict[Alias, Result]:
         """Return the results of the affected aliases, without using the previous result of any of them."""
-        outdated, worst = {alias.check_id for alias in aliases}, {}
+        outdated = {alias.check_id for alias in aliases}
+        worst = {}
         for target in {_NODE, *(fold(alias.target) for alias in aliases)}:
             worst[target] = _select_worst(
                 HealthCheck(check_id=each.check_id, status=PASSING) if each.check_id in outdated else each
@@ -167,7 +170,8 @@ class LocalAliases:
             )
         results = {}
         for alias in aliases:
-            may_read, checks = alias.may_read(), worst[fold(alias.target)] + worst[_NODE]
+            may_read = alias.may_read()
+            checks = worst[fold(alias.target)] + worst[_NODE]
             has_service = may_read and self._checks.has_service(alias.target)
             results[alias] = aggregate_status(alias.target, "", has_service, checks, alias.check_id)
         for status in (CRITICAL, WARNING):
@@ -176,7 +180,8 @@ class LocalAliases:
 
     def _spread(self, status: str, results: dict[Alias, Result]) -> None:
         """Give `status` to each alias with a better result that leads to an alias with that status (breadth-first search)."""
-        failing, seen = [alias for alias, result in results.items() if result.status == status], set()
+        failing = [alias for alias, result in results.items() if result.status == status]
+        seen = set()
         for cause in failing:
             if (owner := fold(cause.service_id)) not in seen:
                 seen.add(owner)
@@ -232,7 +237,8 @@ class RemoteAliases:
         reply = await self._call(methods.HEALTH_NODE_CHECKS, group, index)
         found = (await self._call(methods.CATALOG_NODE_SERVICES, group, 0)).node_services
         group.end_earlier_tasks()
-        known, worst = set(map(fold, (found and found.services) or ())), _select_worst_by_service(reply.health_checks)
+        known = set(map(fold, (found and found.services) or ()))
+        worst = _select_worst_by_service(reply.health_checks)
         for alias in group.aliases:
             target = fold(alias.target)
             if target or (found and found.node) or reply.health_checks:

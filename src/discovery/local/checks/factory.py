@@ -140,14 +140,17 @@ def create_runner(spec: CheckSpec, status: str, output: str, publish: Publish, e
 
 def create_probe(spec: CheckSpec, environment: CheckEnvironment) -> Probe:
     """Return the probe of a check that has an interval. Raises `AssertionError` for any other check."""
-    check_type, limit = get_check_type(spec), _find_output_limit(spec, environment)
+    check_type = get_check_type(spec)
+    limit = _find_output_limit(spec, environment)
     if spec.timeout > 0:
         configured = spec.timeout
     elif is_script(spec):
         configured = _SCRIPT_TIMEOUT
     else:
         configured = _TIMEOUT
-    timeout, args, name = configured.seconds, spec.args or spec.script_args or [], spec.tls_server_name
+    timeout = configured.seconds
+    args = spec.args or spec.script_args or []
+    name = spec.tls_server_name
 
     def late(create: Callable[[Any, ssl.SSLContext | None], Probe], *, tls: bool, http2: bool = False) -> Probe:
         module = _LIBRARY_MODULES.get(check_type, __name__)

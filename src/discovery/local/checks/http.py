@@ -56,7 +56,8 @@ class HttpProbe:
         clock = asyncio.get_running_loop().time
         deadline = clock() + self._timeout
         for _ in range(_MAX_REQUESTS):
-            connection, head = HttpConnection(), None
+            connection = HttpConnection()
+            head = None
             try:
                 url = request.url
                 if url.port > MAX_PORT:
@@ -91,7 +92,8 @@ class HttpProbe:
     async def _send(
         self, connection: HttpConnection, request: Request, proxy: Url | None, context: tls.SSLContext | None
     ) -> Head:
-        url, server_name = request.url, self._spec.tls_server_name
+        url = request.url
+        server_name = self._spec.tls_server_name
         data = request.encode(proxy) if proxy and url.scheme == "http" else request.data
         if proxy is None:
             await connection.open(url, context, server_name)

@@ -120,7 +120,10 @@ class HttpConnection(asyncio.Protocol):
         # Anyone on the way can have written this data, so it must not become a part of the response.
         self._received.clear()
         # If the handshake fails, the event loop closes the transport.
-        plain, self._transport, self._is_paused, self._paused_session = self._transport, None, False, None
+        plain = self._transport
+        self._transport = None
+        self._is_paused = False
+        self._paused_session = None
         name = (server_name or url.host).rstrip(".")
         try:
             self._transport = await self._loop.start_tls(plain, self, context, server_hostname=name)
@@ -140,7 +143,9 @@ class HttpConnection(asyncio.Protocol):
 
     async def read_body(self, head: Head, body: Tail) -> None:
         """Add as much of the body to `body` as can be read and decoded."""
-        reader, size, data = BodyReader(head), 0, self._take()
+        reader = BodyReader(head)
+        size = 0
+        data = self._take()
         while True:
             size += len(data)
             for number, part in enumerate(reader.feed(data)):
@@ -184,7 +189,8 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports implement the interface, but do not inherit from the class.
-        self._transport, self._end = cast("asyncio.Transport", transport), ""
+        self._transport = cast("asyncio.Transport", transport)
+        self._end = ""
 
     def data_received(self, data: bytes) -> None:
         self._received += data

@@ -49,7 +49,8 @@ class Request(msgspec.Struct, frozen=True, dict=True):
 
     def encode(self, proxy: Url | None) -> bytes:
         """Encode the request for the target or, if `proxy` is given, for that HTTP proxy. Raises `HttpError` and `ValueError`."""
-        headers, target = self.all_headers(), self.url.target
+        headers = self.all_headers()
+        target = self.url.target
         if self.method == "CONNECT":
             target = join_host_port(self.url.host, self.url.port)
         elif proxy is not None:
@@ -59,7 +60,9 @@ class Request(msgspec.Struct, frozen=True, dict=True):
 
     def redirect(self, status: int, location: str, first: Url) -> "Request":
         """Return the request that follows a redirect. `first` is the configured URL. Raises `HttpError`."""
-        old, new, headers = self.url, parse_url(location, self.url), self.headers.copy()
+        old = self.url
+        new = parse_url(location, self.url)
+        headers = self.headers.copy()
         if new.authority != old.authority or re.match(r"\w+://", location):
             headers.popall("Host", None)
         same_port = new.port == first.port or (first.port, new.port) == (DEFAULT_PORTS["http"], DEFAULT_PORTS["https"])

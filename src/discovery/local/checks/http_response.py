@@ -54,7 +54,8 @@ class HeadReader:
         """Return the head and the start of the body, or None if the head is incomplete. Raises `HttpError`."""
         start = 0
         while (end := data.find(b"\n", start)) >= 0:
-            line, start = bytes(self._pending + data[start:end]).removesuffix(b"\r"), end + 1
+            line = bytes(self._pending + data[start:end]).removesuffix(b"\r")
+            start = end + 1
             self._pending.clear()
             if self._status is None:
                 self._status = _STATUS_LINE.fullmatch(line)
@@ -63,7 +64,9 @@ class HeadReader:
             elif line:
                 self._read_header(line)
             elif self._status[2].startswith(b"1") and self._status[2] != b"101":
-                self._status, self._headers, self._name = None, {}, None
+                self._status = None
+                self._headers = {}
+                self._name = None
             else:
                 return self._create_head(self._status), data[start:]
         self._pending += data[start:]

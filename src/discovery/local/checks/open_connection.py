@@ -127,7 +127,8 @@ async def connect(
     Raises `DialError` and `NotStarted`.
     """
     name = (server_name or _split(address, "tcp")[0] or "localhost").removesuffix(".") if context is not None else None
-    current, loop = address, asyncio.get_running_loop()
+    current = address
+    loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     candidates = await resolve(address, timeout)
     try:

@@ -56,7 +56,8 @@ def merge_defaults(service: NodeService, entries: Mapping[EntryName, Entry]) -> 
 
     `entries` must have every key from `list_entry_names`. For an entry that does not exist, pass an empty mapping.
     """
-    common, own = entries[_PROXY_DEFAULTS], entries[_SERVICE_DEFAULTS, _get_name(service)]
+    common = entries[_PROXY_DEFAULTS]
+    own = entries[_SERVICE_DEFAULTS, _get_name(service)]
     registered = msgspec.to_builtins(service.proxy)
     merged = overlay(_select(common, _PROXY_FIELDS), _select(own, _PROXY_FIELDS), registered)
     merged["EnvoyExtensions"] = [

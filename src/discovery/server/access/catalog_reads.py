@@ -139,7 +139,8 @@ def _filter_node_info(call: Call, info: r.NodeInfo) -> r.NodeInfo | None:
     """Return the visible part of a node, or None. If all of it is visible, return `info` itself."""
     if not call.allows(NODE, READ, info.node):
         return None
-    all_services, all_checks = info.services or [], info.checks or []
+    all_services = info.services or []
+    all_checks = info.checks or []
     services = [service for service in all_services if sees_service(call, service.service)]
     checks = [check for check in all_checks if sees_check(call, check)]
     if len(services) == len(all_services) and len(checks) == len(all_checks):

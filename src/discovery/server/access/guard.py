@@ -100,7 +100,8 @@ class Guard:
         if rule.filter is None:
             return watched
         if watched.shared is None:
-            filtered, shared = await rule.filter(call, watched.reply), None
+            filtered = await rule.filter(call, watched.reply)
+            shared = None
         else:
             filtered, shared = await _filter_once(rule.filter, call, watched.reply, watched.shared)
         if filtered is not watched.reply:
@@ -179,7 +180,8 @@ class Guard:
         call = await self._identify(request.token, request)
         if request.peer_name:
             call = call.for_imports()
-        visible, may_hide = await select(call, instances, sees_instance), may_hide_instances(call)
+        visible = await select(call, instances, sees_instance)
+        may_hide = may_hide_instances(call)
         is_filtered = len(visible) < len(instances) if may_hide is None else may_hide
         return call.report_filtering(IndexedCheckServiceNodes(nodes=visible), is_filtered)
 

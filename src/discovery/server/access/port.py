@@ -89,7 +89,8 @@ class PortGate:
 
         Call this method whenever the restriction may have changed.
         """
-        previous, self._enforced = self._enforced, self._get_restriction()
+        previous = self._enforced
+        self._enforced = self._get_restriction()
         if is_new := self._enforced not in (None, previous):
             rpc.disconnect_waiting(self.is_cluster_id)
         return is_new

@@ -124,7 +124,8 @@ class RemoteTokens:
         self._compared.put(token.secret, _Known(token, started))
 
     async def _compare(self, token: TokenRow, acl: AccessControl) -> bool:
-        primary, secret = self._options.primary_datacenter, self._options.tokens.replication
+        primary = self._options.primary_datacenter
+        secret = self._options.tokens.replication
         original = (await self._fetch(token.secret)).token if self._options.replicate_tokens and not token.local else token
         if original is None:
             return False

@@ -159,7 +159,8 @@ class ServerIdentityResolver:
         """
         if not self.enabled:
             return EVERYONE
-        secret, primary = secret or ANONYMOUS_SECRET, self._primary
+        secret = secret or ANONYMOUS_SECRET
+        primary = self._primary
         if self._find_source() in _AT_LEADER:
             raise TokenUnknown
         # Without replication, stored tokens are left over from a time with it.
@@ -170,7 +171,8 @@ class ServerIdentityResolver:
     def _identify_valid(self, secret: str, token: TokenRow | None) -> Identity:
         """Return the identity of a stored or fetched token. Raises `TokenUnknown` if it is None or has expired."""
         acl = self._store.acl
-        now, known = self._clock(), self._resolved.get(secret)
+        now = self._clock()
+        known = self._resolved.get(secret)
         if known is not None and known.token is token and known.version is acl.version and now < known.expires:
             self.uses.last_uses[known.token.accessor] = now
             return known.identity

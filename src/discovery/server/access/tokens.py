@@ -84,7 +84,8 @@ def _require_accessor(accessor: str) -> None:
 
 def _find_expiry(token: AclToken, now: int) -> int:
     """Return the time at which a new token expires, or 0 if it never expires."""
-    ttl, time = token.expiration_ttl or Duration(0), int(token.expiration_time or 0)
+    ttl = token.expiration_ttl or Duration(0)
+    time = int(token.expiration_time or 0)
     if ttl < 0:
         raise InvalidRequest(f"Token Expiration TTL '{ttl}' should be > 0")
     if ttl and time:

@@ -66,7 +66,8 @@ async def _ask_others(
 
 async def _merge_uses(replies: Iterable[TokenUse]) -> TokenUse:
     pauses = Pauses()
-    since, last_uses = 0.0, dict[str, float]()
+    since = 0.0
+    last_uses: dict[str, float] = {}
     unreachable: list[str] = []
     for reply in replies:
         since = max(since, reply.recorded_since)

@@ -96,7 +96,8 @@ async def _authorize(service: AclService, request: a.AuthorizeRequest) -> list[a
         token = service.acl.find_token(request.token or ANONYMOUS_SECRET)
     sources = service.resolver.list_sources(token) if request.explain and token is not None else []
     authorizer = identity.authorizer.actual
-    results, pauses = [], Pauses()
+    results = []
+    pauses = Pauses()
     for query, permission in zip(queries, permissions, strict=True):
         await pauses.pause_if_due()
         is_allowed = authorizer.allows(permission.resource, permission.access, permission.name)
@@ -107,7 +108,8 @@ async def _authorize(service: AclService, request: a.AuthorizeRequest) -> list[a
 
 def parse_permission(query: a.AuthorizationQuery) -> Permission:
     """Return the permission that `query` names. Raises `InvalidRequest` with Consul's text."""
-    resource, access = query.resource, query.access
+    resource = query.resource
+    access = query.access
     if resource not in RESOURCES:
         raise InvalidRequest(f'Invalid ACL resource requested: "{resource}"')
     if access not in ("read", "write") and (resource, access) != (KEY, "list"):

@@ -102,7 +102,9 @@ async def _list(service: AclService, request: a.TokenListRequest) -> a.TokenList
         )
     # Older callers do not say which tokens they want.
     every = request.include_local == request.include_global
-    method, service_name, now = fold(request.auth_method), request.service_name, runtime.time()
+    method = fold(request.auth_method)
+    service_name = request.service_name
+    now = runtime.time()
 
     def matches(row: TokenRow) -> bool:
         return (
@@ -171,7 +173,8 @@ async def _set(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
 
 
 async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.AclToken:
-    acl, now = service.acl, int(runtime.time() * 1e9)
+    acl = service.acl
+    now = int(runtime.time() * 1e9)
     row = create_token(acl, token, now) if is_new else update_token(acl, token, now)
     old = acl.tokens.rows.get(row.accessor)
     if old is not None:

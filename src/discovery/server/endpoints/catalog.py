@@ -301,7 +301,8 @@ def _list_replaced_sessions(store: StateStore, request: r.RegisterRequest) -> li
 
     The caller destroys these sessions. The new agent removes the old services itself.
     """
-    node, health = store.catalog.find_node(request.node), store.catalog.find_check(request.node, SERF_CHECK_ID)
+    node = store.catalog.find_node(request.node)
+    health = store.catalog.find_check(request.node, SERF_CHECK_ID)
     if node is None or health is None or request.skip_node_update or not is_registered_by_agent(request.node_meta):
         return []
     is_replaced = health.status == CRITICAL and node.id and request.id and fold(node.id) != fold(request.id)

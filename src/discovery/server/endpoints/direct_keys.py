@@ -91,7 +91,9 @@ class ServerKeys:
 
         Reads that would delay the others, such as those with a token that another datacenter has to resolve, get `SendAlone`.
         """
-        replica, first, router = self._replica, requests[0], self._dispatcher.key_router
+        replica = self._replica
+        first = requests[0]
+        router = self._dispatcher.key_router
         if router is not None and all(router.takes(methods.KVS_GET, each) for each in requests):
             return await router.call_many(methods.KVS_GET, requests)
         consistency: Consistency
@@ -118,7 +120,8 @@ class ServerKeys:
         return not self._replica.is_leader and self._replica.condition is not Condition.STOPPED
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
-        replica, router = self._replica, self._dispatcher.key_router
+        replica = self._replica
+        router = self._dispatcher.key_router
         if router is not None and any(router.takes(methods.KVS_APPLY, each) for each in requests):
             return await router.call_many(methods.KVS_APPLY, requests)
         outcomes: list[Any] = [None] * len(requests)

@@ -116,7 +116,8 @@ async def _filter_changes(call: Call, reply: ChangesReply) -> ChangesReply:
 
     If a change hides an object that the token could see under its earlier name, report the object as deleted.
     """
-    former, reply = reply.former, msgspec.structs.replace(reply, former=None)
+    former = reply.former
+    reply = msgspec.structs.replace(reply, former=None)
     if call.sees_all((KEY, NODE, SERVICE)):
         return reply
     if reply.excluded:

@@ -150,7 +150,8 @@ def _may_skip_delay(server: GroupContext, wanted: DirEntry, has_all_sessions: bo
 
     The result is False if the requesting session is known not to exist. Such a lock is proposed, and fails with the proper error.
     """
-    entry, session = server.store.kv.rows.get(wanted.key), fold(wanted.session)
+    entry = server.store.kv.rows.get(wanted.key)
+    session = fold(wanted.session)
     if entry is None or entry.session in ("", session) or not session:
         return False
     return server.replica.has_pending_writes and (not has_all_sessions or session in server.store.sessions.table.rows)

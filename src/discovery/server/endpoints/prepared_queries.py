@@ -133,7 +133,8 @@ class PreparedQueryExecutor:
             .check_service_nodes(wanted.service, tags=[], connect=connect, ingress=False, meta=wanted.node_meta)
             .value
         )
-        matching, is_filtered = filter_matching(nodes, wanted), False
+        matching = filter_matching(nodes, wanted)
+        is_filtered = False
         if self._guard is not None:
             # Templates and remote queries let the caller choose these, so they are guesses like those of a direct query.
             selector = r.ServiceSpecificRequest(
@@ -144,7 +145,8 @@ class PreparedQueryExecutor:
                 tag_filter=bool(wanted.tags or wanted.service_meta or wanted.node_meta),
             )
             visible = await self._guard.filter_instances(matching, selector)
-            matching, is_filtered = visible.nodes, visible.results_filtered_by_acls
+            matching = visible.nodes
+            is_filtered = visible.results_filtered_by_acls
         self._rng.shuffle(matching)
         return matching, is_filtered
 
@@ -189,7 +191,8 @@ class PreparedQueryExecutor:
         If there is none, return the first response of a service in panic, which lists unhealthy instances because too few are
         healthy.
         """
-        fallback, is_filtered = local, local.results_filtered_by_acls
+        fallback = local
+        is_filtered = local.results_filtered_by_acls
         tried = 0
         for target in self._list_targets(query.service):
             tried += 1

@@ -105,7 +105,8 @@ class GroupComparer:
         request arrives. The next attempt then names a future entry. If the writes pause and the log does not reach that entry,
         the following attempt names the last entry again.
         """
-        replica, lead = self._replica, 0
+        replica = self._replica
+        lead = 0
         for _ in range(_MAX_ATTEMPTS):
             if not replica.leader_ready:
                 raise NoLeader

@@ -43,7 +43,9 @@ class StateDigests:
     """Handlers for the leader's requests to compute digests of the state. A new request replaces the previous one."""
 
     def __init__(self, group: GroupContext) -> None:
-        self._replica, self._store, self._tasks = group.replica, group.store, group.tasks
+        self._replica = group.replica
+        self._store = group.store
+        self._tasks = group.tasks
         self._current: _Computation | None = None
         group.on_applied.append(self._capture_if_due)
 
@@ -62,14 +64,17 @@ class StateDigests:
     async def capture(self, request: DigestRequest) -> CaptureReply:
         """Wait until the entry is applied, and begin to compute the digests. Raises `DiscoveryError`."""
         self.check(request)
-        replica, computation = self._replica, _Computation(request)
+        replica = self._replica
+        computation = _Computation(request)
         if replica.condition is Condition.CANNOT_APPLY:
             raise RequestFailed(replica.explain_condition())
-        self._current, replica.pause_index = None, 0
+        self._current = None
+        replica.pause_index = 0
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
                 await self._prepare()
-                self._current, replica.pause_index = computation, request.raft_index
+                self._current = computation
+                replica.pause_index = request.raft_index
                 self._capture_if_due()
                 while self._current is computation and not computation.task and replica.applied_index <= request.raft_index:
                     await asyncio.sleep(_PREPARE_SECONDS)
@@ -93,7 +98,8 @@ class StateDigests:
         await run_in_steps(self._store.catalog.node_rows.build_outdated())
 
     def _capture_if_due(self) -> None:
-        computation, replica = self._current, self._replica
+        computation = self._current
+        replica = self._replica
         if computation is None or computation.task or replica.applied_index != computation.request.raft_index:
             return
         if not replica.is_applying and replica.condition not in (Condition.CANNOT_APPLY, Condition.STOPPED):

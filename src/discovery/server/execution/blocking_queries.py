@@ -113,7 +113,8 @@ class BlockingQueries:
         if self._is_frozen():
             deadline = min(deadline, loop.time() + _FROZEN_SECONDS)
         watches = self._store.watches
-        restores, first_index = watches.restores, result.index
+        restores = watches.restores
+        first_index = result.index
         self.waiting += 1
         try:
             while result.index <= min_index and loop.time() < deadline and watches.restores == restores:

@@ -125,7 +125,8 @@ async def _get_entry(call: _Call) -> bytes:
 
 async def _list_entries(call: _Call) -> bytes:
     request = await call.read()
-    reply, kind = await call.execute("ConfigEntry.List", request), request.get("Kind", "")
+    reply = await call.execute("ConfigEntry.List", request)
+    kind = request.get("Kind", "")
     entries = await asyncio.to_thread(list, map(forms.entry_to_go, reply["Entries"]))
     return forms.encode_blob(len(entries), kind, {**reply, "Kind": kind, "Entries": entries})
 
@@ -178,7 +179,8 @@ async def _resolve_service(call: _Call) -> bytes:
     if older:
         request["UpstreamServiceNames"] = [{"ServiceName": {"Name": name}} for name in older]
     reply = await call.execute("ConfigEntry.ResolveServiceConfig", request)
-    configs, reply["UpstreamConfigs"] = reply["UpstreamConfigs"], None
+    configs = reply["UpstreamConfigs"]
+    reply["UpstreamConfigs"] = None
     by_name = {each["Upstream"]["ServiceName"]["Name"]: each["Config"] for each in configs}
     if older and ids:
         reply["UpstreamIDConfigs"] = [{"Upstream": {"ID": name}, "Config": config} for name, config in by_name.items()]
@@ -262,7 +264,8 @@ class _IntentionChange(msgspec.Struct, rename="pascal"):
 
 async def _apply_intention(call: _Call) -> Any:
     request = await call.read(_IntentionChange)
-    given, operation = request.get("Intention", {}), request.get("Op")
+    given = request.get("Intention", {})
+    operation = request.get("Op")
     present = await _find_by_derived_id(call, request, given.get("ID")) if operation in ("update", "delete") else None
     if present is None:
         return await call.execute("Intention.Apply", request)

@@ -206,7 +206,8 @@ class Dispatcher:
                 # The receiver would check the address of this server instead of that of the caller.
                 raise RequestFailed(f"{method} is not forwarded to datacenter {datacenter!r}, expected {self.datacenter!r}")
             return WatchedReply(await self.call_datacenter(datacenter, method, request))
-        router, started = self.key_router, runtime.monotonic()
+        router = self.key_router
+        started = runtime.monotonic()
         if router is not None and method in router.methods and router.takes(method, request):
             return WatchedReply(await router.call(method, request))
         try:
@@ -300,7 +301,8 @@ class Dispatcher:
 
     def read_now(self, method: Method[Request, Reply], request: Any, *, watched: bool) -> WatchedReply[Reply] | None:
         """Execute a read of the store if this server may do so at once, else return None. See `model.rpc.delegate.Delegate`."""
-        replica, endpoint = self._replica, self.endpoints.get(method)
+        replica = self._replica
+        endpoint = self.endpoints.get(method)
         read = None if endpoint is None else endpoint.read
         if read is None or self._guard is not None or request.datacenter not in ("", self.datacenter):
             return None
@@ -331,7 +333,8 @@ class Dispatcher:
         The method's access rule must have no filter. Return the reply or the error for each request, or None for a request that
         the caller must execute with `call` instead.
         """
-        endpoint, guard = self.endpoints[method], self._guard
+        endpoint = self.endpoints[method]
+        guard = self._guard
         assert endpoint.read is not None
         outcomes: list[Any] = [None] * len(requests)
         if consistency == "consistent" and not await self.confirm_consistency():
@@ -403,8 +406,11 @@ class Dispatcher:
 
         The query runs on this server while it leads or keeps up with the leader. Otherwise it is forwarded to the leader.
         """
-        replica, watches, clock = self._replica, self._store.watches, asyncio.get_running_loop().time
-        restores, hold_until = watches.restores, clock() + self._hold_time
+        replica = self._replica
+        watches = self._store.watches
+        clock = asyncio.get_running_loop().time
+        restores = watches.restores
+        hold_until = clock() + self._hold_time
         deadline = clock() + self._blocking_queries.limit_wait(request.max_query_time / 1e9)
 
         def limit_request() -> Any:
@@ -592,7 +598,8 @@ class Dispatcher:
                 if (reading := await find_shared()) is not None:
                     return reading
                 result = await query()
-                watch, read_at = store.watches.watch(result.topics), self._shared.count()
+                watch = store.watches.watch(result.topics)
+                read_at = self._shared.count()
                 joined = QueryResult(result.index, read.convert(await join_rows(result.value)), result.topics)
                 return Reading(joined, watch) if shared is None else shared.add(joined, watch, read_at)
 
@@ -620,7 +627,8 @@ class Dispatcher:
     def _reply(
         self, read: StoreRead, method: Method[Any, Any], request: Any, result: QueryResult[Any], consistency_level: Consistency
     ) -> Any:
-        replica, is_confirmed = self._replica, consistency_level == "consistent"
+        replica = self._replica
+        is_confirmed = consistency_level == "consistent"
         is_imported = method in methods.PEER_READS and request.peer_name
         return method.reply_type(
             index=result.index or 1,

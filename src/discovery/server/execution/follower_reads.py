@@ -95,11 +95,13 @@ class FollowerReads:
     async def _run_round(self) -> bool:
         async with self._lock:
             self._next = None
-            replica, condition = self._replica, self._replica.condition
+            replica = self._replica
+            condition = self._replica.condition
             if not replica.leader_address or replica.is_leader or condition.is_frozen or condition is Condition.STOPPED:
                 return False
             try:
-                request, started = ReadIndexRequest(follower=replica.server_id, term=replica.proven_term), runtime.monotonic()
+                request = ReadIndexRequest(follower=replica.server_id, term=replica.proven_term)
+                started = runtime.monotonic()
                 index = await replica.wait_for_leader_reply(self._request_index(replica.leader_address, request))
                 if replica.applied_index < index:
                     async with asyncio.timeout(_TIMEOUT_SECONDS + runtime.monotonic() - started):

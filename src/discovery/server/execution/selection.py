@@ -94,7 +94,8 @@ async def read_selected(
 
     Raises `DiscoveryError`.
     """
-    origin, has_filter = _find_origin(request, datacenter), _has_filter(request)
+    origin = _find_origin(request, datacenter)
+    has_filter = _has_filter(request)
     plain = replace(request, source=QuerySource()) if origin else request
     if has_filter:
         plain = replace(plain, **{name: empty for name, empty in _NO_FILTER.items() if hasattr(plain, name)})

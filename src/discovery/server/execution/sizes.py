@@ -254,7 +254,8 @@ def _measure_additions(catalog: Catalog, request: object) -> Generator[None, Non
             if not check.service_id:
                 add_version(node, check.check_id, check, stored)
             elif (service := services.get(key) or catalog.services.rows.get(key)) is not None:
-                name, growth = fold(service.service), measure_tags(service.tags)
+                name = fold(service.service)
+                growth = measure_tags(service.tags)
                 tag_bytes += len(name) + growth
                 if stored is not None and stored.service_id and fold(stored.service_name) == name:
                     growth -= measure_tags(stored.service_tags)

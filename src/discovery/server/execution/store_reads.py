@@ -86,7 +86,8 @@ async def join_rows(chunks: Chunks[Any]) -> list[Any]:
 
     Raises `LimitReached` if the memory for large responses is used up.
     """
-    pauses, share = Pauses(), response_share.get()
+    pauses = Pauses()
+    share = response_share.get()
     rows: list[Any] = []
     for chunk in chunks:
         rows += chunk

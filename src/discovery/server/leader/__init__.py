@@ -29,12 +29,14 @@ async def propose_groups(replica: Replica, groups: Sequence[Sequence[Command]]) 
     they share it. That matters when a rule that denies access moves from one policy to another: the rule must not be missing in
     between. Raises `NoLeader` and `OutcomeUnknown`.
     """
-    errors, proposed = list[str](), []
+    errors: list[str] = []
+    proposed = []
     commands = [command for group in groups for command in group]
     # A command that cannot be encoded, or for which there is no space, must not hold back the other groups.
     with suppress(ValueError, OverflowError, RequestFailed):
         if commands and len(encode_block(commands)) <= MAX_BLOCK_BYTES:
-            proposed, groups = [replica.propose_group(commands)], []
+            proposed = [replica.propose_group(commands)]
+            groups = []
     for group in groups:
         try:
             proposed.append(replica.propose_group(group))

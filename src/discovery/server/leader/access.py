@@ -90,7 +90,8 @@ class AccessDuty:
 
         They may be unable to read log commands that change ACLs.
         """
-        servers, peers = self._servers(), self._replica.configuration.ids()
+        servers = self._servers()
+        peers = self._replica.configuration.ids()
         others = (server for server in servers if server.id != self._replica.server_id and is_current(server, peers))
         return sorted(server.name for server in others if not server.access_control)
 
@@ -205,7 +206,8 @@ class AccessDuty:
     async def remove_expired(self) -> None:
         """Remove the tokens that have expired. Global ones are removed by the primary datacenter."""
         await self._replica.finish_entry()
-        now, acl = runtime.time_ns(), self._store.acl
+        now = runtime.time_ns()
+        acl = self._store.acl
         expired = [acl.tokens.rows[accessor] for accessor, expires in acl.expiring.items() if expires <= now]
         own = [token for token in expired if self._is_primary or token.local]
         for start in range(0, len(own), _BATCH):

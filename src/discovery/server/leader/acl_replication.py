@@ -136,7 +136,8 @@ class AclReplicator:
         return await self._primary.call(methods.ACL_ROLE_LIST, a.RoleListRequest(**self._query("roles", index)))
 
     async def _list_tokens(self, index: int) -> _TokenList:
-        requested_at, request = self._store.index, a.TokenListRequest(include_global=True, **self._query("tokens", index))
+        requested_at = self._store.index
+        request = a.TokenListRequest(include_global=True, **self._query("tokens", index))
         listed = await self._primary.call(methods.ACL_TOKEN_LIST, request)
         return _TokenList(listed.tokens or (), listed.index, requested_at)
 

@@ -170,7 +170,8 @@ class Autopilot:
             # The redundancy zones are in the catalog, which is empty in the middle of a restore.
             await self._replica.finish_entry()
             observations = self.observe()
-            previous, candidates = candidates, _find_stable_non_voters(observations)
+            previous = candidates
+            candidates = _find_stable_non_voters(observations)
             if clock() >= next_pass or candidates - previous:
                 next_pass = clock() + self._options.interval
                 await self._run_pass(observations)
@@ -400,7 +401,8 @@ def _status_name(member: ServerMember | None) -> str:
 
 def _format_last_contact(observation: Observation) -> str:
     """Return the last contact as a duration, or `-1ns` for servers that are not alive, as Consul does."""
-    member, last_contact = observation.member, observation.last_contact
+    member = observation.member
+    last_contact = observation.last_contact
     alive = member is not None and member.status == ALIVE and math.isfinite(last_contact)
     return str(Duration.from_seconds(last_contact)) if alive else "-1ns"
 

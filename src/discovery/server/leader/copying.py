@@ -84,12 +84,15 @@ class Replication:
 
     def reset(self) -> None:
         """Forget the results of earlier rounds."""
-        self.index, self.has_copied, self._is_failing = 0, False, False
+        self.index = 0
+        self.has_copied = False
+        self._is_failing = False
 
     async def run(self) -> None:
         """Copy each change, on the leader. Runs until it is cancelled, or raises `NoLeader`."""
         tasks = self._tasks = BackgroundTasks()
-        self._current_at, self._next_copy = runtime.monotonic(), None
+        self._current_at = runtime.monotonic()
+        self._next_copy = None
         self.reset()
         try:
             await follow(self._run_round, self._copier.pacing, self._record_error, is_fatal=lambda e: isinstance(e, NoLeader))
@@ -111,7 +114,9 @@ class Replication:
 
     async def _copy_wanted(self) -> None:
         async with self._lock:
-            wanted, self._wanted, self._next_copy = self._wanted, set(), None
+            wanted = self._wanted
+            self._wanted = set()
+            self._next_copy = None
             # If the error persists, the regular round reports it.
             with suppress(DiscoveryError):
                 if self._copier.copy_objects is not None and "" not in wanted:
@@ -136,7 +141,8 @@ class Replication:
         self.index = reply.index
         self.last_success = runtime.time_ns()
         self._current_at = received_at
-        self.has_copied, self._is_failing = True, False
+        self.has_copied = True
+        self._is_failing = False
         self._warn_at.clear()
         await self._after_round()
 

@@ -61,7 +61,8 @@ class NodeClaims:
         if not self.has_agent(node) or (not id_of(member) and (node.id or node.node != member.name)):
             return False
         if (address := self._find_replying(ServerId(node.id))) is not None:
-            server, (host, _, port) = parse_server(member), address.rpartition(":")
+            server = parse_server(member)
+            (host, _, port) = address.rpartition(":")
             if server is None or (server.id, server.host, server.port) != (node.id, normalize_host(host), int(port)):
                 return False
         is_registered = is_registered_by_agent(node.meta)

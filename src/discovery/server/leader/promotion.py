@@ -135,7 +135,8 @@ def _choose_zone_voters(servers: Sequence[ServerStatus]) -> set[ServerId]:
             dead_voters.append(best)
         standbys += filter(_is_usable, others)
     count = sum(server.id in voters and (server.voter or server.stable) for server in servers)
-    missing, spare = max(3, count | 1) - count, sorted(standbys, key=_rank) + dead_voters
+    missing = max(3, count | 1) - count
+    spare = sorted(standbys, key=_rank) + dead_voters
     return voters | {server.id for server in (spare[:missing] if len(spare) >= missing else dead_voters)}
 
 

@@ -219,7 +219,8 @@ class Reconciler:
         # After a restart of all servers, a majority can elect a leader before the others have joined.
         server_ids = self._replica.configuration.ids()
         join_seconds = self._awaits_members()
-        deadlines, self._unknown = self._unknown, {}
+        deadlines = self._unknown
+        self._unknown = {}
         for node in [node for node in nodes if not join_seconds and fold(node.node) not in names and node.id not in server_ids]:
             await pauses.pause_if_due()
             await self._replica.finish_entry()
@@ -248,7 +249,8 @@ class Reconciler:
         if await self._keep_if_reachable(node.node):
             self._unknown[node.node] = runtime.time() + self._reconnect_timeout
             return
-        now, reads = runtime.time(), self._store.catalog_reads
+        now = runtime.time()
+        reads = self._store.catalog_reads
         (check,) = reads.add_status_times(each for each in reads.node_checks(node.node).value if each.check_id == SERF_CHECK_ID)
         # Another output shows that a program has registered the check, for a node that never was a member.
         if self.is_catalog_restored or check.output not in (_ALIVE_OUTPUT, _DEAD_OUTPUT):
@@ -274,7 +276,8 @@ class Reconciler:
         Return the seconds after which another call is needed, or infinity.
         """
         await self._replica.finish_entry()
-        now, nodes = running_time.now(), [node for node in nodes if self._serf_status(node.node) == PASSING]
+        now = running_time.now()
+        nodes = [node for node in nodes if self._serf_status(node.node) == PASSING]
         # A new leader counts its election as contact with all servers, so contact only postpones the failure.
         self._absent_since = {
             node.node: now if self._has_contact(ServerId(node.id)) else self._absent_since.get(node.node, now) for node in nodes
@@ -380,7 +383,8 @@ class Reconciler:
                 address=member.address,
                 other_node=original.name,
             )
-        node, seconds = self._find_node(member.name), self._measure_difference(member)
+        node = self._find_node(member.name)
+        seconds = self._measure_difference(member)
         has_new_id = node is not None and node.id.lower() not in ("", id_of(member))
         # A new ID means a new machine, which loses the services of the old one. A live member refutes a forged ID in this time.
         if original is not None or (has_new_id and seconds < CONFIRMATION_TIME):
@@ -490,13 +494,16 @@ class Reconciler:
         stored = self._store.catalog.nodes.find_by_id(member_id) if member_id else None
         if stored is None or self._find_node(member.name) is not None:
             return None
-        name, address = fold(stored.node), (member.address, member.port)
+        name = fold(stored.node)
+        address = (member.address, member.port)
         owners = (other for other in self._members() if fold(other.name) == name and other.status == ALIVE)
         return next((owner for owner in owners if (owner.address, owner.port) != address), None)
 
     def _measure_difference(self, member: Member) -> float:
         """Return for how many seconds a member's ID or address has differed from its node in the catalog. 0 if they match."""
-        node, claim, now = self._find_node(member.name), (id_of(member), member.address), running_time.now()
+        node = self._find_node(member.name)
+        claim = (id_of(member), member.address)
+        now = running_time.now()
         known, since = self._differences.pop(member.name, (claim, now))
         if node is None or (node.id.lower(), node.address) == claim:
             return 0.0

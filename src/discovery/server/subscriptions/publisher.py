@@ -58,7 +58,8 @@ class _Cursors:
         self._key = cluster_id.encode()[: blake2b.MAX_KEY_SIZE]
         self._name = fold(call.request.service_name)
         self._sees_service = call.sees_all((NODE,)) and sees_service(call, call.request.service_name)
-        self._complete, self._partial = self._hash("complete"), self._hash(f"permissions {call.identity.authorizer.key}")
+        self._complete = self._hash("complete")
+        self._partial = self._hash(f"permissions {call.identity.authorizer.key}")
 
     def create(self, digest: int, *, has_hidden: bool) -> str:
         permissions = self._complete if self._sees_service and not has_hidden else self._partial
@@ -152,7 +153,9 @@ class Subscription:
         messages = await update.encode(form, hidden, lowest_index)
         self.raise_if_ended()
         self._hidden_count = (0 if update.is_snapshot else self._hidden_count) + update.count_growth(hidden)
-        self.index, self._digest, self._missed = update.index, update.digest, None
+        self.index = update.index
+        self._digest = update.digest
+        self._missed = None
         return update, messages
 
     def on_invalid(self, callback: Callable[[], None]) -> Callable[[], None]:
@@ -166,10 +169,13 @@ class Subscription:
         Otherwise do nothing, so that the subscriber gets a snapshot.
         """
         request: ServiceSpecificRequest = call.request
-        topic, cursors, index = self._topic, self._cursors, request.min_query_index
+        topic = self._topic
+        cursors = self._cursors
+        index = request.min_query_index
         if cursors is None or index <= 0:
             return
-        updates, missed = topic.list_changes(index), None
+        updates = topic.list_changes(index)
+        missed = None
         digest = (updates[0].former_digest or 0) if updates else topic.digest
         if not updates and index != topic.index:
             if index > topic.index or request.connect or not cursors.is_complete(cursor):
@@ -185,7 +191,10 @@ class Subscription:
                 hidden_count -= update.count_growth(await update.find_hidden(self._visibility))
         is_valid = not hidden_count if missed else cursor == cursors.create(digest, has_hidden=bool(hidden_count))
         if is_valid:
-            self.index, self._digest, self._hidden_count, self._missed = index, digest, hidden_count, missed
+            self.index = index
+            self._digest = digest
+            self._hidden_count = hidden_count
+            self._missed = missed
         self.raise_if_ended()
 
     async def _wait_until(self, condition: Callable[[], bool]) -> None:
@@ -251,13 +260,15 @@ class Publisher:
                 yield self._add(key, request, None, stack)
 
     async def _subscribe_locally(self, request: ServiceSpecificRequest, cursor: str | None, stack: ExitStack) -> Subscription:
-        server, index = self._server, request.min_query_index
+        server = self._server
+        index = request.min_query_index
         await self._require_state(index)
         identity = await server.identities.resolve(request.token)
         call = Call(identity, request, server.store, server.replica.finish_entry)
         key = (fold(request.service_name), request.connect, "", "", request.peer_name)
         subscription = self._add(key, request, call.for_imports() if request.peer_name else call, stack)
-        topic, can_resume = subscription._topic, index > 1
+        topic = subscription._topic
+        can_resume = index > 1
         if server.identities.enabled:
             stack.callback(server.identities.on_change(request.token, subscription._invalidate))
             token = server.store.acl.find_token(request.token or ANONYMOUS_SECRET)

@@ -39,7 +39,9 @@ def _encode_instance(instance: CheckServiceNode, is_removed: bool) -> bytes:
 
 
 def _encode_parts(_index: int, items: Sequence[bytes], _is_snapshot: bool) -> list[bytes]:
-    parts, start, size = [], 0, 0
+    parts = []
+    start = 0
+    size = 0
     for end, item in enumerate(items, 1):
         size += len(item)
         if size >= _PART_BYTES or end == len(items):
@@ -47,7 +49,8 @@ def _encode_parts(_index: int, items: Sequence[bytes], _is_snapshot: bool) -> li
             for each in items[start:end]:
                 fields.setdefault("Removed" if each.startswith(_PAIR) else "Nodes", []).append(msgspec.Raw(each))
             parts.append(go_msgpack.encode(fields))
-            start, size = end, 0
+            start = end
+            size = 0
     return parts
 
 

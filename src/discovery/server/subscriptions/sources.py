@@ -35,7 +35,8 @@ _Changes = dict[Key, Entry | None]
 async def follow_store(server: ServerContext, topic: Topic, request: ServiceSpecificRequest) -> None:
     """Publish the instances of a service in the own store. Raises `ViewInvalid` after a restore."""
     await server.replica.finish_entry()
-    reader, changed = _StoreReader(server.store, topic, request), asyncio.Event()
+    reader = _StoreReader(server.store, topic, request)
+    changed = asyncio.Event()
 
     def notice_change() -> None:
         topic.is_current = False
@@ -80,7 +81,9 @@ class _StoreReader:
 
         The store may change between calls. Raises `ViewInvalid` after a restore.
         """
-        store, unread, request = self._store, self._unread, self._request
+        store = self._store
+        unread = self._unread
+        request = self._request
         if store.watches.restores != self._restores:
             raise ViewInvalid(_RESTORED)
         reads = store.reads_of(request.peer_name)
@@ -105,7 +108,8 @@ class _StoreReader:
                 self._changes.pop(key, None)
         if unread:
             return None
-        changes, self._changes = self._changes, {}
+        changes = self._changes
+        self._changes = {}
         return QueryResult(selection.index, changes, selection.topics)
 
 
@@ -131,7 +135,8 @@ def find_missed(store: StateStore, topic: Topic, name: str, index: int, may_read
     """
     if store.index - index > _MAX_MISSED_COMMANDS or not store.feed.is_complete_after(index):
         return None
-    folded, removed = fold(name), set()
+    folded = fold(name)
+    removed = set()
     for record in store.feed.iterate_after(index):
         if record.item[0] == SERVICE and (names := [each for each in record.services if fold(each) == folded]):
             if not all(map(may_read, names)):

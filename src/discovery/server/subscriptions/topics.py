@@ -143,7 +143,8 @@ class Update:
             return self._messages[key]
 
     async def _encode_instances(self, form: Format, hidden: bytes) -> list[bytes]:
-        pauses, parts = Pauses(), []
+        pauses = Pauses()
+        parts = []
         for position, entry in enumerate(self._entries):
             if not (hidden and hidden[position]):
                 if form not in entry.encodings:
@@ -200,7 +201,9 @@ class Topic:
         self._notify()
 
     def _apply(self, index: int, changes: Mapping[Key, Entry | None]) -> None:
-        removed, added, former_digest = [], [], self.digest
+        removed = []
+        added = []
+        former_digest = self.digest
         for key, entry in changes.items():
             if (old := self.entries.pop(key, None)) is not None:
                 self.digest ^= old.digest
@@ -218,7 +221,8 @@ class Topic:
             self._history_size += update.size
             while len(self.history) > HISTORY_CHANGES or self._history_size > max(_HISTORY_INSTANCES, update.size):
                 self._drop_oldest_change()
-        self.index, self._snapshot = index, None
+        self.index = index
+        self._snapshot = None
 
     def drop_expired_changes(self) -> None:
         """Remove the changes from the history that are too old."""

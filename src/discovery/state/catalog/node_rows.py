@@ -79,7 +79,9 @@ class NodeRowsCache:
         del self._outdated[name]
         node = self._nodes.rows.get(name)
         if node is not None:
-            services, checks, times = self._services.rows, self._checks.rows, self._status_times
+            services = self._services.rows
+            checks = self._checks.rows
+            times = self._status_times
             check_keys = self._checks.by_node[name]
             record = NodeRows(
                 node,

@@ -232,7 +232,8 @@ class CatalogReads:
 
     def _find_gateways(self, kind: str, name: str) -> tuple[list[Key], tuple[Topic, ...]]:
         """Return the instances of all gateways of `kind` that are linked to a service, and the topics to watch."""
-        rows, by_name = self._services.rows, self._services.by_name
+        rows = self._services.rows
+        by_name = self._services.by_name
         gateways = set(self._config_entries.gateways_of(kind, name))
         topics = [kind_topic(kind)]
         if wildcard_gateways := self._config_entries.gateways_of(kind, WILDCARD):
@@ -256,7 +257,8 @@ class CatalogReads:
         For an ingress gateway, the service must be in the mesh. For a terminating gateway, the service must have an instance
         outside the mesh or a `Destination`, because the gateway could otherwise not forward its connections.
         """
-        rows, keys = self._services.rows, self._services.by_name[name]
+        rows = self._services.rows
+        keys = self._services.by_name[name]
         if name == CONSUL_SERVICE:
             return False
         if gateway_kind == INGRESS_GATEWAY:
@@ -278,7 +280,10 @@ class CatalogReads:
 
     def _build_health(self, keys: Iterable[Key]) -> list[CheckServiceNode]:
         """Return the instances with these keys, each with its checks. The node's checks come before the instance's own checks."""
-        nodes, services, checks, by_instance = self._nodes.rows, self._services.rows, self._checks.rows, self._checks.by_instance
+        nodes = self._nodes.rows
+        services = self._services.rows
+        checks = self._checks.rows
+        by_instance = self._checks.by_instance
         return [
             CheckServiceNode(
                 nodes[key[0]],
@@ -313,7 +318,8 @@ class CatalogReads:
 
     def large_service_nodes(self, name: str) -> QueryResult[Chunks[ServiceNode]]:
         """Return the instances of a service without their checks, in chunks. This is for services with thousands of instances."""
-        folded, view = fold(name), self.catalog.node_rows.view()
+        folded = fold(name)
+        view = self.catalog.node_rows.view()
         chunks = (
             [build_service_node(rows.node, self._show(service))] if fold(service.service) == folded else []
             for rows in view.rows()
@@ -407,7 +413,8 @@ def read_usage(reads: CatalogReads) -> QueryResult[Chunks[ServiceUsage]]:
 
     All chunks are empty except the last, whose only item is the result.
     """
-    nodes, instances = reads.nodes(None), reads.service_dump(None, with_times=False)
+    nodes = reads.nodes(None)
+    instances = reads.service_dump(None, with_times=False)
     topics = tuple(dict.fromkeys((*nodes.topics, *instances.topics)))
     return QueryResult(max(nodes.index, instances.index), _count(nodes.value, instances.value), topics)
 

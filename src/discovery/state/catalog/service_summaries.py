@@ -50,7 +50,8 @@ class ServiceSummaries:
             self._changed_nodes[name] = None
 
     def _on_service_change(self, key: Key, old: NodeService | None, new: NodeService | None) -> None:
-        old_name, new_name = old.service if old is not None else "", new.service if new is not None else ""
+        old_name = old.service if old is not None else ""
+        new_name = new.service if new is not None else ""
         self._built.pop(old_name, None)
         self._built.pop(new_name, None)
         if old is None or new is None or old_name != new_name or old.tags != new.tags:
@@ -121,7 +122,8 @@ class ServiceSummaries:
         return [built.get(name) or self._build(name) for name in sorted(self._services.tag_counts)]
 
     def _build(self, name: str) -> ServiceSummary:
-        services, nodes = self._services.rows, self._nodes.rows
+        services = self._services.rows
+        nodes = self._nodes.rows
         keys = [key for key in self._services.by_name[fold(name)] if services[key].service == name]
         instances = [services[key] for key in keys]
         checks = self._count_checks(keys)
@@ -141,7 +143,8 @@ class ServiceSummaries:
 
     def _count_checks(self, instances: list[Key]) -> Counter[str]:
         """Return the number of checks by status. The checks of a node count once for each of its instances."""
-        by_instance, rows = self._checks.by_instance, self._checks.rows
+        by_instance = self._checks.by_instance
+        rows = self._checks.rows
         counts = Counter([rows[check].status for key in instances for check in by_instance[key]])
         for node, count in Counter([key[0] for key in instances]).items():
             for check in by_instance[node, ""]:

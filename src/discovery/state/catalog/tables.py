@@ -29,7 +29,8 @@ class NodeTable(Table[str, Node]):
 
     def _set_row(self, key: str, old: Node | None, new: Node | None) -> None:
         super()._set_row(key, old, new)
-        old_id, new_id = fold(old.id) if old is not None else "", fold(new.id) if new is not None else ""
+        old_id = fold(old.id) if old is not None else ""
+        new_id = fold(new.id) if new is not None else ""
         if old_id == new_id:
             return
         if old_id:
@@ -58,7 +59,8 @@ class NodeTable(Table[str, Node]):
     def find_by_id_prefix(self, prefix: str) -> Node | None:
         """Return the node whose id starts with `prefix` (in lower case). Return None if no id or several ids match."""
         ids = self._names_by_id.keys_under(prefix)
-        first, second = next(ids, None), next(ids, None)
+        first = next(ids, None)
+        second = next(ids, None)
         return self.find_by_id(first) if first is not None and second is None else None
 
 

@@ -208,7 +208,8 @@ class Catalog:
             if node.id and not by_name:
                 self._require_free_name(node, f'Error while renaming Node ID: "{node.id}"', may_adopt=True)
             existing = self.find_node(node.node)
-        index, peer = self._changes.index, self._topics.peer_name
+        index = self._changes.index
+        peer = self._topics.peer_name
         if existing is None:
             node = replace(node, create_index=index, modify_index=index, peer_name=peer)
         else:
@@ -223,7 +224,8 @@ class Catalog:
         old = self.nodes.rows.get(key)
         self.nodes.put(key, node)
         self._topics.touch(NODES, node_topic(key))
-        old_id, new_id = fold(old.id) if old is not None else "", fold(node.id)
+        old_id = fold(old.id) if old is not None else ""
+        new_id = fold(node.id)
         if old_id and old_id != new_id:
             self._delete_id_topic(old_id)
         if new_id:
@@ -282,7 +284,8 @@ class Catalog:
         if not service.id:
             raise InvalidRequest("failed inserting service: object missing primary index")
         existing = self.services.rows.get(key)
-        index, peer = self._changes.index, self._topics.peer_name
+        index = self._changes.index
+        peer = self._topics.peer_name
         created, modified = (existing.create_index, existing.modify_index) if existing is not None else (index, index)
         service = replace(self._intern_service(service, existing), create_index=created, modify_index=modified, peer_name=peer)
         if service == existing:
@@ -313,7 +316,8 @@ class Catalog:
         """Mark the topics of an added, updated or removed instance as changed. `versions` has its old and new rows."""
         self._topics.touch(SERVICES, node_topic(node))
         for version in versions:
-            name, connect = fold(version.service), connect_name(version)
+            name = fold(version.service)
+            connect = connect_name(version)
             self.health_cache.pop(name, None)
             self._touch_or_delete(service_topic(name), exists=bool(self.services.by_name[name]))
             if connect is not None:
@@ -337,7 +341,8 @@ class Catalog:
             raise InvalidRequest("failed inserting check: object missing primary index")
         key = (node_key, fold(check.check_id))
         existing = self.checks.rows.get(key)
-        index, peer = self._changes.index, self._topics.peer_name
+        index = self._changes.index
+        peer = self._topics.peer_name
         created, modified = (existing.create_index, existing.modify_index) if existing is not None else (index, index)
         check = replace(self._complete_check(check, node), create_index=created, modify_index=modified, peer_name=peer)
         if check.status == CRITICAL:
@@ -381,12 +386,14 @@ class Catalog:
 
     def _complete_check(self, check: HealthCheck, node: Node) -> HealthCheck:
         """Fill in the defaults of a check and the name and tags of its service."""
-        name, tags = check.service_name, check.service_tags
+        name = check.service_name
+        tags = check.service_tags
         if check.service_id:
             service = self.find_service(node.node, check.service_id)
             if service is None:
                 raise InvalidRequest("Missing service registration")
-            name, tags = service.service, service.tags
+            name = service.service
+            tags = service.tags
         return replace(
             check,
             node=node.node,
@@ -432,7 +439,8 @@ class Catalog:
         service = self.services.rows.get(key)
         if service is None:
             return
-        name, connect = fold(service.service), connect_name(service)
+        name = fold(service.service)
+        connect = connect_name(service)
         self.health_cache.pop(name, None)
         self._topics.touch(service_topic(name))
         if connect is not None:
@@ -474,7 +482,9 @@ class Catalog:
 
     def _intern_service(self, service: NodeService, existing: NodeService | None) -> NodeService:
         """Return a copy of `service` that shares equal field values with another instance or with constants, to save memory."""
-        weights, proxy, connect = service.weights, service.proxy, service.connect
+        weights = service.weights
+        proxy = service.proxy
+        connect = service.connect
         other = existing or self.services.any_instance(fold(service.service)) or service
         return replace(
             service,

@@ -144,7 +144,8 @@ class OrderedMap(Generic[R]):
         if position == len(self._runs):
             return []
         run = self._runs[position]
-        start, end = bisect_left(run, first), len(run) if stop is None or run[-1] < stop else bisect_left(run, stop)
+        start = bisect_left(run, first)
+        end = len(run) if stop is None or run[-1] < stop else bisect_left(run, stop)
         if start == end:
             return []
         keys = run[start:end]
@@ -174,7 +175,10 @@ class OrderedMap(Generic[R]):
         self._runs[position : position + 1] = runs
         self._last_keys[position : position + 1] = [run[-1] for run in runs]
         # The views of `other` keep its former dict, which no longer changes.
-        other.rows, other._runs, other._last_keys, other._views = LargeDict(), [], [], []
+        other.rows = LargeDict()
+        other._runs = []
+        other._last_keys = []
+        other._views = []
 
     def load(self, rows: Iterable[tuple[str, R]]) -> None:
         """Append rows. Raises `ValueError` if a key is not greater than all keys before it."""
@@ -212,7 +216,8 @@ class OrderedMap(Generic[R]):
         if len(run) >= 2 * _RUN_SIZE:
             self._runs.insert(position, run[:_RUN_SIZE])
             self._last_keys.insert(position, run[_RUN_SIZE - 1])
-            position, run = position + 1, run[_RUN_SIZE:]
+            position = position + 1
+            run = run[_RUN_SIZE:]
         self._set_run(position, run)
 
     def _remove_key(self, key: str) -> None:
@@ -245,7 +250,8 @@ class OrderedMap(Generic[R]):
     def _runs_between(self, first: str, stop: str | None) -> Iterator[Run]:
         for position in range(bisect_left(self._last_keys, first), len(self._runs)):
             run = self._runs[position]
-            begins_within, ends_within = run[0] >= first, stop is None or run[-1] < stop
+            begins_within = run[0] >= first
+            ends_within = stop is None or run[-1] < stop
             if begins_within and ends_within:
                 yield run
             else:

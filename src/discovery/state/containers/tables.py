@@ -404,7 +404,8 @@ class Topics:
 
     def touch(self, *topics: Topic) -> None:
         """Record that the current command changes `topics`."""
-        changes, indexes = self._changes, self.indexes
+        changes = self._changes
+        indexes = self.indexes
         index = changes.index
         for topic in topics:
             old = indexes.get(topic)
@@ -437,7 +438,8 @@ class Topics:
 
     def latest_index(self, *topics: Topic) -> int:
         """Return the state index of the last change to any of `topics`. It is never below `MIN_INDEX` or the index of `START`."""
-        indexes, tombstones = self.indexes, self.tombstones
+        indexes = self.indexes
+        tombstones = self.tombstones
         return max([indexes.get(START, MIN_INDEX), *(indexes.get(topic) or tombstones.get(topic, MIN_INDEX) for topic in topics)])
 
     def read(self, value: T, *topics: Topic) -> QueryResult[T]:

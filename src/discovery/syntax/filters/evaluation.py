@@ -99,7 +99,8 @@ def _compile_step(kind: Any, path: tuple[str, ...], comparison: Comparison, patt
 
     `kind` is the type of the value. Return None if that type has no such field.
     """
-    name, rest = path[0], path[1:]
+    name = path[0]
+    rest = path[1:]
     origin = get_origin(kind)
     if origin is list:
         element = _without_none(get_args(kind)[0])

@@ -117,7 +117,8 @@ def get_parser() -> "Lark":
         The keyword also gets priority over the terminal for names, which matches the same word.
         """
         if terminal.pattern.value.isalpha():
-            terminal.pattern, terminal.priority = PatternRE(terminal.pattern.value + "(?![A-Za-z0-9_/])"), 1
+            terminal.pattern = PatternRE(terminal.pattern.value + "(?![A-Za-z0-9_/])")
+            terminal.priority = 1
 
     class ExpressionBuilder(Transformer[Any, Expression]):
         """Builds the `Expression` during parsing. Each method handles the grammar rule of the same name."""
@@ -195,9 +196,11 @@ def _format_syntax_error(text: str, error: "UnexpectedInput") -> str:
     """Return line, column and offset of a syntax error, and the terminals that were expected there."""
     from lark import UnexpectedCharacters, UnexpectedToken
 
-    offset, allowed = len(text), set[str]()
+    offset = len(text)
+    allowed: set[str] = set()
     if isinstance(error, UnexpectedCharacters):
-        offset, allowed = error.pos_in_stream or 0, set(error.allowed or ())
+        offset = error.pos_in_stream or 0
+        allowed = set(error.allowed or ())
     elif isinstance(error, UnexpectedToken):
         token = error.token
         offset = len(text) if token.type == "$END" or token.start_pos is None else token.start_pos

@@ -128,7 +128,8 @@ class ClientCall(Connection):
 
     def _end(self, error: GrpcError | None) -> None:
         if not self.has_ended:
-            self.has_ended, self._error = True, error
+            self.has_ended = True
+            self._error = error
             self._unsent.clear()
             self._changed.set()
             self.transport.abort()
@@ -236,14 +237,18 @@ class ClientCall(Connection):
 
     async def _read(self) -> None:
         loop = asyncio.get_running_loop()
-        overhead, counted_at, reason = 0.0, loop.time(), "the server has closed the connection"
+        overhead = 0.0
+        counted_at = loop.time()
+        reason = "the server has closed the connection"
         try:
             while not self.has_ended and (data := await self._reader.read(_READ_BYTES)):
-                before, now = len(self._received), loop.time()
+                before = len(self._received)
+                now = loop.time()
                 for event in self._h2.receive_data(data):
                     self._handle(event)
                 overhead = max(0.0, overhead - (now - counted_at) * OVERHEAD_BYTES_PER_SECOND)
-                overhead, counted_at = overhead + len(data) - (len(self._received) - before), now
+                overhead = overhead + len(data) - (len(self._received) - before)
+                counted_at = now
                 self._flush()
                 await asyncio.sleep(max(0.0, overhead - _OVERHEAD_BURST_BYTES) / OVERHEAD_BYTES_PER_SECOND)
         except H2Error as error:

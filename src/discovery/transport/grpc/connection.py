@@ -117,7 +117,8 @@ class GrpcConnection(asyncio.Protocol):
         if self._receiver.receive_single_request(data, self):
             return
         if now - self._overhead_since >= 1:
-            self._overhead_since, self._receiver.overhead_frames = now, 0
+            self._overhead_since = now
+            self._receiver.overhead_frames = 0
         self._is_flush_due = True
         try:
             has_more = self._receiver.receive(data, self)
@@ -140,7 +141,8 @@ class GrpcConnection(asyncio.Protocol):
     def _resume_reading(self) -> None:
         if self._transport.is_closing():
             return
-        data, self._held_input = b"".join(self._held_input or ()), None
+        data = b"".join(self._held_input or ())
+        self._held_input = None
         self.data_received(data)
         if self._held_input is None and not self._is_closed:
             self._transport.resume_reading()
@@ -160,7 +162,8 @@ class GrpcConnection(asyncio.Protocol):
 
     def _start_timers(self) -> None:
         timeouts = self._channel.new_timeouts
-        delay, now = 0.0, self._loop.time()
+        delay = 0.0
+        now = self._loop.time()
         for call, (started_at, timeout) in list(islice(timeouts.items(), _STREAMS_PER_STEP)):
             if (delay := started_at + _TIMER_DELAY_SECONDS - now) > 0:
                 break
@@ -228,7 +231,8 @@ class GrpcConnection(asyncio.Protocol):
         is_early = is_idle and interval < self._options.keepalive_min_time
         self._receiver.overhead_frames += is_idle
         self._early_pings = self._early_pings + 1 if is_early else 0
-        self._pinged_at, self._progress_at_ping = self._received_at, progress
+        self._pinged_at = self._received_at
+        self._progress_at_ping = progress
         if self._early_pings > _MAX_EARLY_PINGS:
             # Clients recognize this text, and double their interval.
             raise Http2Error("too_many_pings", ErrorCode.ENHANCE_YOUR_CALM)
@@ -245,7 +249,8 @@ class GrpcConnection(asyncio.Protocol):
         self._schedule_flush()
 
     def _keep_alive(self) -> None:
-        interval, timeout = self._options.keepalive_interval, self._options.keepalive_timeout
+        interval = self._options.keepalive_interval
+        timeout = self._options.keepalive_timeout
         if not self._receiver.has_settings:
             self.abort("the client has not completed the handshake of HTTP/2")
         elif self._awaits_reply:

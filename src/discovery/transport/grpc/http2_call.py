@@ -130,7 +130,8 @@ class GrpcCall(Call):
         self._channel.schedule_flush()
 
     def _read_messages(self, buffer: bytearray, is_last: bool) -> None:
-        limit, max_unread = self._channel.options.max_message_bytes, self._channel.options.max_unread_bytes
+        limit = self._channel.options.max_message_bytes
+        max_unread = self._channel.options.max_unread_bytes
         if self.route.request_limits:
             limit = self.route.request_limits[self._has_sent_headers]
             max_unread = max(max_unread, 2 * limit)
@@ -208,7 +209,9 @@ class GrpcCall(Call):
 
     def _discard_requests(self) -> None:
         self._channel.running_bytes -= self._running_bytes
-        self._partial, self._queued_bytes, self._running_bytes = None, 0, 0
+        self._partial = None
+        self._queued_bytes = 0
+        self._running_bytes = 0
         self._count_unread()
         self._end_upload()
 
@@ -233,7 +236,8 @@ class GrpcCall(Call):
             self._finish(Status.RESOURCE_EXHAUSTED, "too many unread responses on this connection, request fewer at a time")
 
     def _write_message(self, message: bytes) -> None:
-        sender, stream = self._channel.sender, self._stream
+        sender = self._channel.sender
+        stream = self._stream
         if not self._has_sent_headers:
             self._has_sent_headers = True
             sender.send_headers(stream, RESPONSE_HEADERS)

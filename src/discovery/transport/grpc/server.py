@@ -130,7 +130,8 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._protocol is None:
-            data, self._first_bytes = self._first_bytes + data, b""
+            data = self._first_bytes + data
+            self._first_bytes = b""
             if self not in self._owner._open:
                 return
             if _HTTP2_START.startswith(data):
@@ -162,7 +163,8 @@ class _Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._timer.cancel()
         self._owner._remove(self)
-        protocol, self._protocol = self._protocol, None
+        protocol = self._protocol
+        self._protocol = None
         if protocol is not None:
             protocol.connection_lost(exc)
 

@@ -127,7 +127,8 @@ class TlsListener:
             del self._handshakes[host]
 
     async def _handle(self, connection: socket.socket, host: str) -> None:
-        client, established = host or "socket file", False
+        client = host or "socket file"
+        established = False
         try:
             async with asyncio.timeout(self._timeout):
                 first = await _peek_first_byte(connection)

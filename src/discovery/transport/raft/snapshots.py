@@ -124,7 +124,9 @@ class OutboundSnapshot(FrameConnection):
     def _check_acknowledgement(self, frame: bytes) -> None:
         if len(frame) < _OFFSET.size or not self._expected:
             raise ConnectionAbortedError("invalid acknowledgement of a snapshot frame")
-        offset, reason, expected = _OFFSET.unpack_from(frame)[0], frame[_OFFSET.size :], self._expected[0]
+        offset = _OFFSET.unpack_from(frame)[0]
+        reason = frame[_OFFSET.size :]
+        expected = self._expected[0]
         if reason:
             raise SnapshotRefused(reason.decode(errors="replace"))
         if expected not in (None, offset):
@@ -235,7 +237,8 @@ class InboundSnapshot:
     async def _refuse(self, reason: str) -> bytes:
         """Discard the snapshot, and return the reason for the acknowledgement."""
         log.warning("refusing snapshot", extra=fields(sender=self._sender, peer=self._connection.peer, reason=reason))
-        self._is_refused, self._queued_bytes = True, 0
+        self._is_refused = True
+        self._queued_bytes = 0
         self._frames.clear()
         if self._sink is not None:
             await self._sink.abort()

@@ -114,7 +114,8 @@ class Backlog:
         shared = self.take_shared(reply)
         # A shared encoding exists once for all. Other replies than those of queries may contain the results of writes.
         needs_memory = shared is None and isinstance(reply, QueryMeta)
-        share, part_count = response_share.get(), 0
+        share = response_share.get()
+        part_count = 0
         share.on_stall = self._on_stall
         self._add_waiting(size)
         try:
@@ -168,7 +169,8 @@ class Backlog:
         """
         unsent_bytes = self._get_unsent_bytes()
         if unsent_bytes <= self._most_unsent_bytes - LARGE_BYTES:
-            self._progress_at, self._most_unsent_bytes = runtime.monotonic(), unsent_bytes
+            self._progress_at = runtime.monotonic()
+            self._most_unsent_bytes = unsent_bytes
         else:
             self._most_unsent_bytes = max(self._most_unsent_bytes, unsent_bytes)
 

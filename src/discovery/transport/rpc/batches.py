@@ -177,7 +177,8 @@ class BatchClient:
                 self._is_reading = False
         key = address, method, () if method.write else (requests[0].allow_stale, requests[0].require_consistent)
         batch = self._open.get(key) or self._open_batch(key)
-        batches, start = [batch], len(batch.bodies)
+        batches = [batch]
+        start = len(batch.bodies)
         for body in go_msgpack.encode_each(requests):
             if batch.bodies and (batch.size + len(body) > MAX_BYTES or len(batch.bodies) == MAX_WRITES):
                 batch = self._open_batch(key)
@@ -244,7 +245,8 @@ def _decode_outcomes(reply: BatchReply, method: Method[Any, Any], count: int) ->
     try:
         if not any(reply.errors):
             return go_msgpack.decode_each(reply.bodies, method.reply_type)
-        statuses, kinds = chain(reply.statuses or (), repeat(0)), chain(reply.kinds or (), repeat(""))
+        statuses = chain(reply.statuses or (), repeat(0))
+        kinds = chain(reply.kinds or (), repeat(""))
         return [
             _convert_error(RpcError(text, status, kind), method) if text else decode(body)
             for body, text, status, kind in zip(reply.bodies, reply.errors, statuses, kinds, strict=False)
@@ -312,7 +314,8 @@ def _limit_values(outcomes: Sequence[object]) -> Sequence[object]:
     """Replace the replies with the longest values by `SendAlone`, until the other values fit into `MAX_VALUE_BYTES`."""
     sizes = list(map(_count_value_bytes, outcomes))
     if (total := sum(sizes)) > MAX_VALUE_BYTES:
-        outcomes, positions = list(outcomes), sorted(range(len(sizes)), key=sizes.__getitem__)
+        outcomes = list(outcomes)
+        positions = sorted(range(len(sizes)), key=sizes.__getitem__)
         while total > MAX_VALUE_BYTES:
             position = positions.pop()
             outcomes[position] = SendAlone()
@@ -322,7 +325,8 @@ def _limit_values(outcomes: Sequence[object]) -> Sequence[object]:
 
 
 def _decode_in_steps(method: Method[Any, Any], bodies: list[bytes]) -> Generator[None, None, list[Any]]:
-    decode, requests = go_msgpack.make_decoder(cast(Hashable, method.request_type)), []
+    decode = go_msgpack.make_decoder(cast(Hashable, method.request_type))
+    requests = []
     for body in bodies:
         if bounded_decode.is_simple(body):
             requests.append(decode(body))
@@ -345,7 +349,8 @@ def _check_batch(request: BatchRequest, method: Method[Any, Any] | None) -> Meth
     """
     if method is None or not method.batched:
         raise RequestFailed(f"rpc: can't find method {request.method[:64]} for batches", kind=ErrorKind.METHOD_NOT_BATCHED)
-    count, size = len(request.bodies), sum(map(len, request.bodies))
+    count = len(request.bodies)
+    size = sum(map(len, request.bodies))
     if not 0 < count <= MAX_WRITES or size > MAX_BYTES:
         raise RequestFailed(f"batch of {count} writes and {size} bytes, expected 1 to {MAX_WRITES} and at most {MAX_BYTES} bytes")
     return method

@@ -72,7 +72,8 @@ class RpcBuffers:
     def set_replies(self, connection: Connection, size: int) -> None:
         """Record the size of the replies that the client has not read yet."""
         usage = self._get_usage(connection)
-        change, usage.replies = size - usage.replies, size
+        change = size - usage.replies
+        usage.replies = size
         self._add(connection, usage, change)
 
     def _get_usage(self, connection: Connection) -> _Usage:

@@ -203,7 +203,8 @@ class RpcPool:
         If this agent only stopped reading the stream, the reply would fill the server's buffer for this connection, and delay all
         other replies.
         """
-        share, body = response_share.get(), go_msgpack.encode(request)
+        share = response_share.get()
+        body = go_msgpack.encode(request)
         if is_blocking(request):
             share.release()
         elif (method, body) in self._large_queries:
@@ -524,7 +525,8 @@ class ServerConnection(MultiplexedConnection):
             raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
         stream_id = self._idle.pop() if self._idle else self._open_stream()
         stream = self._streams[stream_id]
-        stream.reply, stream.share = asyncio.get_running_loop().create_future(), share
+        stream.reply = asyncio.get_running_loop().create_future()
+        stream.share = share
         stream.query = None if share is None else (method, body)
         self._send_request(stream_id, number, method, body)
         try:
@@ -640,7 +642,8 @@ class ServerConnection(MultiplexedConnection):
         started them yet.
         """
         for stream_id, stream in list(self._streams.items()):
-            share, reply = stream.share, stream.reply
+            share = stream.share
+            reply = stream.reply
             if stream.query == query and share and reply and not (reply.done() or share.try_acquire()):
                 stream.parser.clear()
                 reply.set_exception(LimitReached())
@@ -667,7 +670,8 @@ class ServerConnection(MultiplexedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_unusable(self)
-        reason, sent = self.abort_reason or (str(exc) if exc else "EOF") + self._refusal_hint, True
+        reason = self.abort_reason or (str(exc) if exc else "EOF") + self._refusal_hint
+        sent = True
         if isinstance(exc, ssl.SSLError) and "ALERT" in (exc.reason or ""):
             reason = describe_tls_error(exc, verified_by="verify_outgoing").describe(self.address)
             # In TLS 1.3, the client sends before the server has checked its certificate (RFC 8446, section 4.4.2.4).

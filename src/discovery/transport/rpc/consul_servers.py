@@ -56,7 +56,8 @@ async def _require_known_fields(send: Send, request: Document, entry: Document) 
 
 
 async def _apply_intention(send: Send, request: Document) -> str:
-    intention, operation = request["Intention"] or {}, request["Op"]
+    intention = request["Intention"] or {}
+    operation = request["Op"]
     if consul_intentions.has_remote_source(intention) or (intention.get("Permissions") and operation in ("create", "update")):
         raise InvalidRequest(format_errors(["Write Permissions and remote sources in a service-intentions entry."]))
     await _require_known_fields(send, request, intention)
@@ -71,7 +72,8 @@ async def _apply_intention(send: Send, request: Document) -> str:
 
 async def _apply_by_id(send: Send, request: Document) -> None:
     """Write or delete the intention between two services on Consul 1.8, which selects intentions only by their ID."""
-    intention, is_deletion = request["Intention"], request["Op"] == "delete"
+    intention = request["Intention"]
+    is_deletion = request["Op"] == "delete"
     if intention.get("Permissions"):
         raise InvalidRequest("Consul 1.8 has no intentions with Permissions: use Action, or migrate its servers first")
     destination = {"Namespace": intention["DestinationNS"] or "default", "Name": intention["DestinationName"]}
@@ -92,7 +94,9 @@ async def _apply_by_id(send: Send, request: Document) -> None:
 
 
 async def _apply_entry(send: Send, request: Document) -> bool:
-    kind, name, operation = request["Kind"], request["Name"], request["Op"]
+    kind = request["Kind"]
+    name = request["Name"]
+    operation = request["Op"]
     common = {"Datacenter": request["Datacenter"], "Token": request["Token"]}
     entry = {**(request["Entry"] or {}), "Kind": kind, "Name": name, "ModifyIndex": request["Cas"]}
     blob = forms.encode_blob(kind, {**common, "Op": operation, "Entry": forms.entry_to_go(entry)})
@@ -120,7 +124,8 @@ def _read_entry(kind: str, data: bytes) -> Document:
 
 async def _list_entries(send: Send, request: Document) -> Document:
     values = forms.open_blob(await send("ConfigEntry.List", request))
-    _count, _kind = next(values), next(values)
+    _count = next(values)
+    _kind = next(values)
     reply = await asyncio.to_thread(forms.read_document, next(values))
     return {**reply, "Entries": [forms.entry_from_go(request["Kind"], entry) for entry in reply.get("Entries", ())]}
 

@@ -221,7 +221,8 @@ class _Route:
         if address not in self._silences:
             return
         since, known_bytes = self._silences[address]
-        now, received_bytes = runtime.monotonic(), self.pool.count_received_bytes(address)
+        now = runtime.monotonic()
+        received_bytes = self.pool.count_received_bytes(address)
         if received_bytes > known_bytes:
             self._silences[address] = now, received_bytes
         elif now - since >= max_silence_seconds + self._round_trip_seconds:

@@ -249,7 +249,8 @@ class Forwarder(_Sender):
                     return await self._batches.call_alone(address, method, request)
                 except _CALL_ERRORS as own_error:
                     error = own_error.with_traceback(None)
-            failure, remaining = _convert_failure(error, method), deadline - runtime.monotonic()
+            failure = _convert_failure(error, method)
+            remaining = deadline - runtime.monotonic()
             if isinstance(failure, _Retry | OutcomeUnknown):
                 self._avoid(address)
             if isinstance(failure, _Retry):

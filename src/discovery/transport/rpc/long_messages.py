@@ -22,11 +22,14 @@ async def encode_in_parts(message: object, shared: SharedResult | None = None) -
     """
     pauses = Pauses()
     pending: list[bytes] = []
-    size, is_first = 0, True
+    size = 0
+    is_first = True
     for chunk in go_msgpack.encode_in_chunks(message, shared):
         if size >= _PART_BYTES:
             yield pending
-            pending, size, is_first = [], 0, False
+            pending = []
+            size = 0
+            is_first = False
         pending.append(chunk)
         size += len(chunk)
         # A large first part is not counted yet. During a pause, any number of other replies could encode theirs.

@@ -158,7 +158,8 @@ class MultiplexedConnection(Connection):
         while self._unprocessed and not self.closing:
             if not scheduler.has_time():
                 await scheduler.wait()
-            data, self._unprocessed = self._unprocessed, b""
+            data = self._unprocessed
+            self._unprocessed = b""
             for start in range(0, len(data), _PORTION_BYTES):
                 if start and not scheduler.has_time():
                     self._unprocessed = data[start:] + self._unprocessed

@@ -236,7 +236,8 @@ class RpcServer:
         except DiscoveryError as error:
             output.write(_encode_error(header, error))
             return True
-        method, body = self._methods.get(name), bytes(message.body)
+        method = self._methods.get(name)
+        body = bytes(message.body)
         translation = self._translations.get(name)
         if translation is not None and method is not None and not await _has_consul_form(translation, body):
             translation = None
@@ -315,7 +316,8 @@ def _encode_error(header: msgpack_rpc.RequestHeader, error: Exception) -> bytes:
 
 
 async def _has_consul_form(translation: Translation, body: bytes) -> bool:
-    applies, connection = translation.applies(body), caller.get()
+    applies = translation.applies(body)
+    connection = caller.get()
     if applies is not None:
         return applies
     # Our agents always multiplex.
@@ -418,7 +420,8 @@ class _CallQueue:
         if buffered_bytes < _SMALL_BUFFER_BYTES:
             buffered_bytes = 0
         if buffered_bytes != self._buffered_bytes:
-            change, self._buffered_bytes = buffered_bytes - self._buffered_bytes, buffered_bytes
+            change = buffered_bytes - self._buffered_bytes
+            self._buffered_bytes = buffered_bytes
             self._server.buffers.add_requests(self._connection, change)
         if not self._parser.partial_bytes or self._task is not None:
             self._stop_request_timer()
@@ -431,7 +434,8 @@ class _CallQueue:
         self._stop_request_timer()
         self._parser.clear()
         if self._buffered_bytes:
-            change, self._buffered_bytes = -self._buffered_bytes, 0
+            change = -self._buffered_bytes
+            self._buffered_bytes = 0
             self._server.buffers.add_requests(self._connection, change)
 
     def _stop_request_timer(self) -> None:

@@ -65,7 +65,8 @@ class LeaderLookup:
         try:
             leader = await self._ask(server)
             if leader == server or (leader in self._servers and await self._ask(leader) == leader):
-                self._address, self._valid_until = leader, runtime.monotonic() + VALID_SECONDS
+                self._address = leader
+                self._valid_until = runtime.monotonic() + VALID_SECONDS
         except (RpcError, NoReply) as error:
             log.debug("failed to reach the leader, writes pass through another server", extra=fields(error=error))
 

@@ -74,11 +74,13 @@ class Receiver(Generic[Request]):
         Return True if the caller should call again, even without new data. Raises `Http2Error`.
         """
         data = self._unread + (self._skip_preface(data) if self._missing_preface else data)
-        position, size = 0, len(data)
+        position = 0
+        size = len(data)
         self.work = 0
         while (start := position + HEAD_BYTES) <= size and self.work < _PORTION_WORK:
             length_and_kind, flags, stream_id = _unpack_head(data, position)
-            length, kind = length_and_kind >> 8, length_and_kind & 0xFF
+            length = length_and_kind >> 8
+            kind = length_and_kind & 0xFF
             if length > frames.DEFAULT_FRAME_BYTES:
                 raise Http2Error(f"a frame is larger than {frames.DEFAULT_FRAME_BYTES} bytes", ErrorCode.FRAME_SIZE_ERROR)
             if start + length > size:
@@ -119,7 +121,8 @@ class Receiver(Generic[Request]):
             and (decoded := self._decoder.look_up(data[HEAD_BYTES:middle]))
         ):
             return False
-        self.last_stream_id, self._used_window = stream_id, used_window
+        self.last_stream_id = stream_id
+        self._used_window = used_window
         stream = self._streams[stream_id] = Stream(stream_id, has_request_ended=True)
         listener.stream_opened(stream, decoded[0], decoded[1])
         if stream.listener is not None:
@@ -172,7 +175,8 @@ class Receiver(Generic[Request]):
         if flags != END_HEADERS:
             block = frames.extract_content(block, flags)
             if not flags & END_HEADERS:
-                self._fragments, self._fragmented = [block], (flags, stream_id)
+                self._fragments = [block]
+                self._fragmented = (flags, stream_id)
                 return
         decoded = self._decoder.look_up(block)
         if decoded is None:
@@ -209,7 +213,8 @@ class Receiver(Generic[Request]):
             text = f"the headers exceed {MAX_HEADER_BYTES} bytes or {_MAX_HEADER_FRAMES} frames"
             raise Http2Error(text, ErrorCode.ENHANCE_YOUR_CALM)
         if flags & END_HEADERS:
-            block, self._fragments = b"".join(self._fragments), []
+            block = b"".join(self._fragments)
+            self._fragments = []
             self._receive_headers(first_flags & END_STREAM | END_HEADERS, stream_id, block, listener)
 
     def _receive_control(

@@ -95,7 +95,8 @@ class Sender:
 
     def send_headers(self, stream: Stream, block: bytes, flags: int = END_HEADERS) -> None:
         if self._block_prefix:
-            block, self._block_prefix = self._block_prefix + block, b""
+            block = self._block_prefix + block
+            self._block_prefix = b""
         self._output += (_pack_head(len(block) << 8 | HEADERS, flags, stream.id), block)
 
     def send_data(self, stream: Stream, data: bytes) -> None:
@@ -123,7 +124,8 @@ class Sender:
 
     def send_response(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> None:
         """Send a whole response. This is faster than sending its three parts."""
-        size, stream_id = len(data), stream.id
+        size = len(data)
+        stream_id = stream.id
         if self._block_prefix or not (stream.has_request_ended and self._can_send_now(stream, size)):
             self.send_headers(stream, headers)
             self.send_data(stream, data)
@@ -155,8 +157,10 @@ class Sender:
         if stream.unsent:
             self._ready.pop(stream.id, None)
             self.unsent_bytes -= stream.unsent_bytes
-            stream.unsent, stream.unsent_bytes = None, 0
-        listener, stream.listener = stream.listener, None
+            stream.unsent = None
+            stream.unsent_bytes = 0
+        listener = stream.listener
+        stream.listener = None
         if listener is not None:
             listener.stream_closed()
 

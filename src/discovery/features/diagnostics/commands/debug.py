@@ -24,8 +24,10 @@ _EXTENSION: Final = ".tar.gz"
 
 
 def _create_bundle(args: Arguments) -> None:
-    captures, path = _read_captures(args), _choose_path(args)
-    seconds, interval_seconds = _read_seconds(args, "duration"), _read_seconds(args, "interval")
+    captures = _read_captures(args)
+    path = _choose_path(args)
+    seconds = _read_seconds(args, "duration")
+    interval_seconds = _read_seconds(args, "interval")
     recording = Recording(Target(args), captures, seconds, interval_seconds)
     try:
         with subprocesses.raise_on_interrupt(), Progress("Recording"):
@@ -35,7 +37,8 @@ def _create_bundle(args: Arguments) -> None:
             recording.wait()
     except KeyboardInterrupt:
         print("Recording interrupted.", file=sys.stderr)
-    files, errors = recording.encode_files(), recording.list_errors()
+    files = recording.encode_files()
+    errors = recording.list_errors()
     if args.flag("archive"):
         _write_archive(path, files)
     else:

@@ -35,7 +35,8 @@ def _parse_port(text: str) -> int:
 
 def _read_host(args: Arguments) -> str:
     """Return the host to check. Refuse an unknown name, for which all ports would seem closed."""
-    host, address = args.text("host").strip("[]"), os.environ.get("CONSUL_HTTP_ADDR", "")
+    host = args.text("host").strip("[]")
+    address = os.environ.get("CONSUL_HTTP_ADDR", "")
     try:
         host = host or urlsplit(address if "://" in address else f"//{address}").hostname or ""
         if not host:

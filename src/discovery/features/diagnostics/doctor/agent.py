@@ -63,7 +63,8 @@ def _compare_files(present: Mapping[str, str], loaded: Mapping[str, str]) -> Ite
 def check_agent(target: Target) -> Findings:
     error = target.agent_error
     if error is None:
-        config, kind = target.description["Config"], "Server" if target.is_server else "Client"
+        config = target.description["Config"]
+        kind = "Server" if target.is_server else "Client"
         release = target.description["Member"].get("Tags", {}).get(RELEASE_TAG)
         program = f" It runs discovery {release}." if release else ""
         yield Finding(Level.OK, f"{kind} {config['NodeName']} in {config['Datacenter']} responds.{program}")

@@ -28,7 +28,8 @@ def check_clocks(target: Target) -> Findings:
     clients = _create_clients(target) if target.is_responding else {}
     with ThreadPoolExecutor() as threads:
         offsets = dict(zip(clients, threads.map(_measure_offset_seconds, clients.values()), strict=True))
-    close, unknown = [], []
+    close = []
+    unknown = []
     for name, offset in offsets.items():
         if offset is None:
             unknown.append(name)

@@ -35,12 +35,16 @@ def examine(target: Target) -> list[dict[str, str]]:
     """Return all findings as JSON objects without secrets. The checks run in parallel, so that their timeouts do not add up."""
     with ThreadPoolExecutor(len(_CHECKS)) as threads:
         results = {topic: threads.submit(_collect, check(target)) for topic, check in _CHECKS.items()}
-    report, cause = [], ""
+    report = []
+    cause = ""
     for topic, result in results.items():
         for finding in _merge(result.result()):
-            level, text, action = finding.level, finding.text, finding.action
+            level = finding.level
+            text = finding.text
+            action = finding.action
             if finding.is_symptom and cause:
-                level, action = Level.SKIPPED, f'Correct the error in "{cause}" first, which may be the cause.'
+                level = Level.SKIPPED
+                action = f'Correct the error in "{cause}" first, which may be the cause.'
             elif level is Level.ERROR and not cause:
                 cause = topic
             report.append({"Topic": topic, "Level": level, "Text": target.redact(text), "Action": action})

@@ -30,7 +30,9 @@ def check_lookup(target: Target) -> Findings:
     if not urls:
         yield Finding(Level.SKIPPED, "The agent serves no DNS over UDP.")
         return
-    host, port, agent_host = urls[0].hostname or "", urls[0].port or 0, target.client.endpoint.host
+    host = urls[0].hostname or ""
+    port = urls[0].port or 0
+    agent_host = target.client.endpoint.host
     is_local = bool(target.options or target.client.endpoint.socket_path or target.find_data_dir())
     if is_unspecified(host):
         loopback = "::1" if ":" in host else "127.0.0.1"
@@ -53,7 +55,8 @@ def _is_loopback(host: str) -> bool:
 
 def _look_up_servers(target: Target, address: tuple[str, int], *, is_local: bool) -> Finding:
     suffix = ".service." + target.description["DebugConfig"]["DNSDomain"].strip(".")
-    name, dns = CONSUL_SERVICE + suffix, f"DNS at {join_host_port(*address)}"
+    name = CONSUL_SERVICE + suffix
+    dns = f"DNS at {join_host_port(*address)}"
     try:
         code = _query(target, address, name)
         other = _find_resolved_service(target, address, suffix) if code == NXDOMAIN else ""

@@ -24,7 +24,8 @@ def check_node(target: Target) -> Findings:
 
 
 def _read_node(target: Target) -> Finding:
-    config, member = target.description["Config"], target.description["Member"]
+    config = target.description["Config"]
+    member = target.description["Member"]
     name = config["NodeName"]
     node = (target.client.get(f"/v1/catalog/node/{name}").json() or {}).get("Node")
     if not node:

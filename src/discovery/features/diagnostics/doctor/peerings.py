@@ -62,7 +62,9 @@ def needs_new_token(peering: dict[str, Any]) -> bool:
 
 
 def _check_state(peering: dict[str, Any]) -> Finding:
-    name, state, reason = peering["Name"], peering["State"], peering.get("Error", "")
+    name = peering["Name"]
+    state = peering["State"]
+    reason = peering.get("Error", "")
     if state == "ACTIVE" and not reason:
         return Finding(Level.OK, f"Connected peers: {SUBJECTS}.", subject=name)
     repair = _ESTABLISH if needs_new_token(peering) else ""

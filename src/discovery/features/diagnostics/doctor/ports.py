@@ -81,7 +81,8 @@ def _lacks_incoming_connections(target: Target) -> bool:
 
 def _check_join_addresses(options: Options) -> Findings:
     """Warn about closed ports before gossip knows the servers. A join address may also be that of a client agent."""
-    port, servers = options.ports.server, []
+    port = options.ports.server
+    servers = []
     for address in (*options.retry_join, *options.start_join):
         # The check of gossip reports invalid addresses.
         with suppress(ValueError):

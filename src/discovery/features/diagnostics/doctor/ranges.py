@@ -50,7 +50,8 @@ def _check_range(row: dict[str, Any]) -> Findings:
 
 
 def _check_size(prefix: dict[str, Any]) -> Findings:
-    size, max_size = prefix["Size"], prefix["MaxSize"]
+    size = prefix["Size"]
+    max_size = prefix["MaxSize"]
     if max_size and size and size >= _NEARLY_FULL * max_size:
         level = Level.ERROR if size >= max_size else Level.WARNING
         action = 'Delete keys, or raise the limit with "discovery range update -max-size".'

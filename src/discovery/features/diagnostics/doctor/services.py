@@ -37,17 +37,20 @@ def _check_proxies(target: Target) -> Findings:
 
 
 def _check_registrations(target: Target) -> Findings:
-    node, stats = target.description["Config"]["NodeName"], target.description["Stats"]
+    node = target.description["Config"]["NodeName"]
+    stats = target.description["Stats"]
     if not (total := int(stats["agent"]["services"])):
         yield Finding(Level.OK, "The agent has no services.")
         return
     local = _list_local(target)
     if local and not target.may_read_node():
         local = set()
-    missing, outdated = _find_missing(target, node, local), _find_outdated(target, node, local)
+    missing = _find_missing(target, node, local)
+    outdated = _find_outdated(target, node, local)
     if missing or outdated:
         time.sleep(_SYNC_SECONDS)
-        missing, outdated = _find_missing(target, node, missing & _list_local(target)), _find_outdated(target, node, outdated)
+        missing = _find_missing(target, node, missing & _list_local(target))
+        outdated = _find_outdated(target, node, outdated)
     action = 'The log of the agent has the reason, after "failed to sync changes".'
     if target.has_acls:
         action = (

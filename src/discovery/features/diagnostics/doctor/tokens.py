@@ -96,7 +96,8 @@ def _check_expiry(target: Target, secrets: Mapping[str, str]) -> Findings:
 
 
 def _list_uses(options: Options) -> Iterator[_Use]:
-    node, tokens = options.node_name, options.acl.tokens
+    node = options.node_name
+    tokens = options.acl.tokens
     yield _Use(("agent", "default"), "The agent cannot update its node or remove services", [_Permission("node", "write", node)])
     if tokens.default:
         yield _Use(("default",), "Requests without a token fail")
@@ -145,13 +146,16 @@ def _try_token(target: Target, options: Options, use: _Use, tried: dict[str, str
     """Try the token that the agent has for a purpose. If it exists, add its name and secret to `tried`."""
     slot = next((each for each in use.slots if target.is_set_over_api(each) or getattr(options.acl.tokens, each)), "")
     if use.secret:
-        name, secret = f"the token of {use.owner}", use.secret
+        name = f"the token of {use.owner}"
+        secret = use.secret
     elif target.is_set_over_api(slot):
         return Finding(Level.SKIPPED, f"Set over the API, and therefore not tried: {SUBJECTS}.", subject=f"acl.tokens.{slot}")
     elif slot:
-        name, secret = f"acl.tokens.{slot}", getattr(options.acl.tokens, slot)
+        name = f"acl.tokens.{slot}"
+        secret = getattr(options.acl.tokens, slot)
     else:
-        name, secret = "the anonymous token", ""
+        name = "the anonymous token"
+        secret = ""
     try:
         missing = _find_missing(target, secret, use)
     except StatusError as error:
@@ -162,19 +166,23 @@ def _try_token(target: Target, options: Options, use: _Use, tried: dict[str, str
     tried[name] = secret
     if not missing:
         return Finding(Level.OK, f"Usable: {SUBJECTS}.", subject=name)
-    problem, action = f"{name} lacks {SUBJECTS}", "Add the permission to a policy of the token, or replace the token."
+    problem = f"{name} lacks {SUBJECTS}"
+    action = "Add the permission to a policy of the token, or replace the token."
     if not use.secret and slot != use.slots[0]:
         problem = f"acl.tokens.{use.slots[0]} is not set, and {problem}"
         action = f'Set acl.tokens.{use.slots[0]} to a token with this permission, and run "discovery reload".'
-    level, effect = use.level, use.effect
+    level = use.level
+    effect = use.effect
     if options.acl.mode == "report":
-        level, effect = Level.WARNING, "Only the report mode allows some requests of the agent"
+        level = Level.WARNING
+        effect = "Only the report mode allows some requests of the agent"
     return Finding(level, f"{effect}: {problem}.", action, format_names(map(str, missing)))
 
 
 def _find_missing(target: Target, secret: str, use: _Use) -> list[_Permission]:
     """Return the permissions that a token lacks. Raise `StatusError` if it is unknown, even if it needs none."""
-    client, missing = target.client.with_token(secret), []
+    client = target.client.with_token(secret)
+    missing = []
     for start in range(0, len(use.needs) or 1, MAX_AUTHORIZATIONS):
         needs = use.needs[start : start + MAX_AUTHORIZATIONS]
         queries = [{"Resource": each.resource, "Segment": each.name, "Access": each.access} for each in needs]

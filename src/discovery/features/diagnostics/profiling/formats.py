@@ -69,7 +69,8 @@ class _PprofEncoder:
             encode_message({1: self._add_string(name), 2: self._add_string(unit)}) for name, unit in profile.value_types
         ]
         samples = [self._encode_sample(sample) for sample in profile.samples]
-        locations, functions = [], []
+        locations = []
+        functions = []
         for frame, number in self._frames.items():
             line = encode_message({1: number, 2: max(frame.line, 0)})
             locations.append(encode_message({1: number, 2: _MAPPING_ID, 4: [line]}))

@@ -28,7 +28,8 @@ async def record_processor_time(seconds: int) -> Profile:
     totals: Counter[tuple[Stack, str]] = Counter()
 
     def record(thread: threading.Thread, frame: FrameType) -> None:
-        before, now = clocks.get(thread, 0), _read_processor_ns(thread)
+        before = clocks.get(thread, 0)
+        now = _read_processor_ns(thread)
         if now > before:
             clocks[thread] = now
             totals[read_stack(frame), thread.name] += now - before
@@ -46,7 +47,8 @@ async def record_trace(seconds: int) -> Profile:
     known_stacks: dict[Stack, Stack] = {}
 
     def record(thread: threading.Thread, frame: FrameType) -> None:
-        now, stack = time.monotonic_ns() - start, read_stack(frame)
+        now = time.monotonic_ns() - start
+        stack = read_stack(frame)
         if period := current.get(thread):
             current[thread] = period._replace(values=(now - period.time_ns,))
             if period.stack == stack:
@@ -69,7 +71,8 @@ async def _sample(timer: int, seconds: int, record: Callable[[threading.Thread, 
         if is_running:
             signal.setitimer(timer, _PERIOD_SECONDS)
 
-    start, number = time.monotonic_ns(), _SIGNALS[timer]
+    start = time.monotonic_ns()
+    number = _SIGNALS[timer]
     signal.signal(number, handle_signal)
     signal.siginterrupt(number, False)
     signal.setitimer(timer, _PERIOD_SECONDS)

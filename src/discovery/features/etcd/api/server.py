@@ -48,7 +48,8 @@ class EtcdServer:
         self._clients: Connections = Connections(
             router, options.for_grpc(), options.create_quota(), partial(HttpConnection, gateway), guard.find_refusal
         )
-        watches, health = WatchService(context), Health(backend)
+        watches = WatchService(context)
+        health = Health(backend)
         self._add_services(context, router, watches)
         restrict_learner(router, backend)
         guard.protect(router)
@@ -83,7 +84,8 @@ class EtcdServer:
 
 def _create_monitoring_connections(pages: dict[str, PageHandler], options: EtcdOptions) -> Connections:
     """Return connections without gRPC methods. They have their own limit, so probes still work when the client port is full."""
-    router, limits = Router(), replace(options, max_connections=_MAX_MONITORING_CONNECTIONS, max_request_bytes=0)
+    router = Router()
+    limits = replace(options, max_connections=_MAX_MONITORING_CONNECTIONS, max_request_bytes=0)
     gateway = Gateway(router, limits)
     gateway.pages = pages
     return Connections(router, limits.for_grpc(), limits.create_quota(), partial(HttpConnection, gateway))

@@ -46,7 +46,8 @@ class BoltFile:
         first = self._read_meta(0)
         # bbolt would use the other meta page if one is damaged, and so might lose the last transaction.
         meta = max(first, self._read_meta(first.page_size))
-        self._page_size, self._page_count = meta.page_size, meta.page_count
+        self._page_size = meta.page_size
+        self._page_count = meta.page_count
         if self.size < meta.page_count * meta.page_size:
             raise DamagedFile(f"it is incomplete: it has {self.size} bytes, expected {meta.page_count * meta.page_size}")
         self.has_digest = self.size % meta.page_size != 0
@@ -80,7 +81,8 @@ class BoltFile:
         return _Meta(transaction, page_size, page_count, root)
 
     def _check_digest(self) -> None:
-        end, digest = self.size - _DIGEST_BYTES, hashlib.sha256()
+        end = self.size - _DIGEST_BYTES
+        digest = hashlib.sha256()
         if end % self._page_size:
             raise DamagedFile(f"it has {self.size} bytes, expected whole pages of {self._page_size} bytes and a SHA-256")
         for position in range(0, end, _CHUNK_BYTES):
@@ -138,7 +140,8 @@ def _find_elements(node: bytes, kind: int, element_size: int) -> range:
 
 def _decode_branch(node: bytes) -> list[int]:
     """Return the pages of the children."""
-    elements, children = _find_elements(node, layout.BRANCH_PAGE, BRANCH_ELEMENT.size), []
+    elements = _find_elements(node, layout.BRANCH_PAGE, BRANCH_ELEMENT.size)
+    children = []
     start = elements.stop
     for position in elements:
         distance, key_size, child = BRANCH_ELEMENT.unpack_from(node, position)

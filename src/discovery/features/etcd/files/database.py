@@ -104,14 +104,18 @@ def _get_signed(message: Message, field: int) -> int:
 
 def _decode_version(row_key: bytes, encoded: bytes) -> tuple[int, Pair | None]:
     """Decode an `mvccpb.KeyValue`, and return it with its revision."""
-    revision, suffix = int.from_bytes(row_key[:8]), row_key[layout.REVISION.size :]
+    revision = int.from_bytes(row_key[:8])
+    suffix = row_key[layout.REVISION.size :]
     if len(row_key) < layout.REVISION.size or suffix not in (b"", layout.DELETION_MARK) or not 0 < revision <= _MAX_NUMBER:
         raise ValueError("its key is not a revision")
     if not encoded:
         # `etcdutl snapshot restore --bump-revision` raises the revision with an empty row.
         return revision, None
     message = Message(encoded)
-    key, created, modified, version = message.get_bytes(1), message.get_integer(2), message.get_integer(3), message.get_integer(4)
+    key = message.get_bytes(1)
+    created = message.get_integer(2)
+    modified = message.get_integer(3)
+    version = message.get_integer(4)
     if not key:
         raise ValueError("it has no key")
     if suffix:

@@ -7,7 +7,10 @@ from discovery.features.etcd import schema
 
 MAGIC: Final = schema.MAGIC
 FORMAT_VERSION: Final = 2
-BRANCH_PAGE, LEAF_PAGE, META_PAGE, FREELIST_PAGE = 0x01, 0x02, 0x04, 0x10
+BRANCH_PAGE = 0x01
+LEAF_PAGE = 0x02
+META_PAGE = 0x04
+FREELIST_PAGE = 0x10
 META_PAGES: Final = 2
 """Number of meta pages at the start of a file. Transactions overwrite them in turn."""
 

@@ -11,9 +11,11 @@ from typing import Final, NamedTuple
 
 from discovery.wire.protobuf import InvalidMessage, Message
 
-_ENTRY, _HARD_STATE = 2, 3
+_ENTRY = 2
+_HARD_STATE = 3
 _MAX_RECORD_BYTES: Final = 256 << 20
-_ALARM_FIELD, _DEACTIVATE = 10, 2
+_ALARM_FIELD = 10
+_DEACTIVATE = 2
 _AUTH_FIELDS: Final = {
     1000: "auth enable",
     1011: "auth disable",

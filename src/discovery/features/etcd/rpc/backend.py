@@ -152,7 +152,8 @@ class ServerBackend:
 
     def _refresh_roster(self) -> None:
         """Update the roster, and the attributes that each call reads. A change replaces its sources as a whole."""
-        configuration, announcements = self._replica.configuration, self.store.announcements
+        configuration = self._replica.configuration
+        announcements = self.store.announcements
         if self._roster_sources[0] is configuration and self._roster_sources[1] is announcements:
             return
         self._roster_sources = configuration, announcements
@@ -308,7 +309,8 @@ class ServerBackend:
     async def execute(self, request: EtcdWriteRequest | EtcdLeasesRequest | EtcdMemberRequest) -> EtcdReply:
         """Execute a request of another server. Raises `DiscoveryError`."""
         self._takeover.require_finished()
-        results, ttls = b"", []
+        results = b""
+        ttls = []
         if isinstance(request, EtcdWriteRequest):
             written = await self.leader.write(request.requests, request.tracker_id)
             # Pairs may be many times as large as the store. The follower gets them without a copy when it applies the writes.
@@ -331,7 +333,8 @@ class ServerBackend:
 
     async def _keep_published(self) -> None:
         """Keep the URLs and the retention of this server in the store. Remove them if etcd is off here."""
-        etcd, log = self._etcd_options, RateLimitedLog(self._log)
+        etcd = self._etcd_options
+        log = RateLimitedLog(self._log)
         own_id = derive_id(self._options.node_id)
         wanted = absent = o.PublishMember(own_id)
         if etcd.enabled:

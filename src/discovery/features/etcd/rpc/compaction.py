@@ -57,7 +57,8 @@ class Compactor:
 
     def _find_by_age(self, seconds: float) -> int:
         """Note the current revision. Return the newest one that was current `seconds` ago, or 0."""
-        samples, now = self._samples, runtime.monotonic()
+        samples = self._samples
+        now = runtime.monotonic()
         samples.append((now, self._backend.store.revision))
         while len(samples) > 1 and samples[1][0] <= now - seconds:
             samples.popleft()

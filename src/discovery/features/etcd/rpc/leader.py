@@ -72,10 +72,12 @@ class LeaseTimers:
 
     def find_checkpoints(self, lease_ids: Iterable[int], min_seconds: float) -> list[tuple[Lease, int]]:
         """Return those leases whose stored time is at least `min_seconds` too long, each with the seconds that it has left."""
-        now, found = self._clock(), []
+        now = self._clock()
+        found = []
         for lease_id in lease_ids:
             if (deadline := self._deadlines.get(lease_id, now)) > now:
-                lease, seconds = self.leases[lease_id], math.ceil(deadline - now)
+                lease = self.leases[lease_id]
+                seconds = math.ceil(deadline - now)
                 if lease.stored_ttl - seconds >= min_seconds:
                     found.append((lease, seconds))
         return found
@@ -142,7 +144,10 @@ class EtcdLeader:
         self, requests: Sequence[bytes], decoded: Sequence[o.Request], estimates: Sequence[costs.Cost], tracker_id: int
     ) -> list[o.Result]:
         """Propose the requests that are neither too costly nor lack disk space. Return the results of all."""
-        store, is_space_low, puts, put_bytes = self._get_store(), self._replica.space.is_low, 0, 0
+        store = self._get_store()
+        is_space_low = self._replica.space.is_low
+        puts = 0
+        put_bytes = 0
         refusals: list[o.Failure | None] = []
         for each, cost in zip(decoded, estimates, strict=True):
             if is_space_low and needs_space(each.operation):
@@ -150,10 +155,12 @@ class EtcdLeader:
                     raise NoLeader
                 refusals.append(errors.NO_SPACE)
             else:
-                limit, pending = costs.MAX_REPEATED_IN_WRITE, (self._pending_puts + puts, self._pending_bytes + put_bytes)
+                limit = costs.MAX_REPEATED_IN_WRITE
+                pending = (self._pending_puts + puts, self._pending_bytes + put_bytes)
                 refusals.append(costs.find_refusal(store, each.operation, each.caller, cost, limit, *pending))
                 if refusals[-1] is None:
-                    puts, put_bytes = puts + cost.puts, put_bytes + cost.put_bytes
+                    puts = puts + cost.puts
+                    put_bytes = put_bytes + cost.put_bytes
         allowed = [each for each, refusal in zip(requests, refusals, strict=True) if refusal is None]
         revoked = {each.operation.id for each in decoded if type(each.operation) is o.LeaseRevoke}
         self._pending_puts += puts
@@ -201,7 +208,8 @@ class EtcdLeader:
     async def checkpoint_leases(self, interval_seconds: float) -> None:
         """Keep the stored time of each lease within about `interval_seconds` of its timer, until this is cancelled."""
         # Half of the interval is the time between passes. The other half saves the writes for leases that are renewed often.
-        seconds, pauses = interval_seconds / 2, Pauses()
+        seconds = interval_seconds / 2
+        pauses = Pauses()
         while True:
             await asyncio.sleep(seconds)
             lease_ids = list(self._get_store().leases)
@@ -251,7 +259,8 @@ class EtcdLeader:
         return [lease.ttl if lease else 0 for lease in map(timers.leases.get, lease_ids)]
 
     def _require_timers(self) -> LeaseTimers:
-        replica, timers = self._replica, self._timers
+        replica = self._replica
+        timers = self._timers
         # When the disk is full, proposals have failed that may still take effect.
         is_leading = replica.leader_ready and replica.term == self._timers_term and not replica.space.is_full
         if not is_leading or timers is None or timers.leases is not self._get_store().leases:

@@ -142,7 +142,9 @@ class Membership:
 
         Recent contact would include a server that has just failed. A server with a full disk replies, but stores nothing.
         """
-        replica, started, committed = self._replica, runtime.monotonic(), self._replica.commit_index
+        replica = self._replica
+        started = runtime.monotonic()
+        committed = self._replica.commit_index
         while True:
             await asyncio.sleep(_POLL_SECONDS)
             await replica.read_barrier()
@@ -163,7 +165,8 @@ class Membership:
 
     def admit(self, server: ServerMember, *, needs_member_add: bool) -> bool:
         """Return whether the leader may add a server, and log why not. Tell a removed one to exit."""
-        roster, names = self._backend.roster, {"server": server.name, "address": server.rpc_address}
+        roster = self._backend.roster
+        names = {"server": server.name, "address": server.rpc_address}
         if self.dropped is not None:
             return False
         if roster.is_removed(server.id):

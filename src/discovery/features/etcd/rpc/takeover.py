@@ -41,7 +41,8 @@ class Takeover:
 
     async def run(self) -> None:
         """Wait until the cluster has data. If this server leads before that, restore the database, or let another one do it."""
-        server, log = self._server, RateLimitedLog(self._server.log)
+        server = self._server
+        log = RateLimitedLog(self._server.log)
         while not self._is_store_in_use():
             try:
                 if server.replica.leader_ready:

@@ -16,7 +16,9 @@ from discovery.features.etcd.urls import Url, parse_url
 
 from .values import Values, choose
 
-_LISTEN, _ADVERTISE, _CLUSTER = "listen-peer-urls", "initial-advertise-peer-urls", "initial-cluster"
+_LISTEN = "listen-peer-urls"
+_ADVERTISE = "initial-advertise-peer-urls"
+_CLUSTER = "initial-cluster"
 _PEER_PORT: Final = 2380
 _DEFAULT_URL: Final = f"http://localhost:{_PEER_PORT}"
 _FIRST_PORT: Final = 1024
@@ -26,7 +28,8 @@ _DISCOVERY: Final = ("discovery", "discovery-srv", "discovery-endpoints")
 _FILES: Final = {"peer-cert-file": "cert_file", "peer-key-file": "key_file"}
 _CLIENT_FILES: Final = ("peer-client-cert-file", "peer-client-key-file")
 _ALLOWED_NAMES: Final = ("peer-cert-allowed-cn", "peer-cert-allowed-hostname")
-_AUTHORITY, _CERT_AUTH = "peer-trusted-ca-file", "peer-client-cert-auth"
+_AUTHORITY = "peer-trusted-ca-file"
+_CERT_AUTH = "peer-client-cert-auth"
 
 
 def translate_peers(values: Values, name: str, data_dir: Path) -> None:

@@ -28,7 +28,8 @@ class State(FeatureState):
         return self.store
 
     def handlers(self) -> Mapping[type, Handler]:
-        apply, changes = self._use_store().apply, self.changes
+        apply = self._use_store().apply
+        changes = self.changes
         return {Etcd: lambda command: apply(command.request, changes.index)}
 
     def capture(self) -> tuple[Mapping[str, Rows], list[Releasable]]:

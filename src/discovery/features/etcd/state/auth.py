@@ -59,7 +59,8 @@ class AuthState:
             self._enable(change.token_key)
             return
         if isinstance(change, o.AuthDisable):
-            self.is_enabled, self.token_key = False, b""
+            self.is_enabled = False
+            self.token_key = b""
         elif isinstance(change, o.UserChange):
             self._change_user(change)
         else:

@@ -75,7 +75,8 @@ class Authorizer:
             return _ROOT_RIGHTS
         if caller is None:
             raise EtcdError(errors.USER_EMPTY)
-        user, login = auth.users.get(caller.user), caller.login_revision
+        user = auth.users.get(caller.user)
+        login = caller.login_revision
         if login and (user is None or login < user.password_revision or login < auth.enabled_revision):
             raise EtcdError(errors.INVALID_AUTH_TOKEN)
         if user is None:
@@ -137,7 +138,8 @@ class Authorizer:
 
     def check_lease(self, allowed: KeyRanges, lease_id: int) -> Steps[None]:
         """Check that `allowed` contains all keys of a lease."""
-        lease, writer = self._leases.get(lease_id), self._lease_writers.get(lease_id)
+        lease = self._leases.get(lease_id)
+        writer = self._lease_writers.get(lease_id)
         if lease is None or allowed is _ALL_KEYS or (writer and writer.writable is allowed):
             return
         for position, key in enumerate(list(lease.keys)):

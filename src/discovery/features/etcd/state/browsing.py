@@ -54,8 +54,11 @@ def _describe(pair: Pair) -> schema.KeyRow:
 
 def list_keys(store: EtcdStore, request: schema.KeyListRequest) -> Steps[schema.KeyList]:
     """Return one page of the keys with a prefix. Raises `EtcdError` if a compaction or a restore interrupts the read."""
-    index, revision, prefix = store.keyspace.index, store.revision, parse_key(request.prefix)
-    start, stop = max(prefix, parse_key(request.cursor)), _find_end(prefix)
+    index = store.keyspace.index
+    revision = store.revision
+    prefix = parse_key(request.prefix)
+    start = max(prefix, parse_key(request.cursor))
+    stop = _find_end(prefix)
     total = yield from index.count(prefix, stop, revision)
     if request.text or request.lease:
         rows = yield from _search(index.scan(start, stop, revision), parse_key(request.text).lower(), request.lease)
@@ -114,7 +117,8 @@ def read_versions(store: EtcdStore, request: schema.KeyRequest) -> schema.KeyVer
 
 def find_leases(store: EtcdStore, first_id: int) -> Steps[list[Lease]]:
     """Return the leases from this id on, in the order of their ids: those of one page, and one more."""
-    all_ids, lowest = list(store.leases), list[int]()
+    all_ids = list(store.leases)
+    lowest: list[int] = []
     for start in range(0, len(all_ids), _LEASES_PER_STEP):
         candidates = [each for each in all_ids[start : start + _LEASES_PER_STEP] if each >= first_id]
         lowest = heapq.nsmallest(PAGE_SIZE + 1, lowest + candidates)

@@ -49,7 +49,8 @@ def estimate(store: EtcdStore, operation: o.Operation, caller: o.Caller | None) 
     if type(operation) is o.LeaseRevoke:
         return Cost(len(lease.keys) if (lease := store.leases.get(operation.id)) else 0)
     ranges: list[_Ranged] = []
-    lease_ids, put_bytes = [], 0
+    lease_ids = []
+    put_bytes = 0
     for each in iterate_operations(operation):
         if isinstance(each, o.Put):
             lease_ids.append(each.lease)

@@ -24,7 +24,8 @@ class _Accounts(o.Record, frozen=True):
 
 
 def encode_auth(auth: AuthState, token_key: bytes) -> o.ImportAuth:
-    users, roles = list(auth.users.values()), list(auth.roles.values())
+    users = list(auth.users.values())
+    roles = list(auth.roles.values())
     return o.ImportAuth(o.encode(_Accounts(auth.is_enabled, auth.revision, token_key if auth.is_enabled else b"", users, roles)))
 
 
@@ -34,7 +35,8 @@ def import_auth(auth: AuthState, operation: o.ImportAuth) -> None:
         accounts = msgspec.msgpack.decode(operation.accounts, type=_Accounts)
     except (msgspec.DecodeError, UnicodeDecodeError):
         raise EtcdError(errors.MALFORMED_OPERATION) from None
-    auth.is_enabled, auth.token_key = accounts.is_enabled, accounts.token_key
+    auth.is_enabled = accounts.is_enabled
+    auth.token_key = accounts.token_key
     auth.revision = auth.enabled_revision = accounts.revision
     auth.users = {user.name: user for user in accounts.users}
     auth.roles = {role.name: role for role in accounts.roles}

@@ -51,7 +51,8 @@ class _Run:
     def read(self, start: bytes, stop: bytes | None, revision: int) -> list[Pair]:
         if not self.existing and revision >= self.count_changed_at:
             return []
-        first, end = bisect_left(self.keys, start), None if stop is None else bisect_left(self.keys, stop)
+        first = bisect_left(self.keys, start)
+        end = None if stop is None else bisect_left(self.keys, stop)
         return [
             pair
             for place, newest in enumerate(self.newest[first:end], first)
@@ -114,7 +115,8 @@ class KeyIndex:
         """Count the keys of a range at `revision`."""
         total = 0
         while True:
-            position, last = bisect_right(self._bounds, start), self._find_last_run(stop)
+            position = bisect_right(self._bounds, start)
+            last = self._find_last_run(stop)
             if position >= last:
                 return total + len(self._runs[position].read(start, stop, revision))
             if not position or self._bounds[position - 1] != start:
@@ -144,7 +146,8 @@ class KeyIndex:
             for place, older in enumerate(run.older[places] if reads_history else ()):
                 if older:
                     sizes[place] = max(sizes[place], max(map(len, map(_encoded, older))))
-            total, largest = total + sum(sizes), max(largest, max(sizes, default=0))
+            total = total + sum(sizes)
+            largest = max(largest, max(sizes, default=0))
         return total, largest
 
     def _find_last_run(self, stop: bytes | None) -> int:
@@ -159,7 +162,8 @@ class KeyIndex:
         if place == len(run.keys) or run.keys[place] != key:
             self._insert(position, place, pair)
             return None
-        replaced, run.newest[place] = run.newest[place], pair
+        replaced = run.newest[place]
+        run.newest[place] = pair
         if replaced.version:
             # A put that its own transaction deletes is still an event of that revision.
             replaced.obsolete_at = pair.mod_revision if replaced.mod_revision < pair.mod_revision else pair.mod_revision + 1

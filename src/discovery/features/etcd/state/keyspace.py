@@ -70,7 +70,8 @@ class Keyspace:
         if revision > self.revision:
             raise EtcdError(errors.FUTURE_REVISION)
         yield from self.finish_cleanup()
-        self.compact_revision, self.cleanup_key = revision, b""
+        self.compact_revision = revision
+        self.cleanup_key = b""
         yield from self.history.remove_compacted(revision)
         for _ in range(_FIRST_CLEANUP_STEPS):
             if not self.continue_cleanup():

@@ -44,7 +44,8 @@ def read_range(keyspace: Keyspace, request: o.Range, current: int) -> Steps[o.Ra
     if not request.range_end:
         return read_key(keyspace, request, current)
     keyspace.range_count += 1
-    revision, stop = keyspace.resolve(request.revision, current), find_stop(request.key, request.range_end)
+    revision = keyspace.resolve(request.revision, current)
+    stop = find_stop(request.key, request.range_end)
     count = yield from keyspace.index.count(request.key, stop, revision)
     pairs = [] if request.count_only else (yield from _collect(keyspace.index.scan(request.key, stop, revision), request))
     keyspace.check_retained(revision)
@@ -89,7 +90,8 @@ def _has_filters(request: o.Range) -> bool:
 
 
 def _passes_filters(request: o.Range, pair: Pair) -> bool:
-    modified, created = pair.mod_revision, pair.create_revision
+    modified = pair.mod_revision
+    created = pair.create_revision
     if not request.min_mod_revision <= modified <= (request.max_mod_revision or modified):
         return False
     return request.min_create_revision <= created <= (request.max_create_revision or created)

@@ -98,7 +98,8 @@ class Loader:
                 case _AuthRow():
                     auth.is_enabled = row.is_enabled
                     auth.revision = row.revision
-                    auth.enabled_revision, auth.token_key = row.enabled_revision, row.token_key
+                    auth.enabled_revision = row.enabled_revision
+                    auth.token_key = row.token_key
                 case User():
                     auth.users[row.name] = row
                 case Role():
@@ -126,7 +127,9 @@ class Loader:
             self._decode_version(row)
 
     def _decode_version(self, encoded: bytes) -> o.Version:
-        row, first, last = _version_decoder.decode(encoded), self._last_revision or 1, self.store.revision
+        row = _version_decoder.decode(encoded)
+        first = self._last_revision or 1
+        last = self.store.revision
         if not first <= row.mod_revision <= last:
             raise ValueError(f"found revision {row.mod_revision}, expected {first} to {last}")
         self._last_revision = row.mod_revision

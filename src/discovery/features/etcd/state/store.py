@@ -116,7 +116,8 @@ class EtcdStore:
             request = o.decode_request(encoded)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return errors.MALFORMED_OPERATION
-        operation, keyspace = request.operation, self.keyspace
+        operation = request.operation
+        keyspace = self.keyspace
         if index % _COMMANDS_PER_CLEANUP == 0:
             keyspace.continue_cleanup()
         try:
@@ -249,7 +250,8 @@ class EtcdStore:
         Members and alarms in the backup are dropped, because they may be those of another cluster.
         """
         replaced = replaced or EtcdStore()
-        self.members, self.announcements = replaced.members, replaced.announcements
+        self.members = replaced.members
+        self.announcements = replaced.announcements
         self.cluster_id = replaced.cluster_id
         self.alarms.clear()
         # Earlier logins must end, because the users in the backup may have the same names and other passwords.

@@ -21,7 +21,8 @@ _PRESENT_VALUES: Final = "The current value of a key remains, and is recorded ag
 
 
 def _erase(args: Arguments) -> None:
-    is_prefix, is_check = args.flag("recurse"), args.flag("check")
+    is_prefix = args.flag("recurse")
+    is_check = args.flag("check")
     key = "" if is_prefix and list(args.positional) == ["/"] else parse_key(args)
     if not key:
         subject = "ALL keys"

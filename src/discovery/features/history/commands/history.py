@@ -47,7 +47,8 @@ def _parse_name(args: Arguments) -> str:
 
 
 def _show_changes(args: Arguments, filters: Params, check_filters: Params) -> None:
-    reader, count = Reader(args), count_needed_rows(args)
+    reader = Reader(args)
+    count = count_needed_rows(args)
     tables = [
         with_type("check", reader.read("checks", {**filters, **check_filters}, count)),
         with_type("catalog", reader.read("catalog", filters, count)),

@@ -13,7 +13,8 @@ from .versions import Content, describe_unrecorded, parse_key
 
 
 def _show_key(args: Arguments) -> None:
-    key, reader = parse_key(args), Reader(args)
+    key = parse_key(args)
+    reader = Reader(args)
     versions = with_type("key", reader.read("kv", {"key": key}, count_needed_rows(args)))
     newest = list(islice(versions, 1))
     if not reader.is_key_recorded:

@@ -90,7 +90,9 @@ class TokenReport:
     """Changes and remaining items of the selected tokens. The constructor reads them, and raises `CommandError`."""
 
     def __init__(self, args: Arguments, reader: Reader) -> None:
-        self._args, self._reader, self._client = args, reader, reader.client
+        self._args = args
+        self._reader = reader
+        self._client = reader.client
         self._traces: dict[_Item, _Trace] = {}
         self._existing: dict[_Item, _State] = {}
         self._listed_kinds: set[str] = set()
@@ -159,7 +161,8 @@ class TokenReport:
     def _follow(self, rows: Iterable[Row]) -> Iterator[Row]:
         """Update the traces with rows that are sorted newest first, and yield those of the selected tokens."""
         for row in rows:
-            action, is_own = row["Action"], _get_accessor(row) in self._accessors
+            action = row["Action"]
+            is_own = _get_accessor(row) in self._accessors
             item = (action == CREATED and self._renamed.get((row.get("Kind", ""), row["Index"]))) or _identify(row)
             trace = self._traces.setdefault(item, _Trace(is_deleted=action == DELETED))
             if (item.kind, action) == ("instance", CREATED):
@@ -170,7 +173,8 @@ class TokenReport:
             if not (trace.is_complete or is_ignored) and action not in (DELETED, FOUND):
                 trace.own = row if is_own else trace.own
                 trace.has_creator = action == CREATED and bool(_get_accessor(row))
-                trace.is_complete, trace.is_synced = trace.has_creator and not is_synced, trace.is_synced or is_synced
+                trace.is_complete = trace.has_creator and not is_synced
+                trace.is_synced = trace.is_synced or is_synced
             if is_own:
                 yield row
 
@@ -235,7 +239,8 @@ class TokenReport:
 
     def _add_nodes(self, nodes: list[Row]) -> None:
         for node in nodes:
-            name, checks = node["Node"], node["Checks"] or ()
+            name = node["Node"]
+            checks = node["Checks"] or ()
             has_agent = any(check["CheckID"] == SERF_CHECK_ID for check in checks)
             removal = self._request("PUT", "catalog/deregister", {"Node": name})
             self._add(_Item("node", fold(name)), node["Address"], removal, is_expected=not has_agent)
@@ -245,7 +250,8 @@ class TokenReport:
                 item = _Item("instance", fold(service["ID"]), fold(name))
                 self._add(item, f"{service['Service']} at {address}", removal, is_expected=service["ID"] != "consul")
             for check in checks:
-                check_id, service_id = check["CheckID"], check["ServiceID"]
+                check_id = check["CheckID"]
+                service_id = check["ServiceID"]
                 removal = self._request("PUT", "catalog/deregister", {"Node": name, "CheckID": check_id})
                 if has_agent and is_maintenance(check_id):
                     removal = self._command(
@@ -300,7 +306,8 @@ class TokenReport:
     # --- What is not known ---
 
     def _describe_period(self) -> Iterator[str]:
-        reader, since = self._reader, self._args.text("since")
+        reader = self._reader
+        since = self._args.text("since")
         yield f"The history of {reader.agent} is complete only since {format_time(reader.start)}."
         gaps = reader.list_gaps({})
         if gaps:

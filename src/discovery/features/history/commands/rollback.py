@@ -48,12 +48,14 @@ class Target(NamedTuple):
 
 
 def _roll_back(args: Arguments) -> None:
-    key, reader = parse_key(args), Reader(args)
+    key = parse_key(args)
+    reader = Reader(args)
     if is_json(args) and not (args.flag("yes") or args.flag("dry-run")):
         raise CommandError("Error! -format=json allows no confirmation, so -yes or -dry-run is required")
     try:
         if "index" in args.explicit:
-            (entry, _), target = _read_entry(reader.client, key), _find_version(reader, key, args.number("index"))
+            (entry, _) = _read_entry(reader.client, key)
+            target = _find_version(reader, key, args.number("index"))
         else:
             entry, target = _find_previous(reader, key)
     except (CommandError, EndpointError) as error:
@@ -108,7 +110,8 @@ def _find_previous(reader: Reader, key: str) -> tuple[Row | None, Target]:
     """
     deadline = time.monotonic() + _CATCH_UP_SECONDS
     while True:
-        (entry, index), versions = _read_entry(reader.client, key), reader.read("kv", {"key": key}, _PAGE_ROWS)
+        (entry, index) = _read_entry(reader.client, key)
+        versions = reader.read("kv", {"key": key}, _PAGE_ROWS)
         newest = next(versions, None)
         if not reader.is_key_recorded:
             raise CommandError(f"Error! {describe_unrecorded(reader, key)}")

@@ -91,7 +91,8 @@ def _print_table(rows: list[Row], header: tuple[str, ...], to_cells: Callable[[R
 def _describe_author(row: Row) -> tuple[str, str]:
     """Return the token and the agent of a change."""
     author = row.get("Author") or {}
-    token, description = author.get("AccessorID") or "-", author.get("Description")
+    token = author.get("AccessorID") or "-"
+    description = author.get("Description")
     return f"{token} ({shorten(description)})" if description else token, author.get("Agent") or "-"
 
 

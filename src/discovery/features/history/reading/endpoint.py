@@ -58,7 +58,8 @@ class HistoryEndpoint:
 
     def _find_others(self) -> dict[str, ServerMember]:
         options = self._server.options
-        servers, peers = self._server.list_servers(), self._server.replica.configuration.ids()
+        servers = self._server.list_servers()
+        peers = self._server.replica.configuration.ids()
         return {
             each.name: each
             for each in servers

@@ -98,7 +98,8 @@ def find_periods(connection: sqlite3.Connection, request: HistoryRequest) -> lis
     """
     if not request.service:
         raise InvalidRequest("Invalid request: expected the name of a service")
-    deadline, is_interrupted = runtime.monotonic() + MAX_SECONDS, False
+    deadline = runtime.monotonic() + MAX_SECONDS
+    is_interrupted = False
 
     def must_interrupt() -> bool:
         nonlocal is_interrupted

@@ -125,7 +125,8 @@ class Selection:
 
     def find_ids(self, connection: sqlite3.Connection) -> range:
         """Return a range of ids that includes all matching rows."""
-        request, source = self._request, self._table.source
+        request = self._request
+        source = self._table.source
         since = None if request.with_start else request.since
         if request.table != GAPS and (since, request.until) != (None, None):
             # All ids of the period are examined, because times do not grow with the ids if the clock was set back.
@@ -145,7 +146,8 @@ class Selection:
 
         `ids` must not be empty. It may be descending, and the rows are returned in its order.
         """
-        source, order = self._table.source, "ASC" if ids.step > 0 else "DESC"
+        source = self._table.source
+        order = "ASC" if ids.step > 0 else "DESC"
         within = f"FROM {source} WHERE id BETWEEN min(:first, :last) AND max(:first, :last)"
         # Old rows remain while they are the current state, so most ids between them are unused.
         bounds = {**self._parameters, "first": ids[0], "last": ids[-1]}

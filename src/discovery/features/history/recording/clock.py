@@ -56,7 +56,8 @@ class RowClock:
         """
         if not rows:
             return []
-        times, following = [], now
+        times = []
+        following = now
         for row in reversed(rows):
             if row.time:
                 following = now if now < row.time + _LIVE_DELAY else row.time

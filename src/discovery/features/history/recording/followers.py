@@ -148,7 +148,8 @@ class Followers:
             # Changes of outputs and of keys move only the index, and need not be written each time.
             if rows or reply.state is not None or position is None or progress.position.time > position.time:
                 await self._submit(partial(self._writer.add_catalog, reply, progress, position), rows * _ROW_BYTES)
-            position, is_resuming = progress.position, is_resuming and reply.state is None
+            position = progress.position
+            is_resuming = is_resuming and reply.state is None
             await asyncio.sleep(0 if reply.has_more else _PAUSE_SECONDS)
 
     async def follow_objects(self, position: Position | None) -> None:
@@ -164,7 +165,8 @@ class Followers:
             reason = self._interruption if is_resuming and reply.loss and not is_denied else reply.loss
             progress = _measure_progress(position, reply, current_at, reason, OBJECT_TABLES)
             await self._submit(partial(self._writer.add_objects, reply.rows, progress), len(reply.rows) * _ROW_BYTES)
-            position, is_resuming = progress.position, False
+            position = progress.position
+            is_resuming = False
             await asyncio.sleep(_PAUSE_SECONDS)
 
     async def follow_keys(self, position: Position | None, parts: dict[str, Position], start_time: int) -> None:
@@ -210,7 +212,8 @@ class Followers:
         self, position: Position | None, start_time: int, interruption: r.Reason, part: str = ""
     ) -> AsyncIterator[tuple[r.KeyChanges, Position | None]]:
         """Record the keys of the main group or of `part`, and yield each reply with the position that is stored after it."""
-        is_resuming, prefixes = True, [part] if part else self._prefixes
+        is_resuming = True
+        prefixes = [part] if part else self._prefixes
         is_before_erasures = bool(self._writer.executed.erasures)
         while prefixes:
             if position is None:
@@ -242,7 +245,8 @@ class Followers:
             yield reply, position
             if is_before_erasures and not (reply.loss or reply.has_more):
                 # Only this reply is certain to include the latest change. The comparison then finds the erased keys again.
-                is_before_erasures, is_resuming = False, True
+                is_before_erasures = False
+                is_resuming = True
                 await self._submit(partial(self._writer.pass_erasures, part), 0)
             if reply.loss or (is_resuming and not reply.has_more):
                 is_resuming = False

@@ -60,7 +60,8 @@ class Limits:
 
     def shrink_file(self) -> None:
         """Return unused pages to the file system if there are many, and forbid SQLite to grow the file beyond `max_bytes`."""
-        file_bytes, max_bytes = self.file_bytes, self._options.max_bytes
+        file_bytes = self.file_bytes
+        max_bytes = self._options.max_bytes
         if file_bytes > max_bytes or self._measure_used_bytes() < file_bytes / 2:
             self._connection.executescript("PRAGMA incremental_vacuum; PRAGMA wal_checkpoint(TRUNCATE);")
         self._connection.execute(f"PRAGMA max_page_count = {max_bytes // self._page_bytes}")

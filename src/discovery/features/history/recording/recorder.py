@@ -98,7 +98,8 @@ class Recorder:
 
     async def _record(self) -> None:
         """Record until there is a new erasure. The next run executes it before it reads any change."""
-        self._jobs, self._waiting_bytes = asyncio.Queue(), 0
+        self._jobs = asyncio.Queue()
+        self._waiting_bytes = 0
         started = read_clock()
         writer, catalog, keys = await self._store.run(self._open)
         self._report_gaps(writer)
@@ -234,7 +235,8 @@ class Recorder:
     def _report_success(self) -> None:
         if self._failures:
             _log.info("history continues")
-            self._failures, self._store.open_gap = 0, None
+            self._failures = 0
+            self._store.open_gap = None
             self._metrics.gauge(STOPPED).set(0)
 
     def _report_paused(self, prefixes: tuple[str, ...]) -> None:
@@ -247,14 +249,16 @@ class Recorder:
         self._paused_prefixes = prefixes
 
     def _report_gaps(self, writer: Writer) -> None:
-        gaps, writer.new_gaps = writer.new_gaps, []
+        gaps = writer.new_gaps
+        writer.new_gaps = []
         for gap in gaps:
             since = datetime.fromtimestamp(gap.start_time / SECOND, UTC).isoformat(timespec="seconds")
             _log.info("history has a gap", extra=fields(reason=gap.reason.value, since=since, tables=",".join(gap.tables)))
             self._metrics.counter(GAPS).inc()
 
     def _report_failure(self, error: BaseException) -> None:
-        reason, previous = _find_reason(error), self._store.open_gap
+        reason = _find_reason(error)
+        previous = self._store.open_gap
         if previous is None or previous.reason != reason:
             level = logging.WARNING if reason == Reason.NO_SERVERS else logging.ERROR
             _log.log(level, _ADVICE[reason], extra=fields(file=self._store.path, error=error))

@@ -145,7 +145,9 @@ class ChangeSource:
         return await self._server.dispatcher.confirm_consistency()
 
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
-        store, feed, after = self._store, self._store.feed, request.min_query_index
+        store = self._store
+        feed = self._store.feed
+        after = request.min_query_index
         await self._server.replica.finish_entry()
         if after == store.index or store.read_last_change(with_keys=False).index <= after < store.index:
             await wait_for_change(self._server, _CATALOG_TOPICS, self._limit_wait(request.max_query_time))
@@ -162,11 +164,13 @@ class ChangeSource:
         return r.CatalogChanges(index=last_index, has_more=has_more, changes=changes, state=state)
 
     async def read_objects(self, request: QueryOptions) -> r.ObjectChanges:
-        store, after = self._store, request.min_query_index
+        store = self._store
+        after = request.min_query_index
         await self._server.replica.finish_entry()
         if store.feed.list_objects_after(after) == [] and after <= store.index:
             await wait_for_change(self._server, [OBJECTS], self._limit_wait(request.max_query_time))
-        index, changes = store.index, store.feed.list_objects_after(after)
+        index = store.index
+        changes = store.feed.list_objects_after(after)
         if loss := self._find_loss(after, is_complete=changes is not None):
             return r.ObjectChanges(index=index, loss=loss)
         rows = [_describe_object(change) async for batch in in_batches(changes or ()) for change in batch]
@@ -180,9 +184,12 @@ class ChangeSource:
         )
 
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
-        store, after, prefixes = self._store, request.min_query_index, tuple(request.prefixes)
+        store = self._store
+        after = request.min_query_index
+        prefixes = tuple(request.prefixes)
         deadline = runtime.monotonic() + self._limit_wait(request.max_query_time)
-        can_move, has_waited = request.is_part and not request.max_index, False
+        can_move = request.is_part and not request.max_index
+        has_waited = False
         await self._server.replica.finish_entry()
         while True:
             excluded = sorted({each for prefix in prefixes for each in store.kv.find_excluded(prefix, can_move=can_move)})
@@ -201,7 +208,10 @@ class ChangeSource:
         A move of keys between Raft groups causes a loss. The page ends before the next move, so that the recorder gets all
         versions up to it, and the gap is short.
         """
-        store, feed, after, prefixes = self._store, self._store.feed, request.min_query_index, tuple(request.prefixes)
+        store = self._store
+        feed = self._store.feed
+        after = request.min_query_index
+        prefixes = tuple(request.prefixes)
         if request.start_time:
             # Earlier values may have been erased from the histories, or be in this one already.
             second = request.start_time - request.start_time % r.SECOND
@@ -223,7 +233,8 @@ class ChangeSource:
 
     def _read_page(self, versions: Iterable[KeyChange], end: int) -> tuple[list[r.KeyRow], int]:
         """Return one page of rows for the versions before the index `end`, and the index at which the next page begins."""
-        rows, size = list[r.KeyRow](), 0
+        rows: list[r.KeyRow] = []
+        size = 0
         for index, changes in groupby(versions, lambda change: change.index):
             if index >= end or len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
                 return rows, min(end, index)
@@ -234,8 +245,13 @@ class ChangeSource:
 
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
         await self._server.replica.finish_entry()
-        kv, versions, rows, size = self._store.kv, self._store.feed.versions, list[r.KeyRow](), 0
-        start, prefixes, index = max(request.prefix, request.start), (request.prefix,), request.state_index
+        kv = self._store.kv
+        versions = self._store.feed.versions
+        rows: list[r.KeyRow] = []
+        size = 0
+        start = max(request.prefix, request.start)
+        prefixes = (request.prefix,)
+        index = request.state_index
         # The page of a part ends where another Raft group serves the keys.
         excluded, end = ([], kv.find_end(start)) if request.is_part else (kv.find_excluded(request.prefix), "")
         loss = self._find_loss(index, is_complete=versions.is_complete_after(index, prefixes))
@@ -286,16 +302,19 @@ class ServerSource(ChangeSource):
 
 
 def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogRows]:
-    rows, registered_at = r.CatalogRows(), 0
+    rows = r.CatalogRows()
+    registered_at = 0
     for transition in (part for whole in transitions for part in _split_move(whole)):
-        old, new = transition.old, transition.new
+        old = transition.old
+        new = transition.new
         if old is None:
             action = r.CREATED
         elif new is None:
             action = r.DELETED
         else:
             action = r.MODIFIED
-        row, changed_at = new or old, _parse_time(transition.time)
+        row = new or old
+        changed_at = _parse_time(transition.time)
         if isinstance(row, HealthCheck):
             old_status = old.status if isinstance(old, HealthCheck) else ""
             check = _describe_check(row, action, transition.index, changed_at, old_status)

@@ -117,7 +117,8 @@ class Writer:
         prefixes = self._options.kv_prefixes
         stored = _read_meta(self._connection, "kv_prefixes", set[str])
         paused: dict[str, int] = _read_meta(self._connection, _PAUSED, dict[str, int]) or {}
-        was_paused, before = tuple(paused), (stored or set()) - paused.keys()
+        was_paused = tuple(paused)
+        before = (stored or set()) - paused.keys()
         if stored is not None and before != set(prefixes):
             stopped = (self.read_position(KEY_TABLES) or Position(0, now)).time
             stopped = min([stopped, *(position.time for position in self.read_part_positions().values())])
@@ -222,7 +223,8 @@ class Writer:
         """
         rows = self._drop_erased(rows, part)
         newest = {row.key: row for chunk in _divide(rows) for row in tables.select_newest_keys(self._connection, chunk)}
-        versions, has_skipped = [], False
+        versions = []
+        has_skipped = False
         for row in rows:
             known = newest.get(row.key)
             if not _is_next(row, known):
@@ -255,7 +257,8 @@ class Writer:
 
     def compare_keys(self, request: r.KeyValuesRequest, page: r.KeyValues, now: int) -> None:
         """Compare a page of keys with the current rows for the same range of keys, and store a row for each difference."""
-        start, prefix = max(request.start, request.prefix), request.prefix
+        start = max(request.start, request.prefix)
+        prefix = request.prefix
         # No text in UTF-8 has the byte 0xff.
         end = page.next_key.encode() or prefix.encode() + b"\xff"
         differences = self._compare(r.KV, page.rows, page.index, "key >= ? AND key < CAST(? AS TEXT)", start, end)
@@ -408,6 +411,7 @@ def _divide(rows: Iterable[r.Row]) -> Iterator[list[r.Row]]:
         size += tables.estimate_bytes(row)
         if len(chunk) >= _CHUNK_ROWS or size >= _CHUNK_BYTES:
             yield chunk
-            chunk, size = [], 0
+            chunk = []
+            size = 0
     if chunk:
         yield chunk

@@ -74,7 +74,8 @@ class RemoteKeys:
                 try:
                     self._keys = await self._fetch()
                 except ProviderFailed as error:
-                    self._failure, self._failed_at = error, runtime.monotonic()
+                    self._failure = error
+                    self._failed_at = runtime.monotonic()
                     raise
                 self._fetched_at = runtime.monotonic()
             return self._keys
@@ -83,7 +84,8 @@ class RemoteKeys:
         if not self._is_discovery:
             return KeySet(_read_keys(self._url, await request_json(self._url, self._ca)))
         document = await request_json(f"{self._url.rstrip('/')}/.well-known/openid-configuration", self._ca)
-        issuer, jwks_url = document.get("issuer"), document.get("jwks_uri")
+        issuer = document.get("issuer")
+        jwks_url = document.get("jwks_uri")
         if issuer != self._url:
             raise ProviderFailed(self._url, f"the issuer is {issuer!r}, expected the value of OIDCDiscoveryURL")
         if not isinstance(jwks_url, str):

@@ -61,7 +61,8 @@ class LoginVerifier:
     async def read_claims(self, config: JwtConfig, bearer: str) -> dict[str, Any]:
         """Return the claims of a valid JWT. Raises `InvalidClaim` and `ProviderFailed`."""
         header = _read_header(bearer)
-        algorithm, key_id = header.get("alg"), str(header.get("kid") or "")
+        algorithm = header.get("alg")
+        key_id = str(header.get("kid") or "")
         allowed = config.algorithms or _DEFAULT_ALGORITHMS
         if algorithm not in allowed or algorithm not in ALGORITHMS:
             raise InvalidClaim(

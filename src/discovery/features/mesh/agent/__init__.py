@@ -29,7 +29,8 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     options = agent.options
     leaves = agent.http.api.share(create_leaf_certificates)
     queries: SharedQueries = {}
-    query_counts, stream_counts = Counter[str](), Counter[Hashable]()
+    query_counts: Counter[str] = Counter()
+    stream_counts: Counter[Hashable] = Counter()
     catalog: CatalogStreams | None = None
     agent.metrics.gauge(XDS_STREAMS).read = stream_counts.total
     if agent.server:

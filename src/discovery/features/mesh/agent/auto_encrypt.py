@@ -109,7 +109,8 @@ class CertificateRequester:
 
     async def _wait_until_due(self, reply: AgentCertificate) -> None:
         """Wait until the time of the renewal, or until a random moment after a change of the root."""
-        known, received_at = reply.connect_ca_roots, runtime.time()
+        known = reply.connect_ca_roots
+        received_at = runtime.time()
         renew_at = choose_renewal_time(reply.issued_cert, self._rng) / 1e9
         if renew_at <= received_at:
             # With a wrong clock, or just before the authority expires, each new certificate is due at once.

@@ -162,7 +162,8 @@ def cross_sign(new_root: str, old_root: str, old_key: str, serial: int, now: int
 
     With it, a client that still trusts only the old root can verify the certificates that the new root has signed.
     """
-    new, old = x509.load_pem_x509_certificate(new_root.encode()), x509.load_pem_x509_certificate(old_root.encode())
+    new = x509.load_pem_x509_certificate(new_root.encode())
+    old = x509.load_pem_x509_certificate(old_root.encode())
     start = _to_datetime(now) - _CLOCK_DRIFT
     builder = (
         x509.CertificateBuilder()
@@ -244,8 +245,10 @@ def check_intermediate_request(request: str, cluster_id: str) -> CertificatePubl
 
 def sign_intermediate(request: str, root: CaRoot, authority: CaAuthority, serial: int, now: int, lifetime: int) -> str:
     """Return the certificate of an authority that can only sign leaf certificates. Raises `RequestFailed`."""
-    public_key, domain = check_intermediate_request(request, authority.cluster_id), trust_domain(authority.cluster_id)
-    issuer, identifier = x509.load_pem_x509_certificate(root.root_cert.encode()), _key_id(public_key)
+    public_key = check_intermediate_request(request, authority.cluster_id)
+    domain = trust_domain(authority.cluster_id)
+    issuer = x509.load_pem_x509_certificate(root.root_cert.encode())
+    identifier = _key_id(public_key)
     name = _create_name(f"sec-{identifier.hex()[:8]}.consul.ca.{authority.cluster_id[:8]}.consul")
     builder = _begin_certificate(issuer, serial, now, lifetime).subject_name(name).public_key(public_key)
     builder = _add_authority_extensions(builder, identifier, _get_key_id(issuer), domain, path_length=0)
@@ -353,8 +356,12 @@ def sign(request: SigningRequest, root: CaRoot, private_key: str, serial: int, n
 
 def describe_leaf(chain: str, request: SigningRequest, index: int) -> IssuedCertificate:
     """Return the reply with a signed certificate. Raises `RequestFailed` if that has other names than the approved ones."""
-    certificate, identity, approved = x509.load_pem_x509_certificate(chain.encode()), request.identity, list_names(request)
-    uri, serial, is_service = approved[0], certificate.serial_number, isinstance(identity, ServiceIdentity)
+    certificate = x509.load_pem_x509_certificate(chain.encode())
+    identity = request.identity
+    approved = list_names(request)
+    uri = approved[0]
+    serial = certificate.serial_number
+    is_service = isinstance(identity, ServiceIdentity)
     names = set(
         certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value if _has_names(certificate) else ()
     )
@@ -391,7 +398,8 @@ def _create_alternative_names(
 
 def _begin_certificate(issuer: x509.Certificate, serial: int, now: int, lifetime: int) -> x509.CertificateBuilder:
     """Begin a certificate that is not valid for longer than its issuer. Raises `RequestFailed` if that has expired."""
-    start, latest = _to_datetime(now), issuer.not_valid_after_utc
+    start = _to_datetime(now)
+    latest = issuer.not_valid_after_utc
     if latest <= start:
         raise RequestFailed(
             f"the certificate of the authority expired at {latest.isoformat()}: rotate the root, or restore the connection to "

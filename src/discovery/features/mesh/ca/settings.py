@@ -231,7 +231,8 @@ def _parse_vault(values: Mapping[str, Any]) -> VaultSettings:
             raise InvalidSettings(f"must provide a valid path {missing}: set {kind}PKIPath")
         return Mount(path, read_word(f"{kind}PKINamespace") or read_word("Namespace"))
 
-    token, login = read_word("Token"), _parse_login(values.get("authmethod"))
+    token = read_word("Token")
+    login = _parse_login(values.get("authmethod"))
     if not token and login is None:
         raise InvalidSettings("must provide a Vault token or configure a Vault auth method")
     if token and login is not None:
@@ -267,7 +268,8 @@ def _parse_login(value: Any) -> VaultLogin | None:
     if not value:
         return None
     block = _fold_names(_read_block("AuthMethod", value))
-    kind, params = block.get("type"), _read_block("AuthMethod.Params", block.get("params") or {})
+    kind = block.get("type")
+    params = _read_block("AuthMethod.Params", block.get("params") or {})
     if kind not in _LOGINS:
         raise InvalidSettings(f"AuthMethod.Type must be one of {', '.join(_LOGINS)}: for other methods, set Token")
     if any(name.endswith("path") for name in params):

@@ -141,11 +141,14 @@ class ChainChecker:
 
         If `protocol` is given, it overrides the protocol from the config entries.
         """
-        self._service, self._protocol, self._visited = service, "", {}
+        self._service = service
+        self._protocol = ""
+        self._visited = {}
         self.steps += _STEPS_PER_CHAIN
         if not service:
             raise InvalidRequest("serviceName is required")
-        whole, starts = _Part(), []
+        whole = _Part()
+        starts = []
         has_routing = not protocol or protocol in HTTP_PROTOCOLS
         router = self._find("service-router", service) if has_routing else None
         if router is not None:
@@ -200,7 +203,8 @@ class ChainChecker:
             return False
         if len(self._visited) >= MAX_SPLITTERS:
             raise InvalidRequest(f'discovery chain "{self._service}" has more than {MAX_SPLITTERS} splitters')
-        known, splitter = self._splitters.get(service), _Splitter()
+        known = self._splitters.get(service)
+        splitter = _Splitter()
         self._visited[service] = known or splitter
         for split in known.repeated if known else entry.get("Splits") or ():
             self._add_split(splitter, service, split)
@@ -208,7 +212,8 @@ class ChainChecker:
         return True
 
     def _add_split(self, splitter: _Splitter, service: str, split: ConfigEntry) -> None:
-        name, subset = split.get("Service") or service, split.get("ServiceSubset") or ""
+        name = split.get("Service") or service
+        subset = split.get("ServiceSubset") or ""
         size = self._count(split)
         if name != service and not subset and self._visit_splitter(name):
             count, earlier = splitter.children.get(name, (0, 0))
@@ -229,8 +234,10 @@ class ChainChecker:
         if service not in sums:
             node = f"splitter:{service}.{SCOPE}"
             refuse_cycle(node, path)
-            splitter, longer = self._visited[service], [*path, node]
-            leaves, size = splitter.direct.leaves, splitter.direct.size
+            splitter = self._visited[service]
+            longer = [*path, node]
+            leaves = splitter.direct.leaves
+            size = splitter.direct.size
             for name, (count, own_size) in splitter.children.items():
                 child_leaves, child_size = self._sum_splitter(name, longer, sums)
                 leaves += count * child_leaves

@@ -225,7 +225,8 @@ class _Compiler:
         return node
 
     def _add_split_target(self, service: str, split: ConfigEntry) -> str:
-        target, subset = split.get("Service") or service, split.get("ServiceSubset") or ""
+        target = split.get("Service") or service
+        subset = split.get("ServiceSubset") or ""
         splitter = self._add_splitter(target) if target != service and not subset else ""
         return splitter or self._add_resolver(self._target(target, subset))
 

@@ -90,7 +90,8 @@ def _validate_flags(args: Arguments) -> None:
 def _read_inputs(args: Arguments, client: Client) -> Bootstrap:
     options = read_agent_options(client)
     grpc = find_grpc_address(args, client, lambda: options)
-    agent_tls, admin_address = _build_agent_tls(args, client, grpc), parse_address(args.text("admin-bind"))
+    agent_tls = _build_agent_tls(args, client, grpc)
+    admin_address = parse_address(args.text("admin-bind"))
     registration = client.get(f"/v1/agent/service/{_find_proxy_id(args, client)}").json()
     service = msgspec.convert(registration, NodeService)
     proxy = _read_proxy(args, client, service)
@@ -139,9 +140,11 @@ def _select_environment(token: str) -> dict[str, str]:
 
 
 def _find_proxy_id(args: Arguments, client: Client) -> str:
-    proxy_id, service_id = args.text("proxy-id"), args.text("sidecar-for")
+    proxy_id = args.text("proxy-id")
+    service_id = args.text("sidecar-for")
     if not (proxy_id or service_id):
-        proxy_id, service_id = os.environ.get("CONNECT_PROXY_ID", ""), os.environ.get("CONNECT_SIDECAR_FOR", "")
+        proxy_id = os.environ.get("CONNECT_PROXY_ID", "")
+        service_id = os.environ.get("CONNECT_SIDECAR_FOR", "")
     if args.flag("register"):
         return _register_gateway(args, client, proxy_id)
     if kind := _get_gateway_kind(args):
@@ -255,7 +258,8 @@ def find_grpc_address(args: Arguments, client: Client, read_options: Callable[[]
     """Return the address or URL of the agent's gRPC port. Raises `CommandError` if the agent has none."""
     if address := args.text("grpc-addr") or os.environ.get("CONSUL_GRPC_ADDR"):
         return address
-    host, options = client.endpoint.host or LOOPBACK, read_options()
+    host = client.endpoint.host or LOOPBACK
+    options = read_options()
     if not options:
         print(f"Warning: the token lacks agent:read, assuming the gRPC port {_GRPC_PORT}. Set -grpc-addr.", file=sys.stderr)
         return join_host_port(host, _GRPC_PORT)

@@ -56,9 +56,11 @@ def _run(args: Arguments) -> None:
 
 def _find_proxy_id(client: Client, args: Arguments) -> str:
     """Return the ID of the proxy's registration, or an empty text if the flags describe the proxy instead."""
-    proxy_id, service_id = args.text("proxy-id"), args.text("sidecar-for")
+    proxy_id = args.text("proxy-id")
+    service_id = args.text("sidecar-for")
     if not (proxy_id or service_id or args.text("service")):
-        proxy_id, service_id = os.environ.get("CONNECT_PROXY_ID", ""), os.environ.get("CONNECT_SIDECAR_FOR", "")
+        proxy_id = os.environ.get("CONNECT_PROXY_ID", "")
+        service_id = os.environ.get("CONNECT_SIDECAR_FOR", "")
     return proxy_id or (service_id and find_sidecar_id(client, service_id))
 
 
@@ -68,7 +70,8 @@ def _read_registration(client: Client, proxy_id: str) -> Settings:
 
 
 def _parse_flags(args: Arguments) -> Settings:
-    listen, local = args.text("listen"), args.text("service-addr")
+    listen = args.text("listen")
+    local = args.text("service-addr")
     if not args.text("service"):
         raise ValueError("-service, -sidecar-for or -proxy-id must be specified")
     if bool(listen) != bool(local):

@@ -64,7 +64,8 @@ def _parse_flags(args: Arguments) -> Redirection:
         except ValueError as error:
             raise CommandError(f"Invalid -{name}: {error}") from None
 
-    addresses, ports = parse("consul-dns-ip", IPv4Address), parse("consul-dns-port", _parse_port)
+    addresses = parse("consul-dns-ip", IPv4Address)
+    ports = parse("consul-dns-port", _parse_port)
     dns = next(iter(addresses), IPv4Address(LOOPBACK)), next(iter(ports), _DNS_PORT)
     return Redirection(
         inbound_port=next(iter(parse("proxy-inbound-port", _parse_port)), 0),

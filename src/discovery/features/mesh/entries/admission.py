@@ -22,11 +22,13 @@ def list_rules(state: MeshState, request: ConfigEntryRequest | IntentionRequest)
     While a change of another kind of entry is checked, the intentions may change. A rule that reads them must therefore be a
     generator, and set `reads_intentions`. It is applied last, when they no longer change.
     """
-    writes, entries = state.writes, state.chains.entries
+    writes = state.writes
+    entries = state.chains.entries
     if isinstance(request, IntentionRequest):
         if (intention := request.intention) is None:
             return
-        kind, name = SERVICE_INTENTIONS, intention.destination_name
+        kind = SERVICE_INTENTIONS
+        name = intention.destination_name
         if request.op != "delete":
             yield Rule(find_other_spelling(state.intentions, request))
             yield compare_sources(state.intentions, entries.find(kind, name), intention)
@@ -38,7 +40,8 @@ def list_rules(state: MeshState, request: ConfigEntryRequest | IntentionRequest)
             yield Rule(find_unmet_requirements(entries, kind, name, writes.preview_intention(request)))
         return
 
-    kind, name = request.kind, request.name
+    kind = request.kind
+    name = request.name
     old = entries.find(kind, name)
     new = {**(request.entry or {}), "Kind": kind, "Name": name} if request.op.startswith("upsert") else None
     find_new = entries.overlay(kind, name, new)

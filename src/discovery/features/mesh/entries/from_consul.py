@@ -23,7 +23,8 @@ def convert_configuration(remote: MeshConfiguration) -> MeshConfiguration:
 
     The entries are not validated: Consul has accepted them, and its datacenters enforce them.
     """
-    entries, intentions = [], [with_defaults(row) for row in remote.intentions]
+    entries = []
+    intentions = [with_defaults(row) for row in remote.intentions]
     for document in remote.entries:
         try:
             entry = _omit_empty_parts(msgspec.convert(document, KINDS[document["Kind"]], dec_hook=decode_duration))

@@ -99,11 +99,13 @@ class ServiceIntentions(NewerEntry, frozen=True, kw_only=True):
 
     def validate(self) -> None:
         require(self.sources, "At least one source is required")
-        count, limit = len(self.sources or ()), SOURCES.maximum
+        count = len(self.sources or ())
+        limit = SOURCES.maximum
         require(count <= limit, f'Sources has {count} items, expected at most {limit}. Use the source "*".')
         seen = set()
         for number, source in enumerate(self.sources or ()):
-            location, key = f"Sources[{number}]", (source.name.lower(), source.peer, source.sameness_group)
+            location = f"Sources[{number}]"
+            key = (source.name.lower(), source.peer, source.sameness_group)
             require(source.name, f"{location}.Name is required")
             require(key not in seen, f'{location} defines "{source.name}" more than once')
             seen.add(key)

@@ -56,7 +56,8 @@ def compare_sizes(new: ConfigEntry, old: ConfigEntry | None) -> Rule:
 
 def compare_sources(intentions: Intentions, entry: ConfigEntry | None, intention: Intention) -> Rule:
     """Return the rule for the size of the destination's entry when `intention` is written."""
-    name, key = intention.destination_name, pair_key(with_defaults(intention))
+    name = intention.destination_name
+    key = pair_key(with_defaults(intention))
     stored = intentions.list_to(name)
     kept = [each for each in stored if pair_key(each) != key and not (each.id and each.id == intention.id)]
     after, before = (
@@ -95,7 +96,8 @@ def compare_gateways(rows: EntryRows, new: ConfigEntry | None) -> Iterator[Rule]
     if new is None or new["Kind"] not in (GATEWAY, *ROUTE_KINDS):
         return
     changed = {**rows, (new["Kind"], fold(new["Name"])): new}
-    routes, old_routes = list_routes(changed), list_routes(rows)
+    routes = list_routes(changed)
+    old_routes = list_routes(rows)
     for name in dict.fromkeys(fold(each["Name"]) for each in ([new] if new["Kind"] == GATEWAY else new.get("Parents") or ())):
         if gateway := changed.get((GATEWAY, name)):
             old = rows.get((GATEWAY, name))
@@ -105,12 +107,15 @@ def compare_gateways(rows: EntryRows, new: ConfigEntry | None) -> Iterator[Rule]
 
 def compare_chains(chains: Chains, request: ConfigEntryRequest, new: ConfigEntry | None) -> Iterator[Rule]:
     """Yield a rule for each chain that uses an entry, also through other services. Those that use it directly must be valid."""
-    kind, name, entries = request.kind, fold(request.name), chains.entries
+    kind = request.kind
+    name = fold(request.name)
+    entries = chains.entries
     if kind not in (*CHAIN_KINDS, *PROTOCOL_KINDS):
         return
     after, before = (ChainChecker(find, request.datacenter) for find in (entries.overlay(kind, name, new), entries.find))
     services = chains.list_validated_chains(kind, name)
-    validated, expanded = len(services), set()
+    validated = len(services)
+    expanded = set()
     if new is not None and kind in CHAIN_KINDS:
         services.append(new["Name"])
         # An entry of `Web` can refer to `web`.
@@ -158,7 +163,8 @@ def _leads_to_all_referrers(chains: Chains, service: str) -> Generator[Rule, Non
 
 def _list_reachable(start: str, list_next: Callable[[str], list[str]]) -> Generator[Rule, None, set[str]]:
     """Return the services that `start` leads to. The empty rules let the caller pause."""
-    found, pending = {start}, [start]
+    found = {start}
+    pending = [start]
     while pending:
         further = set(map(fold, list_next(pending.pop()))) - found
         found |= further

@@ -104,7 +104,8 @@ def _check_gateway_listeners(gateway: ConfigEntry, find: FindEntry, only_service
 def _check_defaults(entry: ConfigEntry) -> _Problems:
     if entry["Name"] in ("", WILDCARD):
         yield f'Name is "{entry["Name"]}", expected the name of one service. Use proxy-defaults "{GLOBAL}" for all services.'
-    upstreams, destination = entry.get("UpstreamConfig"), entry.get("Destination")
+    upstreams = entry.get("UpstreamConfig")
+    destination = entry.get("Destination")
     if upstreams is not None and destination is not None:
         yield "UpstreamConfig and Destination cannot be set together"
     for address in (destination or {}).get("Addresses") or ():
@@ -147,7 +148,8 @@ def _check_resolver(entry: ConfigEntry) -> _Problems:
 def _check_ingress(entry: ConfigEntry) -> _Problems:
     common = _get_secret_source(entry)
     for listener in entry.get("Listeners") or ():
-        location, services = f"(listener on port {listener.get('Port')})", listener.get("Services") or ()
+        location = f"(listener on port {listener.get('Port')})"
+        services = listener.get("Services") or ()
         if duplicate := find_duplicate(fold(service["Name"]) for service in services):
             yield f'Services contains "{duplicate}" more than once {location}. List all its Hosts in one item.'
         own = _get_secret_source(listener)

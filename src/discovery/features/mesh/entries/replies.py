@@ -57,7 +57,8 @@ class ProxyChain(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def convert_chain(chain: Chain) -> ProxyChain:
-    nodes, error = {}, ""
+    nodes = {}
+    error = ""
     for key, node in chain.nodes.items():
         try:
             nodes[key] = _convert_node(chain, node)

@@ -39,7 +39,8 @@ def convert_route(entry: HTTPRoute) -> Iterator[ServiceRoute]:
 
 def convert_filters(rule: HTTPRouteRule, service: HTTPRouteService) -> RouteDestination:
     """Return the destination settings for one service of a rule. The service's filters apply after those of the rule."""
-    common, own = rule.filters or RequestFilters(), service.filters or RequestFilters()
+    common = rule.filters or RequestFilters()
+    own = service.filters or RequestFilters()
     path = (if_set(own.url_rewrite) or common.url_rewrite or URLRewrite()).path
     retries = if_set(own.retry_filter) or common.retry_filter or RetryFilter()
     timeouts = if_set(own.timeout_filter) or common.timeout_filter or TimeoutFilter()

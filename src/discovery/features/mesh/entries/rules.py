@@ -195,7 +195,8 @@ def _validate_resolver(entry: ServiceResolver) -> ServiceResolver:
 
 def _limit_filters(filters: list[str]) -> None:
     """Refuse expensive filters, because agents compile each one again whenever the instances of the service change."""
-    longest, total = max(map(len, filters), default=0), sum(map(len, filters))
+    longest = max(map(len, filters), default=0)
+    total = sum(map(len, filters))
     require(longest <= MAX_FILTER, f"the Filter of a subset has {longest} characters, and the limit is {MAX_FILTER}")
     require(total <= _MAX_ALL_FILTERS, f"the Filters of all Subsets have {total} characters, and the limit is {_MAX_ALL_FILTERS}")
     budget = PatternBudget()
@@ -268,7 +269,8 @@ def _normalize_ingress(entry: IngressGateway) -> IngressGateway:
 
 
 def _validate_listener(listener: IngressListener, *, tls: bool) -> None:
-    protocol, services = listener.protocol, listener.services or []
+    protocol = listener.protocol
+    services = listener.services or []
     location = f"(listener on port {listener.port})"
     supported = f"protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{protocol}' is an unsupported protocol"
     require(protocol in PROTOCOLS, supported)

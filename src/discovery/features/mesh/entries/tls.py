@@ -19,7 +19,8 @@ class TLSParameters(Part, frozen=True, kw_only=True):
     def validate(self) -> None:
         require_choice(self, "tls_min_version", "TLS_AUTO", *_VERSIONS)
         require_choice(self, "tls_max_version", "TLS_AUTO", *_VERSIONS)
-        lowest, highest = self.tls_min_version, self.tls_max_version
+        lowest = self.tls_min_version
+        highest = self.tls_max_version
         if lowest in _VERSIONS and highest in _VERSIONS:
             require(lowest <= highest, f"the minimum version {lowest} is above the maximum version {highest}")
         require(not self.cipher_suites or lowest != "TLSv1_3", "CipherSuites apply only to TLS 1.2 and earlier")

@@ -73,7 +73,8 @@ def list_services(entry: BoundGateway) -> list[RouteService]:
 
 
 def build_api_gateway(inputs: IngressInputs[BoundGateway]) -> Resources:
-    resources, common = Resources(secrets=build_secrets(inputs.common)), inputs.common
+    resources = Resources(secrets=build_secrets(inputs.common))
+    common = inputs.common
     if common.refusals:
         return resources
     chains = _add_clusters(resources, inputs)
@@ -89,7 +90,8 @@ def build_api_gateway(inputs: IngressInputs[BoundGateway]) -> Resources:
                 resources.routes[table] = build_closed_route_table(table)
     # The check of the gateway connects to the port of its registration.
     for port in {*by_port, common.service.port} - {0}:
-        listeners, filter_chains = list(by_port.get(port, {}).values()), []
+        listeners = list(by_port.get(port, {}).values())
+        filter_chains = []
         has_tls = any(listener.certificates for listener in listeners)
         if not all(listener.problem for listener in listeners):
             groups = [[listener] for listener in listeners] if has_tls else [listeners]
@@ -110,7 +112,8 @@ def build_api_gateway(inputs: IngressInputs[BoundGateway]) -> Resources:
 
 def _add_clusters(resources: Resources, inputs: IngressInputs[BoundGateway]) -> dict[str, ProxyChain]:
     """Add Envoy's clusters for all services of the routes. Return the chains of the usable services, by name."""
-    chains, uses = {}, _count_uses(inputs.entry)
+    chains = {}
+    uses = _count_uses(inputs.entry)
     pending = set(inputs.destinations)
     for service in list_services(inputs.entry):
         name = service.name
@@ -170,7 +173,8 @@ def _add_chain(
 
     The certificates and the route table that the filter chain uses are added to `resources`.
     """
-    first, port = listeners[0], listeners[0].port
+    first = listeners[0]
+    port = listeners[0].port
     server_name = _get_server_name(first) if has_tls else ""
     try:
         if has_tls and first.problem:
@@ -203,11 +207,13 @@ def _name_table(port: int, server_name: str) -> str:
 def _add_certificates(resources: Resources, gateway: BoundGateway, listener: BoundListener) -> Json:
     secrets = {}
     for entry in listener.certificates:
-        name, source = f"{entry.kind}:{entry.name}", "inline_string" if entry.kind == "inline-certificate" else "filename"
+        name = f"{entry.kind}:{entry.name}"
+        source = "inline_string" if entry.kind == "inline-certificate" else "filename"
         pair = {"certificate_chain": {source: entry.certificate}, "private_key": {source: entry.private_key}}
         secrets[name] = {"name": name, "tls_certificate": pair}
     resources.secrets |= secrets
-    own, common = listener.tls, gateway.tls
+    own = listener.tls
+    common = gateway.tls
     parameters = TLSParameters(
         tls_min_version=own.min_version or common.tls_min_version,
         tls_max_version=own.max_version or common.tls_max_version,
@@ -278,7 +284,8 @@ def _build_rule(
 ) -> list[Json]:
     http = convert_match(match)
     check_route(to_document(ServiceRoute(match=RouteMatch(http=http))))
-    condition, services = build_match(http), rule.services or []
+    condition = build_match(http)
+    services = rule.services or []
     if setting := rule.unsupported:
         resources.problems.append(f"{setting} is not supported, so the route {name} refuses the requests that it applies to")
         return [_respond(condition, 403)]

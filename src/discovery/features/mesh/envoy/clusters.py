@@ -76,7 +76,8 @@ def build_clusters(inputs: Inputs, destination: Destination, config: Json | None
     Each target has a cluster, because gateways route by its server name. For failover, an aggregate cluster lists them. Without
     `has_tls`, the clusters pass on the TLS connections of others.
     """
-    chain, resources = destination.chain, Resources()
+    chain = destination.chain
+    resources = Resources()
     if chain.error:
         raise ValueError(chain.error)
     for node in chain.nodes.values():
@@ -87,7 +88,8 @@ def build_clusters(inputs: Inputs, destination: Destination, config: Json | None
         # Failover targets have the settings of this resolver, and not those of their own.
         names += [_name_target(sha256(names[0].encode()).hexdigest()[:16], target) for target in targets[1:]]
         for name, target in zip(names, targets, strict=True):
-            endpoints, tls = destination.endpoints[target.id], build_outbound_tls(inputs, target) if has_tls else None
+            endpoints = destination.endpoints[target.id]
+            tls = build_outbound_tls(inputs, target) if has_tls else None
             if imported := destination.imported.get(target.id):
                 tls = build_peer_tls(inputs, *imported)
                 resources.secrets |= build_peer_secret(imported[0])
@@ -202,17 +204,21 @@ def _build_load_balancer(balancer: LoadBalancer) -> Json:
 
 def to_endpoint(instance: CheckServiceNode, *, only_passing: bool, is_remote: bool) -> Endpoint:
     """Return the address and health of an instance. With `is_remote`, return its WAN address, for another datacenter."""
-    service, node = instance.service, instance.node
-    host, port = service.address or node.address, service.port
+    service = instance.service
+    node = instance.node
+    host = service.address or node.address
+    port = service.port
     if is_remote and (wan := (service.tagged_addresses or {}).get("wan")):
-        host, port = wan.address or host, wan.port or port
+        host = wan.address or host
+        port = wan.port or port
     elif is_remote and not service.address:
         host = (node.tagged_addresses or {}).get("wan") or host
     statuses = {check.status for check in instance.checks}
     weights = service.weights or DEFAULT_WEIGHTS
     weight = weights.warning if WARNING in statuses else weights.passing
     is_healthy = weight > 0 and CRITICAL not in statuses and not (only_passing and WARNING in statuses)
-    virtual, transparent = (service.tagged_addresses or {}).get("virtual"), service.proxy.transparent_proxy
+    virtual = (service.tagged_addresses or {}).get("virtual")
+    transparent = service.proxy.transparent_proxy
     return Endpoint(
         host,
         port,

@@ -53,12 +53,15 @@ def build_ingress(inputs: IngressInputs[IngressGateway]) -> Resources:
 
 
 def _build_port(inputs: IngressInputs[IngressGateway], listener: IngressListener) -> Resources:
-    resources, port, protocol = Resources(), listener.port, listener.protocol
+    resources = Resources()
+    port = listener.port
+    protocol = listener.protocol
     tls = _build_tls(inputs.entry, listener)
     services = list(_select_services(inputs, listener))
     routes: dict[str, list[Json]] = {}
     for service in services:
-        name, destination = service.name, inputs.destinations[service.name]
+        name = service.name
+        destination = inputs.destinations[service.name]
         config = {"limits": overlay(to_document(inputs.entry.defaults), to_document(service))}
         try:
             resources.add(build_clusters(inputs.common, destination, config))
@@ -86,7 +89,8 @@ def _build_port(inputs: IngressInputs[IngressGateway], listener: IngressListener
 
 def _merge_tls(entry: IngressGateway, listener: IngressListener) -> GatewayTLS:
     """Return the TLS settings of a listener. They can replace those of the gateway, but cannot disable TLS."""
-    common, own = entry.tls, listener.tls or GatewayTLS()
+    common = entry.tls
+    own = listener.tls or GatewayTLS()
     return GatewayTLS(
         enabled=own.enabled or common.enabled,
         sds=if_set(own.sds) or if_set(common.sds),

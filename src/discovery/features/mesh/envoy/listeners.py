@@ -44,7 +44,8 @@ def build_chain(filters: list[Json], tls: Json | None = None, server_name: str =
 
 def list_gateway_addresses(inputs: Inputs, port: int = 0) -> list[Json]:
     """Return the addresses on which a gateway listens. A `port` other than 0 replaces the ports of its registration."""
-    service, config = inputs.service, inputs.proxy.config
+    service = inputs.service
+    config = inputs.proxy.config
     pairs: list[tuple[object, int | None]] = (
         [] if get_flag(config, "envoy_gateway_no_default_bind") else [(service.address, service.port)]
     )

@@ -52,8 +52,10 @@ def build_mesh_gateway(inputs: MeshGatewayInputs) -> Resources:
 
 def _add_export(resources: Resources, common: Inputs, service: ExportedService) -> dict[str, Json]:
     """Add the resources of an exported service, and return its filter chains by server name. Raises `ValueError`."""
-    chain, chains = replace(service.destination.chain, customization_hash=EXPORTED), {}
-    is_http, prefix = chain.protocol in HTTP_PROTOCOLS, f"mesh_gateway_local_peered.{service.name}"
+    chain = replace(service.destination.chain, customization_hash=EXPORTED)
+    chains = {}
+    is_http = chain.protocol in HTTP_PROTOCOLS
+    prefix = f"mesh_gateway_local_peered.{service.name}"
     added = build_clusters(common, replace(service.destination, chain=chain), None, has_tls=is_http)
     routes = build_routes(chain) if is_http else []
     for peer in service.peers:
@@ -85,7 +87,8 @@ def _add_export(resources: Resources, common: Inputs, service: ExportedService) 
 
 def _build_target(name: str, endpoints: list[Endpoint] | None, resolver: ServiceResolver, default_timeout: int) -> Resources:
     """Return a cluster with the settings of its resolver. The gateway sees no requests, so it cannot hash them."""
-    timeout, balancer = resolver.connect_timeout or default_timeout, resolver.load_balancer
+    timeout = resolver.connect_timeout or default_timeout
+    balancer = resolver.load_balancer
     try:
         return build_cluster(
             name, endpoints, timeout=timeout, balancer=None if balancer and balancer.policy in HASHING_POLICIES else balancer

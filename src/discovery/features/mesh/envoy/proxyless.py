@@ -46,7 +46,8 @@ def build_resources(name: str, destination: Destination, timeout_margin: float) 
     for node in chain.nodes.values():
         if node.resolver is None:
             continue
-        cluster, is_hashed = get_cluster_name(chain, node), node.load_balancer.policy in HASHING_POLICIES
+        cluster = get_cluster_name(chain, node)
+        is_hashed = node.load_balancer.policy in HASHING_POLICIES
         resources.clusters[cluster] = build_cluster(cluster, is_hashed=is_hashed)
         targets = {target.id: destination.endpoints[target.id] for target in list_targets(chain, node)}
         # As in prepared queries, a target with a healthy instance precedes one that has only those of the panic threshold.

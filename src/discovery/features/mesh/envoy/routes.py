@@ -74,7 +74,8 @@ def build_header_changes(owner: RouteDestination | ServiceSplit | IngressService
 
 def build_route(chain: ProxyChain, route: ChainRoute) -> Json:
     check_route(to_document(route.definition))
-    match, destination = route.definition.match, route.definition.destination or RouteDestination()
+    match = route.definition.match
+    destination = route.definition.destination or RouteDestination()
     options = omit_unset(
         prefix_rewrite=destination.prefix_rewrite or None,
         timeout=format_duration(destination.request_timeout or None),

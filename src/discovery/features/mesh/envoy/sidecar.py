@@ -89,17 +89,22 @@ def build_inbound(
     With `peer`, the chain is for the connections of that cluster peer, which a mesh gateway passes on. `action` has further
     fields of the route. After a change of the protocol to TCP, open HTTP connections still use the table.
     """
-    config, protocol, peers = inbound.config, get_protocol(inbound.config), inbound.intentions.peers
+    config = inbound.config
+    protocol = get_protocol(inbound.config)
+    peers = inbound.intentions.peers
     source, domain = (peer.name, peer.trust_domain) if peer else ("", common.roots.trust_domain)
-    is_http, is_open = protocol in HTTP_PROTOCOLS, not common.refusals and not inbound.intentions.requires_jwt
-    matches, by_default = inbound.intentions.matches if is_open else [], is_open and inbound.allows_by_default
+    is_http = protocol in HTTP_PROTOCOLS
+    is_open = not common.refusals and not inbound.intentions.requires_jwt
+    matches = inbound.intentions.matches if is_open else []
+    by_default = is_open and inbound.allows_by_default
     is_sanitized = bool(common.mesh.http and common.mesh.http.sanitize_x_forwarded_client_cert)
     if not is_http:
         callers = [match_tcp_callers(matches, domain, source, allows_by_default=by_default)]
         rules = build_rules(matches, [identify_by_handshake(source)], allows_by_default=by_default, is_http=False)
         filters = _build_inbound_tcp(rules, config, name, cluster)
     elif peer:
-        callers, filters = [match_services(domain)], [_build_inbound_http(common.mesh, config, name, "SANITIZE_SET")]
+        callers = [match_services(domain)]
+        filters = [_build_inbound_http(common.mesh, config, name, "SANITIZE_SET")]
     else:
         callers = [match_services(domain), {"prefix": gateway_uri(domain, "")}] if peers else [match_services(domain)]
         # The rules need the gateway's header. The route removes it afterwards.
@@ -130,12 +135,15 @@ def build_service_limits(config: Json | None) -> Json:
 
 
 def _build_public_listener(inputs: SidecarInputs) -> Resources:
-    common, config = inputs.common, inputs.common.proxy.config
-    protocol, resources = get_protocol(config), Resources()
+    common = inputs.common
+    config = inputs.common.proxy.config
+    protocol = get_protocol(config)
+    resources = Resources()
     chain, resources.routes[PUBLIC_LISTENER] = build_inbound(common, inputs.inbound, PUBLIC_LISTENER, _LOCAL_APP)
     chains = [chain]
     for peer in inputs.inbound.intentions.peers:
-        table, host = f"{PUBLIC_LISTENER}:{peer.name}:{peer.trust_domain}", f"*.{peer_host(common.roots.trust_domain, peer.name)}"
+        table = f"{PUBLIC_LISTENER}:{peer.name}:{peer.trust_domain}"
+        host = f"*.{peer_host(common.roots.trust_domain, peer.name)}"
         chain, resources.routes[table] = build_inbound(common, inputs.inbound, table, _LOCAL_APP, server_name=host, peer=peer)
         chains.append(chain)
         resources.secrets |= build_peer_secret(peer)
@@ -215,8 +223,10 @@ def _build_exposed_path(inputs: Inputs, path: ExposePath, agent_address: str) ->
 
 
 def _build_upstream(inputs: Inputs, upstream: Upstream, destination: Destination) -> Resources:
-    chain, resources = destination.chain, build_clusters(inputs, destination, upstream.config)
-    host, path = upstream.local_bind_address or LOOPBACK, upstream.local_bind_socket_path
+    chain = destination.chain
+    resources = build_clusters(inputs, destination, upstream.config)
+    host = upstream.local_bind_address or LOOPBACK
+    path = upstream.local_bind_socket_path
     address = build_address(host, upstream.local_bind_port)
     if path:
         address = {"pipe": {"path": path, "mode": int(upstream.local_bind_socket_mode or "0", 8)}}

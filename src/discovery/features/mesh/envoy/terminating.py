@@ -40,13 +40,18 @@ def build_terminating(inputs: TerminatingInputs) -> Resources:
 
 def _add_target(resources: Resources, common: Inputs, service: LinkedService, name: str) -> dict[str, Json]:
     """Add the resources of one cluster, and return the filter chains that lead to it, by server name. Raises `ValueError`."""
-    config, resolver, protocol = service.inbound.config, service.resolver, get_protocol(service.inbound.config)
-    secret, balancer, domain = f"leaf:{service.name}", resolver.load_balancer, common.roots.trust_domain
+    config = service.inbound.config
+    resolver = service.resolver
+    protocol = get_protocol(service.inbound.config)
+    secret = f"leaf:{service.name}"
+    balancer = resolver.load_balancer
+    domain = common.roots.trust_domain
     timeout = (get_number(config, "local_connect_timeout_ms") or 0) * 10**6 or resolver.connect_timeout
     timeout = timeout or get_number_or_warn(common.proxy.config, "connect_timeout_ms", resources.problems) * 10**6
     is_default = name == service_host(domain, common.datacenter, service.name, resolver.default_subset)
     peers = {exported_host(domain, peer.name, service.name): peer for peer in service.inbound.intentions.peers if is_default}
-    chains, added = {}, Resources(secrets=build_leaf_secret(secret, service.leaf))
+    chains = {}
+    added = Resources(secrets=build_leaf_secret(secret, service.leaf))
     for host, peer in {name: None, **peers}.items():
         table = f"{PUBLIC_LISTENER}:{host}"
         chains[host.lower()], added.routes[table] = build_inbound(
@@ -76,7 +81,8 @@ def _add_target(resources: Resources, common: Inputs, service: LinkedService, na
 
 def _build_tls(resources: Resources, service: LinkedService, endpoints: list[Endpoint]) -> Json | None:
     """Return the transport socket for the connections to a service. The host name of a destination is its default `SNI`."""
-    link, name = service.link, service.link.sni
+    link = service.link
+    name = service.link.sni
     if not link.ca_file:
         if name:
             resources.problems.append(f"the SNI of {service.name} has no effect, set CAFile to connect with TLS")

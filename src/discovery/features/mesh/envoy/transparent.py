@@ -95,11 +95,11 @@ class _Builder:
             for address in list_destination_addresses(upstream.external):
                 self._add_external(upstream, address, upstream.external.port)
             return
-        common, chain, service = self._common, upstream.destination.chain, upstream.upstream.destination_name
-        peer, resources = (
-            upstream.upstream.destination_peer,
-            build_clusters(common, upstream.destination, upstream.upstream.config),
-        )
+        common = self._common
+        chain = upstream.destination.chain
+        service = upstream.upstream.destination_name
+        peer = upstream.upstream.destination_peer
+        resources = build_clusters(common, upstream.destination, upstream.upstream.config)
         name = f"peer:{peer}:{service}" if peer else f"service:{service}"
         self._chains[name] = [build_upstream_filter(resources, chain, name)]
         self.resources.add(resources)
@@ -122,7 +122,8 @@ class _Builder:
                 self._claim(host, 0, service, f"direct:{service}")
 
     def _add_external(self, upstream: TransparentUpstream, address: str, port: int) -> None:
-        chain, service = upstream.destination.chain, upstream.upstream.destination_name
+        chain = upstream.destination.chain
+        service = upstream.upstream.destination_name
         name = f"destination:{service}/{address}"
         names = {key: get_destination_name(address, target.name) for key, target in chain.targets.items()}
         chain = replace(

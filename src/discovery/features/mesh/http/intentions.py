@@ -156,7 +156,8 @@ async def list_matches(context: RequestContext) -> Reply:
 
 @documented("Checks whether a service may connect to another.", params=(*READ, "source", "destination"), reply=dict[str, bool])
 async def check(context: RequestContext) -> Reply:
-    source, destination = _read_service_parameter(context, "source"), _read_service_parameter(context, "destination")
+    source = _read_service_parameter(context, "source")
+    destination = _read_service_parameter(context, "destination")
     query = IntentionQueryCheck(
         source_ns=source.namespace,
         source_name=source.name,
@@ -186,7 +187,8 @@ def _missing_parameter_error(name: str) -> InvalidRequest:
 
 @documented("Reads the intention between two services.", params=(*READ, "source", "destination"), reply=Intention)
 async def read_exact(context: RequestContext) -> Reply:
-    peer, source = "", context.params.get("source")
+    peer = ""
+    source = context.params.get("source")
     if source.startswith(_PEER_PREFIX):
         peer, _, source = source.removeprefix(_PEER_PREFIX).partition("/")
         if not source:

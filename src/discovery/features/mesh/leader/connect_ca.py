@@ -352,7 +352,8 @@ class CertificateAuthority:
         """Renew the token of the current settings, until cancelled."""
         while True:
             await self._replica.finish_entry()
-            found, seconds = self._store.feature(MeshState).connect_ca.authority(), _PRUNE_INTERVAL_SECONDS
+            found = self._store.feature(MeshState).connect_ca.authority()
+            seconds = _PRUNE_INTERVAL_SECONDS
             if found.value is not None and found.value.provider == VAULT:
                 try:
                     vault = await self._connect(found.value)
@@ -382,9 +383,11 @@ class CertificateAuthority:
         `current` and `rows` are the stored settings and rows. If the new settings have a different root, the old root cross-signs
         it.
         """
-        vault, certificates = await self._connect(authority), await load_certificates()
+        vault = await self._connect(authority)
+        certificates = await load_certificates()
         root: schema.CaRoot = await vault.run(vault.open_root, authority.cluster_id)
-        old, cross_signed = find_signer(to_public(rows)), []
+        old = find_signer(to_public(rows))
+        cross_signed = []
         if old is not None and old.id == root.id:
             root = replace(next(row for row in rows if row.id == root.id), root_cert=root.root_cert)
             cross_signed = await asyncio.to_thread(certificates.select_cross_signed, old)
@@ -436,14 +439,19 @@ class CertificateAuthority:
         """Request a new intermediate from the primary datacenter, and store it together with the settings `wanted`."""
         await self._replica.finish_entry()
         current, rows = self._read()
-        root, previous = _find_active(remote.roots or ()), find_signer(rows)
-        config, cluster_id = without_root(wanted.config), cluster_id_of(remote.trust_domain)
-        settings, certificates = parse_settings(config), await load_certificates()
+        root = _find_active(remote.roots or ())
+        previous = find_signer(rows)
+        config = without_root(wanted.config)
+        cluster_id = cluster_id_of(remote.trust_domain)
+        settings = parse_settings(config)
+        certificates = await load_certificates()
         cross_signed = await asyncio.to_thread(certificates.select_cross_signed, root)
         if previous is not None and not is_intermediate(previous) and previous.id != root.id:
             # For a moment, some services still trust only the former root of this datacenter.
             cross_signed = await self._cross_sign(root, previous, current, is_optional=True)
-        vault, key, key_id = await self._connect(wanted) if wanted.provider == VAULT else None, "", ""
+        vault = await self._connect(wanted) if wanted.provider == VAULT else None
+        key = ""
+        key_id = ""
         if vault is not None:
             await vault.run(vault.find_intermediate, root, ())
             csr, key_id = await vault.run(vault.create_request, "sec", cluster_id)
@@ -463,7 +471,8 @@ class CertificateAuthority:
 
     async def _store_signer(self, authority: schema.CaAuthority, signer: schema.CaRoot, remote: schema.CaRoots) -> None:
         await self._replica.finish_entry()
-        rows, now = self._store.feature(MeshState).connect_ca.roots().value, runtime.time_ns()
+        rows = self._store.feature(MeshState).connect_ca.roots().value
+        now = runtime.time_ns()
         merged = without_unused(merge(rows, remote.roots or (), signer, now), _parse_stored(authority).leaf_ttl, now)
         if merged != rows:
             await self._store_change(authority, merged)
@@ -600,7 +609,8 @@ class CertificateAuthority:
             authority, roots = self._read()
             if authority.provider == VAULT:
                 return await self._sign_with_vault(request, serial)
-            root, lifetime = _find_active(roots), int(settings.leaf_ttl)
+            root = _find_active(roots)
+            lifetime = int(settings.leaf_ttl)
             return await asyncio.to_thread(sign, request, root, authority.private_key, serial, runtime.time_ns(), lifetime)
 
     async def sign_intermediate(self, csr: str) -> str:

@@ -48,14 +48,16 @@ def plan_changes(local: MeshConfiguration, remote: MeshConfiguration, primary: s
     The groups may end up in separate log entries. So those that deny come first, and all parts of discovery chains share a group,
     because a chain may be invalid while only some of its entries have changed.
     """
-    present, wanted = index_contents(local), index_contents(remote)
+    present = index_contents(local)
+    wanted = index_contents(remote)
     unchanged = {row.id: row for row in local.intentions if row.id}
     groups: list[Group] = []
     chains: list[Group] = []
     losing = {_locate(row) for row in find_lost_intentions(local, remote) if row.action != "allow"}
     for key in sorted(list_changed(present, wanted), key=lambda key: (key[0] != SERVICE_INTENTIONS, key in losing)):
         entry, rows = present.get(key, NOTHING)
-        before, after = Content(entry, {each: rows[each] for each in rows if each in unchanged}), wanted.get(key, NOTHING)
+        before = Content(entry, {each: rows[each] for each in rows if each in unchanged})
+        after = wanted.get(key, NOTHING)
         if group := list_commands(key, before, after, unchanged, primary):
             (chains if key[0] in (*CHAIN_KINDS, *PROTOCOL_KINDS) else groups).append(group)
         for each in (*rows, *after.intentions):

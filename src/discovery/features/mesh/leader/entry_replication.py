@@ -96,7 +96,8 @@ class EntryReplicator:
 
     async def _merge(self, remote: MeshConfiguration) -> Merge:
         """Return what to store while this datacenter may have objects of its own."""
-        local, origin = await self._read_local(), self._store.origin.get()
+        local = await self._read_local()
+        origin = self._store.origin.get()
         # A secondary datacenter has only a partial origin before its first plain copy. So this state comes from a primary one,
         # and `Primary` has confirmed that the current one descends from it.
         if origin.marks and not origin.is_partial:
@@ -141,7 +142,8 @@ class EntryReplicator:
     async def _apply(self, wanted: MeshConfiguration) -> None:
         """Store all of `wanted` that can be stored. Raises `RequestFailed` with the errors of the rest."""
         # Rounds do not overlap. A write of `LOCAL_KIND` may come in between, but no command here changes or depends on that kind.
-        local, primary = await self._read_local(), self._primary.name
+        local = await self._read_local()
+        primary = self._primary.name
         term = self._replica.term
         plan = await asyncio.to_thread(plan_changes, local, wanted, primary)
         if plan and (self._replica.term != term or self._store.is_restoring):

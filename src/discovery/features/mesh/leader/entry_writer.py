@@ -48,7 +48,8 @@ class EntryWriter:
 
     async def write(self, command: Change) -> Any:
         """Return the result of a normalized change. Raises the error of the first rule that refuses it, and those of a write."""
-        replica, store = self._server.replica, self._server.store
+        replica = self._server.replica
+        store = self._server.store
         with ExitStack() as locks:
             await self._admit(command, locks)
             is_deleted = isinstance(command, ConfigEntryChange) and _deletes_nothing(store, command.request)
@@ -84,7 +85,10 @@ class EntryWriter:
 
         Raises `NoLeader` if another leader or a restore may have changed the entries meanwhile.
         """
-        replica, store, request, pauses = self._server.replica, self._server.store, command.request, Pauses()
+        replica = self._server.replica
+        store = self._server.store
+        request = command.request
+        pauses = Pauses()
         admission = await load_module("discovery.features.mesh.entries.admission")
 
         async def take(lock: asyncio.Lock) -> None:
@@ -134,8 +138,11 @@ async def report_oversized(server: ServerContext) -> None:
         except NoLeader:
             # The server has stopped.
             return
-        watch, changed = server.store.watches.watch((CONFIG_ENTRIES,)), asyncio.Event()
-        rows, pauses, found = dict(server.store.config_entries.table.rows), Pauses(), set()
+        watch = server.store.watches.watch((CONFIG_ENTRIES,))
+        changed = asyncio.Event()
+        rows = dict(server.store.config_entries.table.rows)
+        pauses = Pauses()
+        found = set()
         try:
             watch.on_fire(changed.set)
             for kind, name, excess in find_oversized(rows, server.options.datacenter):

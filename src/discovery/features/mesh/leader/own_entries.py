@@ -80,7 +80,9 @@ def merge(local: MeshConfiguration, remote: MeshConfiguration, copies: Collectio
 
     `copies` has the identities of all objects that the primary datacenter has or had. Any other local object is an own one.
     """
-    present, entries, own = index_entries(local), index_entries(remote), []
+    present = index_entries(local)
+    entries = index_entries(remote)
+    own = []
     for key, entry in present.items():
         if _identify_entry(entry) in copies:
             continue
@@ -132,7 +134,8 @@ def _merge_intentions(
     patterns = {pair_key(row): row for row in (*_list_overlaps([*local.values(), *remote.values()]), *local.values())}
     patterns.update(remote)
     for pair, pattern in sorted(patterns.items(), key=lambda item: (item[1].precedence, item[0])):
-        deciding, own = _find_deciding(remote, pair) or fallback, _find_deciding(local, pair)
+        deciding = _find_deciding(remote, pair) or fallback
+        own = _find_deciding(local, pair)
         if own is not None and pair_key(own) in denials and deciding.action != "deny" and _decision(own) != _decision(deciding):
             # Two different lists of permissions cannot be combined.
             deciding = own if deciding.action == "allow" else Intention(action="deny")

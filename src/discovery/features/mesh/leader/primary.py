@@ -63,7 +63,8 @@ class MeshTrustDomains:
     def get_copied(self) -> str:
         """Return the trust domain that this datacenter has copied from the primary one, or an empty text."""
         tables = self._store.feature(MeshState).connect_ca
-        authority, signer = tables.authority().value, find_signer(tables.roots().value)
+        authority = tables.authority().value
+        signer = find_signer(tables.roots().value)
         return trust_domain(authority.cluster_id) if authority and signer and is_intermediate(signer) else ""
 
     async def fetch(self) -> str:

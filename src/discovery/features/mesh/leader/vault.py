@@ -61,7 +61,8 @@ class _TlsAdapter(HTTPAdapter):
             # Without a password, OpenSSL would prompt for one.
             context.load_cert_chain(settings.cert_file, settings.key_file or None, password="")
         if settings.skips_verification:
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
             # urllib3 would print this between the lines of the log, which may be JSON.
             warnings.filterwarnings("ignore", "Unverified HTTPS request")
         self._options = {
@@ -215,7 +216,8 @@ class Vault:
 
         If another authority has signed it, `root_cert` includes that chain.
         """
-        mount, lifetime = self._vault.root, self.settings.root_ttl
+        mount = self._vault.root
+        lifetime = self.settings.root_ttl
         certificate = self._open_mount(mount, lifetime)
         if not certificate:
             body = {**self._describe_key("pri", cluster_id), "ttl": _ttl(lifetime)}
@@ -243,7 +245,8 @@ class Vault:
 
     def find_intermediate(self, root: CaRoot, cross_signed: Sequence[str]) -> CaRoot | None:
         """Prepare the intermediate mount. Return the row of its certificate, or None if it needs a new one from `root`."""
-        mount, settings = self._vault.intermediate, self.settings
+        mount = self._vault.intermediate
+        settings = self.settings
         certificate = self._open_mount(mount, settings.intermediate_ttl)
         if certificates.is_issued_by(certificate, certificate):
             raise VaultRefused(

@@ -88,7 +88,8 @@ class Instances:
                 self._known = []
 
     def _parse_instance(self, entry: Mapping[str, Any], requested: str) -> Instance:
-        node, service = entry["Node"], entry["Service"]
+        node = entry["Node"]
+        service = entry["Service"]
         names = {"connect-proxy": (service.get("Proxy") or {}).get("DestinationServiceName"), "terminating-gateway": requested}
         return Instance(
             Address(service.get("Address") or node["Address"], service.get("Port", 0)),

@@ -61,7 +61,8 @@ class Intentions:
                 watch.record_failure(error)
                 if (self._matches or self._allows_by_default) and await run_in_thread(self._is_refusal, error):
                     _log.error("the agent refuses to return intentions, denying new connections; check the token and the limits")
-                    self._matches, self._allows_by_default = [], False
+                    self._matches = []
+                    self._allows_by_default = False
 
     async def _read_matches(self, watch: Watch) -> list[dict[str, Any]]:
         body = await watch.read()
@@ -69,7 +70,8 @@ class Intentions:
         if index < self._index:
             # A server that lags must not undo a denial. Only the leader can distinguish this from a restored snapshot.
             response = await run_in_thread(self._client.get, _PATH, {**self._params, "consistent": True, "index": 0})
-            body, index = response.json(), response.index
+            body = response.json()
+            index = response.index
         self._index = index
         return body[self._service] or []
 
@@ -85,7 +87,8 @@ class Intentions:
             self._requires_jwt = await run_in_thread(lambda: any(map(self._has_jwt, paths)))
         except RequestError:
             # The previous intentions may allow more than the new ones.
-            self._requires_jwt, self._checked = True, None
+            self._requires_jwt = True
+            self._checked = None
             raise
         self._checked = (self._index, matches)
         if self._requires_jwt:

@@ -73,7 +73,9 @@ class Protections:
     def _update(self) -> None:
         if len(self._entries) < len(self.entry_names):
             return
-        self._is_closed, self.inbound_limit, self._upstream_limits = True, 0, {}
+        self._is_closed = True
+        self.inbound_limit = 0
+        self._upstream_limits = {}
         try:
             problems = list(self._apply())
         except ValueError as error:

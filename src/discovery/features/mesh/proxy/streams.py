@@ -65,7 +65,8 @@ class Stream(asyncio.Protocol):
 
     def link(self, peer: "Stream") -> None:
         """Forward data in both directions, until both have ended or one connection fails."""
-        self._peer, peer._peer = peer, self
+        self._peer = peer
+        peer._peer = self
         self._forward_early_data()
         peer._forward_early_data()
         if self._transport.is_closing() or peer._transport.is_closing() or (self._has_ended and peer._has_ended):
@@ -154,7 +155,8 @@ class TlsStream(Stream):
         server_name: bytes | None = None,
     ) -> None:
         super().__init__(on_connected)
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, context.protocol == ssl.PROTOCOL_TLS_SERVER, server_name)
         self._is_established = False
         self._handshake_ended = asyncio.Event()

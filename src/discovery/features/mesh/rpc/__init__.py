@@ -24,7 +24,8 @@ from .connect_ca import ConnectCaEndpoints
 
 def install(server: ServerContext) -> CertificateAuthority | None:
     """Return the certificate authority, or None if Connect is disabled."""
-    connect, primary = server.agent_options.connect, None
+    connect = server.agent_options.connect
+    primary = None
     if server.primary is not None:
         primary = PrimaryDatacenter(server, server.primary)
         if connect.enabled:

@@ -28,7 +28,8 @@ def install(server: ServerContext) -> None:
 async def _read(server: ServerContext, request: DCSpecificRequest) -> schema.IndexedClosedProxies:
     authorizer = (await server.identities.resolve(request.token)).authorizer
     find_central = cache(partial(_find_central_reason, server.store.config_entries))
-    found, pauses = Counter[tuple[str, str]](), Pauses()
+    found: Counter[tuple[str, str]] = Counter()
+    pauses = Pauses()
     for service in list(server.store.catalog.services.rows.values()):
         await pauses.pause_if_due()
         if service.kind in (CONNECT_PROXY, *GATEWAYS) and authorizer.allows(SERVICE, Access.READ, service.service):

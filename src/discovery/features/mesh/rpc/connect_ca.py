@@ -76,7 +76,8 @@ class ConnectCaEndpoints:
         authority = await self._read_authority()
         result = await self._blocking_queries.run_request(request, lambda: self._store.feature(MeshState).connect_ca.roots())
         # The trust domain may have changed while the query waited.
-        authority, roots = self._read_settings().value or authority, to_public(result.value)
+        authority = self._read_settings().value or authority
+        roots = to_public(result.value)
         active = next((root.id for root in roots if root.active), "")
         return self._build_reply(
             schema.CaRoots,
@@ -142,7 +143,8 @@ class ConnectCaEndpoints:
     async def _sign(self, request: schema.CaSignRequest) -> schema.IssuedCertificate:
         authority = await self._read_authority()
         parsed = await _parse_signing_request(request.csr)
-        subject, domain = parsed.identity, trust_domain(authority.cluster_id)
+        subject = parsed.identity
+        domain = trust_domain(authority.cluster_id)
         if isinstance(subject, AgentIdentity):
             _check_agent_names(parsed.dns_names)
         former = {trust_domain(root.external_trust_domain) for root in self._store.feature(MeshState).connect_ca.roots().value}

@@ -228,7 +228,8 @@ def _read_chain(store: StateStore, q: schema.DiscoveryChainRequest) -> QueryResu
     domain = NO_TRUST_DOMAIN if authority.value is None else trust_domain(authority.value.cluster_id)
     chain = store.feature(MeshState).chains.compile(q.name, q.evaluate_in_datacenter or q.datacenter, _overrides(q), domain)
     addresses = store.catalog.virtual_ips.get(q.name)
-    value, row = chain.value, addresses.value
+    value = chain.value
+    row = addresses.value
     if row is not None:
         value = replace(value, auto_virtual_ips=[row.address], manual_virtual_ips=list(row.manual) or None)
     index = max(chain.index, authority.index, addresses.index)

@@ -47,7 +47,8 @@ def read_callers(store: StateStore, service: str, datacenter: str) -> QueryResul
     found = _read_foreign(store, with_exports=False)
     if not found.value:
         return found
-    chains, peers = store.feature(MeshState).chains, []
+    chains = store.feature(MeshState).chains
+    peers = []
     referrers = _list_referrers(chains, service)
     for peer in found.value:
         exported = set(map(fold, list_exported_names(store.config_entries.find, peer.name)))
@@ -75,7 +76,8 @@ def _read_foreign(store: StateStore, *, with_exports: bool) -> QueryResult[list[
 
 def _list_referrers(chains: Chains, service: str) -> set[str]:
     """Return the folded names of the services whose entries name `service`, directly or through other services."""
-    found, pending = set[str](), [service]
+    found: set[str] = set()
+    pending = [service]
     while pending:
         added = set(map(fold, chains.list_referrers(pending.pop()))) - found
         found |= added

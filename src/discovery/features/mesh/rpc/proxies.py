@@ -106,7 +106,10 @@ async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecif
     result = await server.blocking_queries.run_request(
         request, lambda: server.store.catalog_reads.gateway_entry(request.service_name)
     )
-    entry, pauses, names, services = dict(result.value or {}), Pauses(), [], []
+    entry = dict(result.value or {})
+    pauses = Pauses()
+    names = []
+    services = []
     if entry:
         refuse_added(find_size_problems(entry["Kind"], entry["Name"], measure_entry(entry)))
     for name in _list_known_names(server.store) if entry and has_wildcard(entry) else ():

@@ -81,9 +81,13 @@ class _TopologyReader:
     """
 
     def __init__(self, server: ServerContext, authorizer: Authorizer, request: schema.TopologyRequest) -> None:
-        self._server, self._authorizer, self._name, self._token = server, authorizer, request.name, request.token
+        self._server = server
+        self._authorizer = authorizer
+        self._name = request.name
+        self._token = request.token
         self._reads = server.store.catalog_reads
-        self._catalog, self._entries = server.store.catalog, server.store.config_entries
+        self._catalog = server.store.catalog
+        self._entries = server.store.config_entries
         self._chains = server.store.feature(MeshState).chains
         self._intentions = server.store.feature(MeshState).intentions
         self._allows_by_default = server.options.access.connects_by_default(authorizer)
@@ -161,7 +165,8 @@ class _TopologyReader:
 
     async def _list_names_leading_here(self) -> list[str]:
         """Return the service's name, and the names whose routers, splitters and resolvers may send requests to it."""
-        names, expanded = [self._name], set()
+        names = [self._name]
+        expanded = set()
         for name in names:
             if fold(name) not in expanded:
                 expanded.add(fold(name))
@@ -401,7 +406,8 @@ class _TopologyReader:
 
     def _find_instance(self, key: Key) -> NodeService | None:
         """Return an instance if it still exists and the token may read it."""
-        service, node = self._catalog.services.rows.get(key), self._catalog.nodes.rows.get(key[0])
+        service = self._catalog.services.rows.get(key)
+        node = self._catalog.nodes.rows.get(key[0])
         is_readable = service and node and self._may_read(SERVICE, service.service) and self._may_read(NODE, node.node)
         return service if is_readable else None
 
@@ -442,7 +448,8 @@ def _rank_check(check: HealthCheck | None) -> int:
 
 def _add_status(neighbour: Neighbour) -> Neighbour:
     """Set the status. A denial or a failed instance is a problem only if a proxy or gateway uses the connection."""
-    decision, health = neighbour.decision, neighbour.health
+    decision = neighbour.decision
+    health = neighbour.health
     if not neighbour.is_used or neighbour.name == WILDCARD:
         return neighbour
     if 0 in (neighbour.healthy_gateways or {}).values():

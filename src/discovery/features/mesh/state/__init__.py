@@ -103,7 +103,8 @@ class State(FeatureState):
 
     def read_configuration(self) -> QueryResult[MeshConfiguration]:
         """Return all stored entries and all intentions. The entries have their private keys, which gateways need everywhere."""
-        rows, intentions = self._entries.table.rows, self.intentions.list_all()
+        rows = self._entries.table.rows
+        intentions = self.intentions.list_all()
         entries = self._topics.read([rows[key] for key in sorted(rows)], CONFIG_ENTRIES)
         plain = [replace(each, jwt=None) for each in intentions.value]
         both = MeshConfiguration(entries=list(map(dict, entries.value)), intentions=plain)

@@ -157,7 +157,8 @@ class ApiGateways:
         if not conflict and listener["Protocol"] not in HTTP_PROTOCOLS and len(routes) > 1:
             names = ", ".join(route["Name"] for route in routes)
             conflict = f"the listener has the routes {names}, but a TCP listener can have only one"
-        certificates, missing = [], ""
+        certificates = []
+        missing = ""
         for reference in (listener.get("TLS") or {}).get("Certificates") or ():
             kind = reference.get("Kind") or "inline-certificate"
             entry = self._find(kind, reference["Name"])
@@ -234,7 +235,8 @@ def _fits(route: ConfigEntry, parent: ConfigEntry, listener: ConfigEntry) -> boo
 
 
 def _wants_tls(gateway: ConfigEntry, listener: ConfigEntry) -> bool:
-    own, common = listener.get("TLS") or {}, gateway.get("TLS") or {}
+    own = listener.get("TLS") or {}
+    common = gateway.get("TLS") or {}
     return any(own.values()) or bool(common.get("Enabled") or common.get("SDS"))
 
 
@@ -317,7 +319,8 @@ def _refer_to(entry: ConfigEntry, section: str = "") -> dict[str, str]:
 
 
 def _to_bound_gateway(gateway: ConfigEntry, bindings: list[_Binding]) -> ConfigEntry:
-    listeners, services = [], dict[str, dict[tuple[str, str], dict[str, str]]]()
+    listeners = []
+    services: dict[str, dict[tuple[str, str], dict[str, str]]] = {}
     for each in bindings:
         routes = [] if each.conflict else each.routes
         certificates = list(map(_refer_to, each.certificates))

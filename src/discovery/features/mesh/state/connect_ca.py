@@ -47,7 +47,8 @@ class ConnectCa:
         self._replace_roots({root.id: root for root in command.roots})
 
     def _replace_roots(self, roots: Mapping[str, CaRoot]) -> None:
-        index, has_changed = self._changes.index, False
+        index = self._changes.index
+        has_changed = False
         for root_id in sorted(self._roots.rows.keys() - roots.keys()):
             self._roots.remove(root_id)
             has_changed = True

@@ -46,7 +46,8 @@ class ServiceIntentions:
         return self._topics.read([entry for entry in entries if entry is not None], kind_topic(SERVICE_INTENTIONS))
 
     def _build_entry(self, name: str) -> ConfigEntry | None:
-        stored, rows = self._entries.get_stored(SERVICE_INTENTIONS, name), self._intentions.with_id(name)
+        stored = self._entries.get_stored(SERVICE_INTENTIONS, name)
+        rows = self._intentions.with_id(name)
         if stored.value is None and not rows:
             return None
         intentions = [*rows, *self._intentions.without_id(name)]

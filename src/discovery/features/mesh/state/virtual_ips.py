@@ -100,7 +100,8 @@ class VirtualIps:
 
         With `is_repeated`, even an equal row counts as changed, so that reads of it return the same index on all servers.
         """
-        topics, services = self._core.topics, self._core.catalog.services
+        topics = self._core.topics
+        services = self._core.catalog.services
         old = None if is_repeated and row is not None else self.table.rows.get(name)
         versions = [each for each in (old, row) if each is not None]
         is_changed = len(versions) == 1
@@ -130,7 +131,9 @@ class VirtualIps:
 
         The command's first row is that of the service. The other rows are those of the services that lose one of the addresses.
         """
-        name, rows, taken = fold(service), self.table.rows, set(addresses)
+        name = fold(service)
+        rows = self.table.rows
+        taken = set(addresses)
         if name not in rows:
             return None
         others = sorted({other for address in taken for other in self.table.by_address[address]} - {name})
@@ -153,7 +156,9 @@ class Comparison:
 
     def __init__(self, virtual_ips: VirtualIps, core: CoreTables, intentions: Intentions) -> None:
         self.virtual_ips = virtual_ips
-        self._services, self._entries, self._intentions = core.catalog.services, core.config_entries.table, intentions
+        self._services = core.catalog.services
+        self._entries = core.config_entries.table
+        self._intentions = intentions
         names = (name for kind, name in self._entries.rows if kind in _ENTRY_KINDS)
         pending = dict.fromkeys((*self._services.by_connect_name, *names, *intentions.destinations(), *virtual_ips.table.rows))
         self._pending: dict[str, None] = pending
@@ -182,7 +187,8 @@ class Comparison:
         if lists != self._imported_lists:
             imported = {virtual_ip_key(name, peer): (name, peer) for peer, names in lists.items() for name in names}
             self._pending.update((key, None) for key, _ in sorted(imported.items() ^ self._imported.items()))
-            self._imported_lists, self._imported = lists, imported
+            self._imported_lists = lists
+            self._imported = imported
 
     def count_steps(self) -> int:
         """Return the number of calls of `compare` after which all current changes are handled, if its commands are applied."""
@@ -192,7 +198,9 @@ class Comparison:
     def compare(self) -> VirtualIpChange | None:
         """Compare some services, and return the command that corrects their rows. They are compared again by the next call."""
         self._read_gateways()
-        rows, released, issued = [], [], self.virtual_ips.cursor.issued
+        rows = []
+        released = []
+        issued = self.virtual_ips.cursor.issued
         for name in list(islice(self._pending, BATCH_SIZE)):
             old = self.virtual_ips.table.rows.get(name)
             gateways = tuple(sorted(gateway for gateway, linked in self._linked.items() if name in linked))

@@ -228,7 +228,8 @@ class Collector:
 
     def _merge(self, service: NodeService, entries: Mapping[EntryName, Document]) -> tuple[Proxy, list[str]]:
         """Return the effective settings of a service, and the reasons why it must pass no traffic."""
-        proxy, own = merge_defaults(service, entries), (SERVICE_DEFAULTS, get_service_name(service))
+        proxy = merge_defaults(service, entries)
+        own = (SERVICE_DEFAULTS, get_service_name(service))
         errors = [self._unreadable[key] for key in (_PROXY_DEFAULTS, own) if key in self._unreadable]
         return proxy, errors + find_refusals(proxy, entries.get(own, {}))
 
@@ -256,7 +257,8 @@ class Collector:
         )
         if common.refusals:
             return partial(build_sidecar, SidecarInputs(common=common, inbound=inbound, upstreams=[]))
-        is_transparent, explicit = common.proxy.mode == "transparent", []
+        is_transparent = common.proxy.mode == "transparent"
+        explicit = []
         for upstream in common.proxy.upstreams or ():
             if upstream.local_bind_port or upstream.local_bind_socket_path:
                 explicit.append(upstream)
@@ -276,7 +278,8 @@ class Collector:
 
         Return None while any of them is unknown. They share one listener, so an update without one would end its connections.
         """
-        was_complete, self.is_complete = self.is_complete, True
+        was_complete = self.is_complete
+        self.is_complete = True
         services = self._get_value(self._watch(reads.read_virtual_ips, self._caller)) or {}
         decisions = self._get_value(self._watch(reads.read_decisions, self._caller, self._name))
         defaults = self._read_entries(ServiceDefaults)
@@ -298,7 +301,8 @@ class Collector:
         implicit = [registered.get(key) or Upstream(destination_name=key[0], destination_peer=key[1]) for key in addresses]
         service = replace(self._service, proxy=replace(self._service.proxy, upstreams=implicit))
         merged = merge_defaults(service, self._select_defaults(service, defaults)).upstreams or ()
-        externals, upstreams = self._select_externals(names, defaults), []
+        externals = self._select_externals(names, defaults)
+        upstreams = []
         for each, found in await self._collect_upstreams(merged, common):
             name = each.destination_name
             if each.destination_peer:
@@ -306,7 +310,8 @@ class Collector:
                 continue
             instances = self._get_valid(self._watch(reads.read_endpoints, self._caller, name, common.datacenter, _ALL_INSTANCES))
             upstreams.append(TransparentUpstream(each, found, services[name], externals.get(name), instances or []))
-        is_known, self.is_complete = self.is_complete, self.is_complete and was_complete
+        is_known = self.is_complete
+        self.is_complete = self.is_complete and was_complete
         return upstreams if is_known else None
 
     def _list_imported_ips(self) -> dict[tuple[str, str], list[str]]:
@@ -359,7 +364,8 @@ class Collector:
 
     def _collect_upstream(self, upstream: Upstream, trust_domain: str) -> Destination | None:
         """Return the destination, or None if it is unknown. Raises `ValueError` for an unusable upstream."""
-        name, config = upstream.destination_name, upstream.config
+        name = upstream.destination_name
+        config = upstream.config
         if override := next(find_overrides(config), None):
             raise ValueError(override)
         if upstream.destination_port:
@@ -398,7 +404,8 @@ class Collector:
 
     def _collect_targets(self, chain: ProxyChain) -> Destination | None:
         """Return a chain with its endpoints, or None while the TLS settings for a target in a cluster peer are unknown."""
-        has_choice, is_known = len(chain.targets) > 1, True
+        has_choice = len(chain.targets) > 1
+        is_known = True
         endpoints: dict[str, list[Endpoint] | None] = {}
         imported: dict[str, tuple[MeshPeer, ImportedService]] = {}
         for key, target in chain.targets.items():
@@ -511,7 +518,8 @@ class Collector:
         query = self._watch(reads.read_api_gateway, self._caller, self._name)
         if (stored := StoredEntry(BoundGateway()) if query.is_refused else query.value) is None:
             return None
-        entry, common = self._get_gateway(stored), self._collect_common(())
+        entry = self._get_gateway(stored)
+        common = self._collect_common(())
         names = {service.name for service in api_gateway.list_services(entry)}
         if common is None or (destinations := await self._collect_destinations(common, names)) is None:
             return None
@@ -529,7 +537,8 @@ class Collector:
         An update whose routes lack that chain would interrupt its service.
         """
         # The chain applies the mode of `proxy-defaults` itself, after that of its service.
-        destinations, overrides = {}, reads.Overrides(gateway_mode=self._service.proxy.mesh_gateway.mode)
+        destinations = {}
+        overrides = reads.Overrides(gateway_mode=self._service.proxy.mesh_gateway.mode)
         for name in sorted(names - {WILDCARD}):
             await self._pauses.pause_if_due()
             self._add_use(name)
@@ -543,7 +552,8 @@ class Collector:
 
     async def _collect_terminating(self) -> Build | None:
         entry = self._get_gateway(self._read_entry(TerminatingGateway, self._name))
-        defaults, resolvers = self._read_entries(ServiceDefaults), self._read_entries(ServiceResolver)
+        defaults = self._read_entries(ServiceDefaults)
+        resolvers = self._read_entries(ServiceResolver)
         links = {fold(link.name): link for link in entry.services or ()}
         for name in (link.name for key, link in links.items() if key != WILDCARD):
             await self._pauses.pause_if_due()
@@ -571,7 +581,8 @@ class Collector:
         self, common: Inputs, link: Link, defaults: _Defaults, resolver: StoredEntry[ServiceResolver]
     ) -> LinkedService | None:
         """Return a service of a terminating gateway, or None if it is unknown. Raises `ValueError` if it must pass no traffic."""
-        name, domain = link.name, common.roots.trust_domain
+        name = link.name
+        domain = common.roots.trust_domain
         # The agent returns a cached certificate without a call to the servers, which would check the token.
         if not self._authorizer.allows(SERVICE, Access.WRITE, name):
             raise ValueError("the token of the gateway needs service:write on it")
@@ -612,7 +623,8 @@ class Collector:
     async def _collect_mesh_gateway(self) -> Build | None:
         names = self._get_value(self._watch(reads.read_mesh_services, self._caller)) or set()
         datacenters = self._get_value(self._watch(reads.read_datacenters, self._caller)) or []
-        resolvers, terminating = self._read_entries(ServiceResolver), self._read_entries(TerminatingGateway)
+        resolvers = self._read_entries(ServiceResolver)
+        terminating = self._read_entries(TerminatingGateway)
         peers_query = self._watch(reads.read_peers, self._caller, self._name, with_exports=True)
         if (common := self._collect_common(None)) is None:
             return None
@@ -620,7 +632,8 @@ class Collector:
         unreadable = {key: entry.error for key, entry in resolvers.items() if entry.error}
         for error in (*unreadable.values(), *(entry.error for entry in terminating.values() if entry.error)):
             self.problems.append(f"the services of an entry are not forwarded: {error}")
-        domain, endpoints = common.roots.trust_domain, dict[str, list[Endpoint] | None]()
+        domain = common.roots.trust_domain
+        endpoints: dict[str, list[Endpoint] | None] = {}
         by_host: dict[str, ServiceResolver] = {}
         subsets = [
             (label, name, subset)
@@ -661,7 +674,8 @@ class Collector:
         for peer in peers:
             for name in peer.services:
                 consumers.setdefault(name, []).append(peer)
-        exports, datacenter = [], self._caller.datacenter
+        exports = []
+        datacenter = self._caller.datacenter
         for name in sorted(consumers):
             await self._pauses.pause_if_due()
             try:

@@ -98,7 +98,8 @@ class Response(NamedTuple):
 
 def _define_messages(**messages: Mapping[int, str]) -> Mapping[str, typing.Any]:
     """Return classes of messages by name. A field is written as `[repeated] TYPE NAME`."""
-    file, field = FileDescriptorProto(name="requests.proto", syntax="proto3"), FieldDescriptorProto
+    file = FileDescriptorProto(name="requests.proto", syntax="proto3")
+    field = FieldDescriptorProto
     scalars = {"string": field.TYPE_STRING, "bytes": field.TYPE_BYTES}
     for message, fields in messages.items():
         definitions = file.message_type.add(name=message).field
@@ -152,7 +153,8 @@ def decode_request(data: bytes) -> Request:
     except DecodeError:
         raise GrpcError(Status.INVALID_ARGUMENT, "the message is not a DeltaDiscoveryRequest") from None
     error = request.error.message if request.HasField("error") else None
-    added, removed = tuple(request.subscribe), tuple(request.unsubscribe)
+    added = tuple(request.subscribe)
+    removed = tuple(request.unsubscribe)
     return Request(
         request.type_url, request.node.id, added, removed, versions, request.nonce, error, metadata=request.node.metadata
     )

@@ -124,7 +124,8 @@ class _Resolution(NamedTuple):
 
 def parse_lookup(name: str, domain: str, alt_domain: str = "") -> ServiceLookup:
     """Return what a name selects: a service, or its DNS name with or without a domain. Raises `InvalidRequest`."""
-    labels, zones = name.removesuffix(".").split("."), Zones(parse_name(domain), parse_name(alt_domain))
+    labels = name.removesuffix(".").split(".")
+    zones = Zones(parse_name(domain), parse_name(alt_domain))
     if _NAME.fullmatch(name):
         if len(labels) == 1:
             return ServiceLookup(labels[0])
@@ -303,7 +304,8 @@ class _Session:
                 continue
             if resources := self._select_due(kind, subscription.versions, resolutions):
                 subscription.versions |= {name: resource.version for name, resource in resources.items()}
-                subscription.pending_nonce, self._has_resources = next(self._nonces), True
+                subscription.pending_nonce = next(self._nonces)
+                self._has_resources = True
                 self._stream.send(encode_full_response(kind, subscription.pending_nonce, resources.values()))
 
     def _select_due(self, kind: str, versions: Mapping[str, str], resolutions: list[_Resolution]) -> dict[str, Resource]:
@@ -321,7 +323,8 @@ class _Session:
         return {name: known.get(name) or add_name(_FORMER_CLUSTER, name) for name in versions}
 
     async def _update_on_changes(self) -> None:
-        changed, identities = self._queries.changed, self._server.identities
+        changed = self._queries.changed
+        identities = self._server.identities
         await self._wait_for_change()
         while True:
             changed.clear()
@@ -380,7 +383,8 @@ class _Session:
 
     async def _read(self, token: str) -> dict[str, DiscoveryError]:
         """Take the latest resources of each name. Return the errors of those that have none. Raises `_TooManyQueries`."""
-        server, errors = self._server, {}
+        server = self._server
+        errors = {}
         try:
             identity = await server.identities.resolve(token)
         except DiscoveryError as error:
@@ -393,7 +397,8 @@ class _Session:
             elif self._uses is not None:
                 self._update_uses(self._uses)
             return dict.fromkeys(self._subscriptions[LISTENERS].versions, error.with_traceback(None))
-        authorizer, rules = identity.authorizer, server.dns()
+        authorizer = identity.authorizer
+        rules = server.dns()
         caller = server.caller._replace(token=token, permissions=authorizer.key)
         names = self._subscriptions[LISTENERS].versions
         self._queries.acquire = partial(_acquire_query, server.query_counts, identity.accessor_id)

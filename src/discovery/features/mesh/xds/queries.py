@@ -105,7 +105,8 @@ class Query(Generic[T]):
 
     def _publish(self, value: T | None, error: DiscoveryError | None) -> None:
         if value != self.value or str(error) != str(self.error):
-            self.value, self.error = value, error
+            self.value = value
+            self.error = error
             for subscriber in self.subscribers:
                 subscriber.set()
 

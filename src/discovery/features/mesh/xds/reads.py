@@ -280,7 +280,8 @@ async def read_imports(index: int, caller: Caller, peer: str, domain: str, servi
             meta = node.service.connect.peer_meta
             name = meta.sni[0].lower() if meta and meta.sni else ""
             if meta and HOST_NAME.fullmatch(name) and name.endswith(peer_host(domain.lower(), "")) and domain.count(".") == 1:
-                destination, uris = node.service.proxy.destination_service_name, tuple(meta.spiffe_id or ())
+                destination = node.service.proxy.destination_service_name
+                uris = tuple(meta.spiffe_id or ())
                 imported = found.setdefault(name, ImportedService(destination, name, uris, meta.protocol.lower(), []))
                 imported.endpoints.append(to_endpoint(node, only_passing=False, is_remote=True)._replace(is_gateway=True))
     return reply.index, [found[name] for name in sorted(found)]
@@ -355,7 +356,8 @@ async def derive_linked_instances(
 ) -> list[Endpoint] | None:
     """Return the instances to which a terminating gateway connects."""
     plain, meshed = (queries.watch(_read_health, caller, service, datacenter, connect=connect) for connect in (False, True))
-    instances, proxies = plain.get(), meshed.get()
+    instances = plain.get()
+    proxies = meshed.get()
     if instances is None or proxies is None:
         return None
     selected = await _select_subset(service, subset, select_without_sidecar(instances, proxies))
@@ -365,7 +367,8 @@ async def derive_linked_instances(
 async def derive_has_instances_in_mesh(queries: QuerySet, _previous: object, caller: Caller, service: str) -> bool | None:
     """Return whether `derive_linked_instances` omits an instance of a local service."""
     plain, meshed = (queries.watch(_read_health, caller, service, caller.datacenter, connect=each) for each in (False, True))
-    instances, proxies = plain.get(), meshed.get()
+    instances = plain.get()
+    proxies = meshed.get()
     return None if instances is None or proxies is None else len(select_without_sidecar(instances, proxies)) < len(instances)
 
 
@@ -444,7 +447,8 @@ async def read_prepared_query(
     """Execute a prepared query. Return its result as a chain with one target. `domain` is the trust domain."""
     if index:
         await asyncio.sleep(_PREPARED_QUERY_SECONDS)
-    datacenter, source = overrides.datacenter or caller.datacenter, r.QuerySource(datacenter=caller.datacenter, node=caller.node)
+    datacenter = overrides.datacenter or caller.datacenter
+    source = r.QuerySource(datacenter=caller.datacenter, node=caller.node)
     request = r.PreparedQueryExecuteRequest(
         query_id_or_name=name, connect=True, agent=source, **caller.build_options(0, datacenter)
     )

@@ -144,7 +144,8 @@ class _Session:
                 await self._run_loops()
 
     async def _run_loops(self) -> None:
-        tasks, retention_seconds = BackgroundTasks(), self._source.retention_seconds
+        tasks = BackgroundTasks()
+        retention_seconds = self._source.retention_seconds
         try:
             loops = (self._watch_registration(), receive_requests(self._stream, self._handle), self._update_on_changes())
             started = [tasks.spawn(charge_to_xds(loop), expected=(DiscoveryError, GrpcError)) for loop in loops]
@@ -239,15 +240,19 @@ class _Session:
     # --- Updates ------------------------------------------------------------------------------------------------------
 
     async def _update_on_changes(self) -> None:
-        loop, changed, caller = asyncio.get_running_loop(), self._queries.changed, None
+        loop = asyncio.get_running_loop()
+        changed = self._queries.changed
+        caller = None
         while True:
             await wait_for_turn()
-            has_changed, previous = changed.is_set(), caller
+            has_changed = changed.is_set()
+            previous = caller
             changed.clear()
             # A proxy that is deregistered but still runs must continue to receive intentions.
             self._service = await self._source.find() or self._service
             identity = await self._authorize(self._service)
-            token, generation = self._source.token, self._source.generation
+            token = self._source.token
+            generation = self._source.generation
             caller = self._server.caller._replace(token=token, permissions=identity.authorizer.key, generation=generation)
             if caller != previous:
                 self._loading_ends = loop.time() + (_GATEWAY_LOADING_SECONDS if self._has_one_listener else _LOADING_SECONDS)
@@ -285,7 +290,8 @@ class _Session:
         if build is not None and not (may_wait and self._is_loading(collector)):
             self._queries.release_unused()
             self._snapshot, found = await build_in_thread(_encode, build, self._snapshot)
-            self._is_complete, self._loading_ends = collector.is_complete or not self._snapshot[LISTENERS], 0.0
+            self._is_complete = collector.is_complete or not self._snapshot[LISTENERS]
+            self._loading_ends = 0.0
             self._own_bytes = SESSION_BYTES + measure_snapshot(self._snapshot) if self._is_duplicate else 0
             self._send_responses()
             problems.update(found)

@@ -194,7 +194,8 @@ class CatalogStreams:
 
     async def _check_current(self) -> bool:
         """Return whether the leader confirms that the state is current. Concurrent calls share one request."""
-        started, is_current = asyncio.get_running_loop().time(), False
+        started = asyncio.get_running_loop().time()
+        is_current = False
         with suppress(TimeoutError, DiscoveryError):
             async with asyncio.timeout(_REPLY_SECONDS):
                 is_current = await self.server.dispatcher.confirm_consistency()
@@ -291,7 +292,8 @@ class CatalogSource:
         return self._server.store.catalog.find_service(*self.key)
 
     async def wait_for_change(self) -> None:
-        fired, watch = asyncio.Event(), self._server.store.watches.watch([instance_topic(self.key)])
+        fired = asyncio.Event()
+        watch = self._server.store.watches.watch([instance_topic(self.key)])
         watch.on_fire(fired.set)
         try:
             await fired.wait()

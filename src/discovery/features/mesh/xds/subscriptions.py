@@ -203,6 +203,7 @@ class Subscriptions:
             # A changed cluster waits for its endpoints again, and a changed listener for its routes.
             for needed in resource.needs:
                 self._by_type[_NEEDED_TYPE[kind]].versions.pop(needed, None)
-        subscription.pending_nonce, subscription.has_response = next(self._nonces), True
+        subscription.pending_nonce = next(self._nonces)
+        subscription.has_response = True
         subscription.last_response = Response(kind, subscription.pending_nonce, changed, removed)
         return subscription.last_response

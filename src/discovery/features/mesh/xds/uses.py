@@ -25,7 +25,8 @@ class OpenUses:
 
     def update(self, uses: Mapping[Use, bool], accessor: str, *, is_loading: bool, is_complete: bool) -> None:
         """Open the new `uses`, each of which maps to whether it has instances. End the others if the list `is_complete`."""
-        has_new_token, self._accessor = accessor != self._accessor, accessor
+        has_new_token = accessor != self._accessor
+        self._accessor = accessor
         for use in [use for use in self._open if has_new_token or (is_complete and use not in uses)]:
             self._open.pop(use)()
         self._delayed = []

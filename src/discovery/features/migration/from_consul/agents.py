@@ -70,7 +70,8 @@ def find_problems(
 def _check_members(members: Iterable[MemberInfo], config: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     has_auto_config = config.get("AutoConfig", {}).get("Authorizer", {}).get("Enabled")
     for member in members:
-        tags, build = member.tags, member.tags.get("build", "").partition(":")[0]
+        tags = member.tags
+        build = member.tags.get("build", "").partition(":")[0]
         is_server = tags.get("role") == "consul"
         if member.status != ALIVE or CAPABILITIES_TAG in tags or (is_server and tags.get("dc") == config["Datacenter"]):
             continue

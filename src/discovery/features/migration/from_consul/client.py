@@ -75,7 +75,8 @@ class ConsulAgent:
         """Return a client of `server`, which is this agent or has the same HTTP port. Raises `CommandError`."""
         if self.config["NodeID"] == server.id:
             return self
-        host, endpoint = find_host(server), self.client.endpoint
+        host = find_host(server)
+        endpoint = self.client.endpoint
         try:
             at_host = endpoint._replace(host=host, authority=join_host_port(host, endpoint.port), servers=None)
             agent = ConsulAgent(self.client._replace(endpoint=at_host))

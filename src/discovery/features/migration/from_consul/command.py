@@ -48,7 +48,8 @@ def inherit_settings(loaded: LoadedConfig, consul_config: Mapping[str, Any]) -> 
     """
     result = InheritedSettings([], [])
     for key, name in INHERITED_KEYS.items():
-        ours, theirs = attrgetter(key)(loaded.options), consul_config.get(name)
+        ours = attrgetter(key)(loaded.options)
+        theirs = consul_config.get(name)
         # Zero and all negative numbers disable a port.
         if theirs is None or max(ours, 0) == max(theirs, 0):
             continue
@@ -69,7 +70,8 @@ def inherit_settings(loaded: LoadedConfig, consul_config: Mapping[str, Any]) -> 
 def migrate(args: Arguments) -> None:
     """Run all steps. Raises `ConfigError` and the errors in `steps.FAILURES`."""
     print_step(1, "Check the configuration and Consul's data")
-    features, sources = args.load_schema().features, agent.create_sources(args)
+    features = args.load_schema().features
+    sources = agent.create_sources(args)
     loaded = load_checked(features, sources)
     with error_context("cannot read from Consul. Check -http-addr, and with ACLs pass a management token"):
         # -datacenter is an option of the new server here.
@@ -93,7 +95,8 @@ def migrate(args: Arguments) -> None:
         return
     with tempfile.TemporaryDirectory(prefix="discovery-") as directory:
         has_authority = bool(conversion.sections.get("ca_authority"))
-        socket_path, port = Path(directory) / "http", args.number("temporary-port")
+        socket_path = Path(directory) / "http"
+        port = args.number("temporary-port")
         server = ConsulReplacement(plan, arguments, socket_path, port, fragments, copies_authority=has_authority)
         control = ServerControl(ConsulSource.program, args.text("stop-command"), args.text("start-command"), server)
         takeover = Takeover(plan, server, control, conversion)

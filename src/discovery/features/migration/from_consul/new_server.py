@@ -50,7 +50,8 @@ class ConsulReplacement(NewServer):
 
     def start(self) -> None:
         """Start the server in a gossip pool without Consul."""
-        plan, temporary_port = self._plan, self._temporary_port
+        plan = self._plan
+        temporary_port = self._temporary_port
         self._create_data_dir()
         if self._defaults:
             lines = (
@@ -122,7 +123,8 @@ class ConsulReplacement(NewServer):
 
     def _copy_agent_files(self) -> None:
         for name in _AGENT_FILES:
-            source, target = self._plan.consul_data_dir / name, self._data_dir / name
+            source = self._plan.consul_data_dir / name
+            target = self._data_dir / name
             delete_path(target)
             target.parent.mkdir(mode=0o700, exist_ok=True)
             if source.is_dir():

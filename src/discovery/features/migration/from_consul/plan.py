@@ -63,7 +63,8 @@ def create_plan(options: Options, consul: ConsulAgent) -> Plan:
 
 
 def _check_server(plan: Plan) -> Iterator[str]:
-    options, datacenter = plan.options, plan.consul.config["Datacenter"]
+    options = plan.options
+    datacenter = plan.consul.config["Datacenter"]
     if not options.server or options.dev_mode:
         yield "The configuration is not that of a server: pass -server, without -dev. Client agents need no migration."
     elif Path(options.data_dir).exists() and any(path.name != "lost+found" for path in Path(options.data_dir).iterdir()):
@@ -101,7 +102,8 @@ def _check_own_identity(plan: Plan) -> Iterator[str]:
 
 
 def _check_protection(plan: Plan) -> Iterator[str]:
-    options, config = plan.options, plan.server.config
+    options = plan.options
+    config = plan.server.config
     servers = [member for member in plan.members if member.tags.get("role") == "consul" and member.status == ALIVE]
     has_acls = any(server.tags.get("acls", "0") != "0" for server in servers)
     default_policy = config.get("ACLResolverSettings", config).get("ACLDefaultPolicy", options.acl.default_policy)

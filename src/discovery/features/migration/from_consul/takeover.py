@@ -45,7 +45,8 @@ class Takeover:
 
     def copy_first(self) -> None:
         """Copy the state that the checks have read. The operator's token is valid in the new cluster afterwards."""
-        client, acl = self._server.client, self._plan.options.acl
+        client = self._server.client
+        acl = self._plan.options.acl
         if acl.enabled:
             secret = acl.tokens.master or client.with_token("").put("/v1/acl/bootstrap").json()["SecretID"]
             client = client.with_token(secret)

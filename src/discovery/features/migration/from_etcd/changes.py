@@ -65,4 +65,5 @@ class ChangeFeed:
                 revision = pair.mod_revision
                 self._versions.append(Version(pair.key, pair.create_revision, revision, pair.version, pair.value, pair.lease))
             # A response has whole revisions.
-            self._revision, self._failure = revision, None
+            self._revision = revision
+            self._failure = None

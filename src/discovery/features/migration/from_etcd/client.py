@@ -55,7 +55,9 @@ class EtcdClient:
         """Yield the responses to requests of one method. `seconds` replaces the longest time without data."""
         if not requests:
             return
-        url, has_responded, is_complete = self._endpoints[0], False, False
+        url = self._endpoints[0]
+        has_responded = False
+        is_complete = False
         try:
             connection = self._connection = self._connection or Connection(url, self.access.tls, self._timeout_seconds)
             connection.socket.settimeout(seconds or self._timeout_seconds)

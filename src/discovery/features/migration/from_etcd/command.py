@@ -89,7 +89,8 @@ def _find_cluster(options: Options, access: Access, temporary_port: int) -> tupl
 
 def _describe_data(etcd: EtcdClient, data_dir: str) -> None:
     with download_database(etcd, data_dir) as database:
-        store, versions = database.read_store(), sum(1 for _ in database.read_versions())
+        store = database.read_store()
+        versions = sum(1 for _ in database.read_versions())
     print_detail(
         f"Taken over: {versions} versions of keys up to revision {store.revision}, {len(store.leases)} leases, "
         f"{len(store.auth.users)} users, {len(store.auth.roles)} roles."

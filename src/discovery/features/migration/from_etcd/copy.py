@@ -104,6 +104,7 @@ class Copy:
             size += len(version.key) + len(version.value) + _VERSION_BYTES
             if size >= _BATCH_BYTES:
                 self._server.write(o.ImportVersions(batch))
-                batch, size = [], 0
+                batch = []
+                size = 0
         if batch:
             self._server.write(o.ImportVersions(batch))

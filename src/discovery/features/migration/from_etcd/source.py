@@ -71,7 +71,8 @@ class EtcdSource:
         self._copy = Copy(self._plan, self._etcd, self._server)
         self._copy.copy_snapshot()
         seconds = self._catch_up()
-        size, quota = self._server.read_size(), self._plan.options.etcd.quota_backend_bytes
+        size = self._server.read_size()
+        quota = self._plan.options.etcd.quota_backend_bytes
         if 0 < quota <= size:
             raise CommandError(f"the copy counts {size} bytes, but quota-backend-bytes is {quota}: raise it, or compact etcd")
         return seconds
@@ -86,7 +87,8 @@ class EtcdSource:
         return seconds
 
     def stop(self, channel: DecisionChannel) -> None:
-        copy, etcd = self._copy, self._etcd
+        copy = self._copy
+        etcd = self._etcd
         copy.update_users()
         copy.retry(lambda: copy.leases.read_all(etcd))
         self._catch_up()
@@ -111,7 +113,8 @@ class EtcdSource:
 
     def _check_final_state(self, etcd: EtcdClient) -> None:
         """Read what the alarm does not prevent. Raises `CommandError` if the copy lacks a change, and `RequestError`."""
-        copy, index = self._copy, etcd.read_applied_index()
+        copy = self._copy
+        index = etcd.read_applied_index()
         if CORRUPT not in {alarm.alarm for alarm in etcd.list_alarms()} or etcd.read_revision() != copy.revision:
             raise CommandError("another program has cleared etcd's alarm: stop it, and run the command again")
         copy.leases.update(etcd)

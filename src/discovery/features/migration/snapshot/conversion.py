@@ -125,13 +125,16 @@ class Conversion:
 
     def _check_keys(self) -> int | None:
         """Count the keys and their losses. Return None if they need to be sorted. Consul writes them in order."""
-        count, last, losses = 0, "", Counter[str]()
+        count = 0
+        last = ""
+        losses: Counter[str] = Counter()
         for record in self._convert_keys():
             losses.update(record.losses)
             for _, entry in record.rows:
                 if entry.key < last:
                     return None
-                count, last = count + 1, entry.key
+                count = count + 1
+                last = entry.key
         self.losses += losses
         return count
 

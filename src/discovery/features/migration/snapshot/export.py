@@ -101,7 +101,9 @@ class Export:
     """
 
     def __init__(self, schema: Schema, file: BinaryIO, release: releases.Release) -> None:
-        self._schema, self._file, self._release = schema, file, release
+        self._schema = schema
+        self._file = file
+        self._release = release
         self.losses: defaultdict[str, dict[str, None]] = defaultdict(dict)
         """Data that Consul cannot hold, with the names of the objects concerned. It never contains a secret."""
         self._sections: defaultdict[str, list[Any]] = defaultdict(list)
@@ -128,7 +130,8 @@ class Export:
             *map(self._encode_entry, self._sections["config_entries"]),
             *self._encode_bookkeeping(),
         ]
-        self._size, self._key_count = len(self._encode_header()) + sum(map(len, self._records)), 0
+        self._size = len(self._encode_header()) + sum(map(len, self._records))
+        self._key_count = 0
         for records in self._encode_keys():
             self._size = self._size + len(records)
             self._key_count = self._key_count + 1
@@ -143,7 +146,8 @@ class Export:
 
     def pack(self) -> Iterator[bytes]:
         """Yield Consul's archive in pieces. Consul keeps its own Raft configuration in a restore."""
-        term, time = self._meta.term, self._meta.id.rpartition("-")[2]
+        term = self._meta.term
+        time = self._meta.id.rpartition("-")[2]
         meta = archive.ArchiveMeta(
             version=archive.VERSION,
             id=f"{term}-{self._index}-{time}",
@@ -381,7 +385,8 @@ class Export:
             protocol = (config or {}).get("protocol", "")
             if not isinstance(protocol, str):
                 self._lose("field Config (its protocol, which is not a text) of proxy-defaults entries", entry.name)
-                value[b"Config"], protocol = {name: item for name, item in config.items() if name != "protocol"}, ""
+                value[b"Config"] = {name: item for name, item in config.items() if name != "protocol"}
+                protocol = ""
             if self._release.has_new_records:
                 value[b"Protocol"] = protocol
             value = _pack(value)

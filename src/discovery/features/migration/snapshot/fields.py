@@ -64,7 +64,8 @@ def _select(value: Any, info: inspect.Type, path: str, unknown: list[str]) -> An
 
 
 def _select_fields(value: GoStruct, struct_type: Hashable, path: str, unknown: list[str]) -> GoStruct:
-    fields, selected = _get_fields(struct_type), {}
+    fields = _get_fields(struct_type)
+    selected = {}
     for name, item in value.items():
         field = fields.get(name.lower())
         if field is None:
@@ -93,7 +94,9 @@ def _restrict(value: Any, info: inspect.Type, path: str, list_known: KnownFields
 
 
 def _restrict_fields(value: GoStruct, struct_type: type, prefix: str, list_known: KnownFields, unknown: list[str]) -> GoStruct:
-    fields, known, selected = _get_fields(cast(Hashable, struct_type)), list_known(struct_type), {}
+    fields = _get_fields(cast(Hashable, struct_type))
+    known = list_known(struct_type)
+    selected = {}
     for name, item in value.items():
         if item is None:
             continue

@@ -84,7 +84,8 @@ def identify_record(record: bytes) -> bytes:
 def split_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Yield each record with its type byte. Raises `InvalidSnapshot`."""
     unpacker = msgpack.Unpacker(max_buffer_size=_MAX_RECORD_BYTES)
-    pending, start = bytearray(), 0
+    pending = bytearray()
+    start = 0
     needs_type = False
     for chunk in chunks:
         pending += chunk

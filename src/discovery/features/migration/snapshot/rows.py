@@ -133,7 +133,8 @@ def _make_converter(section: str, row_type: type) -> _Converter:
 
 
 def _convert_registration(value: GoStruct, unknown: list[str]) -> Iterator[Row]:
-    service, check = value.get(b"Service"), value.get(b"Check")
+    service = value.get(b"Service")
+    check = value.get(b"Check")
     _require_default_scope(value)
     _require_default_scope(service or check or {})
     if service:

@@ -66,7 +66,8 @@ class DecisionChannel:
 
     def collect_reports(self, question: str, create_report: Callable[[str], str]) -> dict[str, str]:
         """Let all runs call `report`, and return their results by the names of their servers. Only for the coordinator."""
-        client, reports = self._server.client, dict[str, str]()
+        client = self._server.client
+        reports: dict[str, str] = {}
 
         def has_all() -> bool:
             self.require_all_servers()
@@ -82,7 +83,8 @@ class DecisionChannel:
 
     def report(self, create_report: Callable[[str], str]) -> None:
         """Store the result of `create_report` for the coordinator's question. Call this after the decision `REPORT`."""
-        client, questions = self._server.client, list[bytes]()
+        client = self._server.client
+        questions: list[bytes] = []
 
         def read_question() -> bool:
             questions.append(client.get(_QUESTION, {"raw": True, "stale": True}).body)

@@ -100,7 +100,8 @@ def apply_overrides(options: Options, overrides: Overrides) -> Options:
 
 
 def _run(args: Arguments) -> int:
-    schema, sources = args.load_schema(), create_server_sources(args)
+    schema = args.load_schema()
+    sources = create_server_sources(args)
     loaded = load(schema.features, sources)
     print(LOADED_LINE, flush=True)
     message = sys.stdin.buffer.read()

@@ -93,7 +93,8 @@ class Migration:
             raise CommandError("the coordinator has cancelled the migration")
 
     def _start_cluster(self) -> None:
-        source, server = self._source, self._server
+        source = self._source
+        server = self._server
         print_step(2, f"Start the new servers beside {source.program}")
         source.start_server()
         print_detail(f"{server.name} logs to {server.log_file}. Press Ctrl-C to undo the migration.")

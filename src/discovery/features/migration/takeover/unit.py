@@ -15,7 +15,8 @@ _VALIDATE_FLAGS: Final = ("-config-format=", "-data-dir=", "-etcd-config=")
 
 def describe_unit_override(arguments: Sequence[str], config_paths: Sequence[Path]) -> str:
     """Return the lines for `systemctl edit` that run an agent with `arguments` as the current user in this directory."""
-    user, group = str(os.getuid()), str(os.getgid())
+    user = str(os.getuid())
+    group = str(os.getgid())
     with suppress(KeyError):
         account = pwd.getpwuid(os.getuid())
         group = grp.getgrgid(os.getgid()).gr_name

@@ -120,9 +120,11 @@ class State(FeatureState):
 
     def list_server_addresses(self) -> QueryResult[list[str]]:
         """Return the addresses at which a peer reaches the local servers. A node's WAN address is preferred."""
-        catalog, addresses = self._core.catalog, list[str]()
+        catalog = self._core.catalog
+        addresses: list[str] = []
         for key in catalog.services.by_name[CONSUL_SERVICE]:
-            node, port = catalog.nodes.rows[key[0]], (catalog.services.rows[key].meta or {}).get("grpc_tls_port", "")
+            node = catalog.nodes.rows[key[0]]
+            port = (catalog.services.rows[key].meta or {}).get("grpc_tls_port", "")
             if port.isdecimal():
                 addresses.append(join_host_port((node.tagged_addresses or {}).get("wan") or node.address, int(port)))
         return self._core.topics.read(addresses, service_topic(CONSUL_SERVICE))
@@ -133,11 +135,13 @@ class State(FeatureState):
         `*` stands for all local services that are neither proxies nor gateways, and for all discovery chains. Services with
         the name `consul` or `*` are never exported.
         """
-        core, peering = self._core, self.find(peer_name)
+        core = self._core
+        peering = self.find(peer_name)
         listed = list_exported_names(core.config_entries.find, peer_name)
         if peering is None or peering.state == s.TERMINATED or not listed:
             return core.topics.read(Exports([], []), PEERINGS, CONFIG_ENTRIES)
-        entries, instances = core.config_entries.table.rows, core.catalog.services
+        entries = core.config_entries.table.rows
+        instances = core.catalog.services
         chains = {name: str(entries[kind, name]["Name"]) for kind, name in sorted(entries) if kind in _CHAIN_KINDS}
         names = {fold(name): name for name in listed}
         mesh_names: dict[str, str] = {}
@@ -185,7 +189,8 @@ class State(FeatureState):
         raise InvalidRequest(f'cannot create peering with name: "{name}"; a peering with this name {role}. Delete it first')
 
     def _put(self, peering: s.Peering) -> None:
-        old, index = self.peerings.rows.get(peering.id), self.changes.index
+        old = self.peerings.rows.get(peering.id)
+        index = self.changes.index
         if old is None:
             self.imports.put(peering.name, Imports(self.changes, self._core.topics, peering.name))
         elif replace(peering, create_index=old.create_index, modify_index=old.modify_index) == old:
@@ -211,7 +216,8 @@ class State(FeatureState):
         return peering.id
 
     def _establish(self, command: s.Establishment) -> None:
-        peering, old = command.peering, self.find_in_role(command.peering.name, is_dialer=True)
+        peering = command.peering
+        old = self.find_in_role(command.peering.name, is_dialer=True)
         if not command.secret:
             if old is None:
                 self._put(replace(peering, state=s.PENDING))
@@ -239,7 +245,8 @@ class State(FeatureState):
         peering = self.peerings.rows.get(command.id)
         if peering is None:
             return
-        name, imports = peering.name, self.imports.rows[peering.name]
+        name = peering.name
+        imports = self.imports.rows[peering.name]
         yield from imports.keep_only(())
         self.secrets.remove(peering.id)
         self.imported_names.remove(name)

@@ -79,7 +79,8 @@ class Imports:
         """Return the number of stored instances, of any service, whose node `instances` would change."""
         counts: dict[str, int] = {}
         for instance in instances:
-            key, node = fold(instance.node.node), replace(instance.node, peer_name=self.topics.peer_name)
+            key = fold(instance.node.node)
+            node = replace(instance.node, peer_name=self.topics.peer_name)
             if (old := self.catalog.nodes.rows.get(key)) is not None and with_indexes(old, 0, 0) != node:
                 counts[key] = len(self.catalog.services.by_node[key])
             yield
@@ -94,19 +95,23 @@ class Imports:
         changes = Changes()
         trial = Imports(changes, Topics(changes), self.topics.peer_name)
         yield from trial.replace_service(name, instances)
-        growth, is_changed = 0, False
+        growth = 0
+        is_changed = False
         for new_table, table in zip(trial._list_tables(), self._list_tables(), strict=True):
             for key, row in new_table.rows.items():
                 old = table.rows.get(key)
                 if old is None or with_indexes(old, 0, 0) != row:
-                    growth, is_changed = growth + _measure(row) - _measure(old), True
+                    growth = growth + _measure(row) - _measure(old)
+                    is_changed = True
                 yield
-        services, checks = self.catalog.services, self.catalog.checks
+        services = self.catalog.services
+        checks = self.catalog.checks
         for key in tuple(services.by_name[fold(name)]):
             removed: list[object] = [] if key in trial.catalog.services.rows else [services.rows.get(key)]
             removed += (checks.rows.get(each) for each in checks.by_instance[key] if each not in trial.catalog.checks.rows)
             if removed:
-                growth, is_changed = growth - sum(map(_measure, removed)), True
+                growth = growth - sum(map(_measure, removed))
+                is_changed = True
             elif any(each not in trial.catalog.checks.rows for each in checks.by_instance[key[0], ""]):
                 is_changed = True
             yield

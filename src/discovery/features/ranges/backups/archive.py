@@ -26,7 +26,8 @@ class Contents(NamedTuple):
 
 def read_contents(schema: Schema, state: Iterable[bytes]) -> Contents:
     """Return what the snapshot of the main group says about the archive."""
-    table, is_difference = RangeTable(), False
+    table = RangeTable()
+    is_difference = False
     for section, rows in read_rows(schema, state):
         if section == "range_table":
             table = rows[-1]
@@ -77,7 +78,10 @@ class _Collector:
             raise InvalidSnapshot(f"the range with the keys {self._span} has other data in its section {section}")
 
     def take_chunk(self, *, is_last: bool) -> Chunk:
-        start, self._cursor = self._cursor, Cursor(None, self._cursor.changes + 1)
-        rows, self._rows, self._size = self._rows, [], 0
+        start = self._cursor
+        self._cursor = Cursor(None, self._cursor.changes + 1)
+        rows = self._rows
+        self._rows = []
+        self._size = 0
         sessions = list(self._sessions.values()) if is_last else []
         return Chunk(start=start, end=self._cursor, rows=rows, is_last=is_last, sessions=sessions)

@@ -64,7 +64,10 @@ class _RemoteView:
     """View in the process that had the leader of a range at the time of `open`. It is lost only if that process fails."""
 
     def __init__(self, server: ServerContext, groups: GroupClient, row: Range, span: Span) -> None:
-        self._server, self._groups, self._row, self._span = server, groups, row, span
+        self._server = server
+        self._groups = groups
+        self._row = row
+        self._span = span
         self._opened: b.OpenViewReply
         self._is_closed = asyncio.Event()
 

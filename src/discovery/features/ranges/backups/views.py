@@ -27,7 +27,8 @@ def capture_rows(store: StateStore, span: Span) -> Snapshot:
     state = store.feature(State)
     if state.ownership != Ownership(False, (span,)):
         raise Moved("its keys are moving to another Raft group")
-    entries, sessions = store.kv.ordered.view(), [*store.sessions.table.rows.values(), *state.list_ended_holders()]
+    entries = store.kv.ordered.view()
+    sessions = [*store.sessions.table.rows.values(), *state.list_ended_holders()]
     return Snapshot(store.schema, store.index, {"kv": entries.rows, "sessions": lambda: sessions}, [entries])
 
 
@@ -35,7 +36,8 @@ class _View:
     def __init__(self, store: StateStore, span: Span) -> None:
         self.snapshot = capture_rows(store, span)
         self.timer: asyncio.TimerHandle | None = None
-        self._store, self._drops = store, store.drops
+        self._store = store
+        self._drops = store.drops
         self._chunks = self.snapshot.chunks()
 
     def read(self) -> bytes:

@@ -71,7 +71,8 @@ class Controller:
         return [view for view in self.reports.get_survey().list_ranges() if view.has_data]
 
     async def _run(self) -> None:
-        index, changed_at = -1, -math.inf
+        index = -1
+        changed_at = -math.inf
         try:
             while True:
                 table = self.reports.get_survey().table
@@ -85,7 +86,8 @@ class Controller:
                 self._warn_of_blocked_prefixes()
                 await self._balance_leaders()
                 if (latest := self.reports.get_survey().table.index) != index:
-                    index, changed_at = latest, runtime.monotonic()
+                    index = latest
+                    changed_at = runtime.monotonic()
                 is_busy = runtime.monotonic() - changed_at < _BUSY_SECONDS
                 await self._link.wait([TABLE], _BUSY_REPORT_SECONDS if is_busy else REPORT_SECONDS)
         finally:

@@ -59,7 +59,8 @@ class _Handlers:
     async def recover(self, request: control.RecoverRequest) -> control.RecoverReply:
         await self._reports.collect()
         await self._controller.change_table(lambda survey: declarations.recover_ranges(survey, request.ids))
-        survey, ids = self._reports.get_survey(), set(request.ids)
+        survey = self._reports.get_survey()
+        ids = set(request.ids)
         names = {row.id: survey.get_server(row.replicas[0].server).name for row in survey.table.ranges if row.id in ids}
         for range_id, name in names.items():
             self._log.warning("recovering range from one replica, writes may be lost", extra=fields(range=range_id, server=name))

@@ -35,13 +35,16 @@ class Reports:
 
     def forget(self) -> None:
         """Drop what is valid only while the rounds continue."""
-        self._replicas, self.are_known = {}, False
+        self._replicas = {}
+        self.are_known = False
         self._deadlines.reset()
-        self._small_since, self._needless_boundaries = {}, set()
+        self._small_since = {}
+        self._needless_boundaries = set()
 
     def get_survey(self) -> Survey:
         """Return the current table with the latest reports."""
-        table, deadlines = self._server.store.feature(State).table, self._deadlines
+        table = self._server.store.feature(State).table
+        deadlines = self._deadlines
         return Survey(table, self._servers, self._replicas, deadlines.overdue, self._needless_boundaries, deadlines.avoided_until)
 
     async def collect(self) -> None:
@@ -66,7 +69,8 @@ class Reports:
 
     def _update_servers(self, replies: dict[str, ServerReport | None]) -> None:
         """Keep the name and the zone of a server that is down, while gossip or the table knows it."""
-        server, previous = self._server, self.get_survey()
+        server = self._server
+        previous = self.get_survey()
         names: dict[str, str] = {each.id: each.name for each in server.list_servers()}
         holders = {each.server: each.server_name for row in previous.table.ranges for each in row.replicas}
         running_names = {fold(names[server_id]) for server_id, reply in replies.items() if reply and server_id in names}
@@ -81,7 +85,8 @@ class Reports:
             self._servers[server_id] = view
 
     def _update_boundaries(self) -> None:
-        now, survey = runtime.monotonic(), self.get_survey()
+        now = runtime.monotonic()
+        survey = self.get_survey()
         keys = (key for prefix in survey.table.prefixes for key, _, _ in list_small_neighbours(survey, prefix))
         self._small_since = {key: self._small_since.get(key, now) for key in keys}
         merge_after = self._server.agent_options.ranges.merge_after

@@ -42,13 +42,15 @@ class SplitPoint:
     async def update(self) -> None:
         """Search if that is due, and wait until it may be due again."""
         group = self._group
-        prefix, state = group.host.table.find_prefix_of(group.range_id), group.store.feature(State)
+        prefix = group.host.table.find_prefix_of(group.range_id)
+        state = group.store.feature(State)
         if prefix is None or not prefix.depth:
             await group.host.wait_for_table()
             return
         situation = state.ownership, prefix.split_size, state.size * _REPEAT_FRACTION // prefix.split_size
         if state.size <= prefix.split_size or group.host.table.find_move(group.range_id):
-            self.key, self._searched = "", ()
+            self.key = ""
+            self._searched = ()
         elif situation != self._searched:
             self.key = await run_in_steps(find_split_key(group.store.kv.ordered.view().chunks(), state.size, prefix))
             self._searched = situation
@@ -63,7 +65,9 @@ class SplitPoint:
 
 
 def install(group: RangeGroup) -> None:
-    host, members, split_point = group.host, Members(group), SplitPoint(group)
+    host = group.host
+    members = Members(group)
+    split_point = SplitPoint(group)
 
     async def call(group_id: int, method: Method[Any, Any], request: Any) -> Any:
         return await (host.call_main(method, request) if group_id == MAIN else host.groups.call(group_id, method, request))

@@ -103,7 +103,8 @@ class LeaderLink:
         return found
 
     async def wait(self, topics: Sequence[Topic], seconds: float | None) -> bool:
-        changed, watch = asyncio.Event(), self.store.watches.watch(topics)
+        changed = asyncio.Event()
+        watch = self.store.watches.watch(topics)
         watch.on_fire(changed.set)
         try:
             with suppress(TimeoutError):

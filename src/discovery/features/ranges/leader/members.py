@@ -35,7 +35,8 @@ class Members:
         self._write_rate = 0.0
 
     def report(self) -> ReplicaReport:
-        replica, store = self._replica, self._group.store
+        replica = self._replica
+        store = self._group.store
         followers = sorted(replica.configuration.voters() - {replica.server_id}) if replica.is_leader else []
         return ReplicaReport(
             id=self._group.replica_id,
@@ -55,7 +56,8 @@ class Members:
         )
 
     def _measure_write_rate(self) -> float:
-        now, total = runtime.monotonic(), self._group.metrics.raft_apply.total
+        now = runtime.monotonic()
+        total = self._group.metrics.raft_apply.total
         then, earlier = self._counted
         if now - then >= _RATE_SECONDS:
             self._counted = (now, total)
@@ -88,7 +90,8 @@ class Members:
 
     async def follow_table(self) -> None:
         """Make the next change of the configuration, or wait until one may be due. Raises `DiscoveryError`."""
-        host, range_id = self._group.host, self._group.range_id
+        host = self._group.host
+        range_id = self._group.range_id
         if self._choose_change(host.table):
             table = (await host.call_main(READ_TABLE, QueryOptions(require_consistent=True))).table
             if (row := table.find_range(range_id)) and (change := self._choose_change(table)):
@@ -109,7 +112,8 @@ class Members:
         return choose_member_change(row, self._list_members(), self._group.replica_id)
 
     async def _change(self, row: Range, change: MemberChange) -> None:
-        replica, server_id = self._replica, raft_id(change.replica_id)
+        replica = self._replica
+        server_id = raft_id(change.replica_id)
         self._committed = replica.configuration
         try:
             if change.step is Step.HAND_OVER:

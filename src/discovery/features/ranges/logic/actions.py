@@ -45,7 +45,8 @@ def choose_server(survey: Survey, replicas: Sequence[RangeReplica], kept: Sequen
 
     Avoided servers come last, and take turns.
     """
-    zones, load = count_zones(survey, kept), survey.replica_counts
+    zones = count_zones(survey, kept)
+    load = survey.replica_counts
 
     def rank(server: ServerView) -> tuple[float, int, int, str]:
         return survey.avoided_until.get(server.id, -math.inf), zones[server.failure_domain], load[server.id], server.name

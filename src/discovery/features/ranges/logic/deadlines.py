@@ -36,7 +36,9 @@ class Deadlines:
 
     def reset(self) -> None:
         """Start all waits anew. Servers stay avoided, even after a failed restore has left no range."""
-        self.overdue, self._silent_since, self._progress = set(), {}, {}
+        self.overdue = set()
+        self._silent_since = {}
+        self._progress = {}
 
     def update(self, survey: Survey, now: float, repair_after: float) -> None:
         """Take a new round of reports into account."""
@@ -53,7 +55,8 @@ class Deadlines:
 
         It stays a voter until its successor is one, so a removal that is wrong or withdrawn costs only a copy of the range.
         """
-        previous, self._silent_since = self._silent_since, {}
+        previous = self._silent_since
+        self._silent_since = {}
         for row in survey.table.ranges:
             open_seconds = _choose_limit(row, max(repair_after, _MIN_OPEN_SECONDS))
             for replica in row.replicas:
@@ -70,12 +73,14 @@ class Deadlines:
 
     def _follow_newcomers(self, survey: Survey, now: float, repair_after: float) -> Iterator[_Wait]:
         """Yield the newcomers of ranges with a leader. The wait continues if one fails and starts again without progress."""
-        previous, self._progress = self._progress, {}
+        previous = self._progress
+        self._progress = {}
         for view in survey.list_ranges():
             for replica in view.newcomers if view.leader else ():
                 index, since = previous.get(replica.id, (0, now))
                 if (report := survey.reports.get(replica.id)) and report.last_index > index:
-                    index, since = report.last_index, now
+                    index = report.last_index
+                    since = now
                 self._progress[replica.id] = index, since
                 limit = _choose_limit(view.row, max(repair_after, _MIN_STALL_SECONDS))
                 yield _Wait(replica, since, limit + view.figures.size / _SLOW_BYTES_PER_SECOND)

@@ -24,7 +24,8 @@ _MAX_SIZE: Final = (1 << 63) - 1
 
 
 def create_prefix(survey: Survey, request: CreateRequest) -> RangeTable:
-    table, name = survey.table, request.prefix
+    table = survey.table
+    name = request.prefix
     _require_no_restore(table)
     _validate_name(name)
     for other in table.prefixes:

@@ -132,7 +132,8 @@ def _can_change(view: RangeView) -> bool:
 def _retire_surplus(survey: Survey, view: RangeView) -> Action | None:
     if not _can_change(view) or len(view.staying) <= view.wanted:
         return None
-    zones, load = count_zones(survey, view.staying), survey.replica_counts
+    zones = count_zones(survey, view.staying)
+    load = survey.replica_counts
 
     def rank(replica: RangeReplica) -> tuple[int, ...]:
         zone = survey.get_server(replica.server).failure_domain
@@ -207,7 +208,8 @@ def _balance_replicas(survey: Survey, views: Sequence[RangeView]) -> Action | No
 
 def choose_new_leader(survey: Survey) -> tuple[Range, RangeReplica] | None:
     """Return a replica that should take over from a leader whose server leads at least two more ranges."""
-    views, leaders = survey.list_ranges(), count_leaders(survey)
+    views = survey.list_ranges()
+    leaders = count_leaders(survey)
     # The replicas of a server share its disk, but not all of them have noticed its fault yet.
     unfit = {each.server for view in views if view.leader for each in view.staying if each.id in view.leader.unfit_to_lead}
     options = [

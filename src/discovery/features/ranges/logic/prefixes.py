@@ -34,7 +34,8 @@ def choose_prefix_action(survey: Survey, prefix: RangedPrefix) -> Action | None:
 
 def list_blocked_prefixes(survey: Survey) -> list[str]:
     """Return the prefixes that need a first range or a split, for which too few servers can take a replica."""
-    candidates, blocked = len(list_candidates(survey, ())), []
+    candidates = len(list_candidates(survey, ()))
+    blocked = []
     for prefix in survey.table.prefixes:
         if candidates < prefix.replicas and not prefix.deleting:
             views = survey.list_ranges(prefix.prefix)
@@ -61,7 +62,8 @@ def _list_splits(survey: Survey, prefix: RangedPrefix, views: Iterable[RangeView
     """Return the id and the upper part of each range that has an operator's boundary inside, or is too large."""
     splits = []
     for view in views:
-        span, leader = view.row.span, view.leader
+        span = view.row.span
+        leader = view.leader
         if span and leader and not survey.table.find_move(view.row.id):
             wanted = (*prefix.boundaries, leader.split_key if leader.size > prefix.split_size > 0 else "")
             if keys := [key for key in wanted if span.start < key < span.end]:

@@ -18,11 +18,15 @@ async def reconcile(leader: GroupLeader, table: s.RangeTable) -> list[Span]:
 
     Return the spans that it has taken over without all their rows. Raises `DiscoveryError`; call it again with a newer table.
     """
-    state, row = leader.store.feature(State), table.find_range(leader.group)
-    own, owned, loading = state.status, state.ownership, state.move
+    state = leader.store.feature(State)
+    row = table.find_range(leader.group)
+    own = state.status
+    owned = state.ownership
+    loading = state.move
     if row is None or own.move_id >= table.next_id:
         raise NoLeader("the range table is outdated")
-    ownership, status = table.ownership_of(row.id), s.MoveStatus(move_id=table.next_id - 1, phase=s.DROPPED)
+    ownership = table.ownership_of(row.id)
+    status = s.MoveStatus(move_id=table.next_id - 1, phase=s.DROPPED)
     if move := table.find_move(row.id):
         status = await (_decide_as_source if move.source == row.id else _decide_as_target)(leader, move, own)
         if status.phase in (s.RELEASED, s.OWNED):

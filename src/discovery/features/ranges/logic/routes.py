@@ -101,7 +101,8 @@ class Routes:
 
     def _find_key_group(self, operation: TxnKVOp) -> str | None:
         """Return the key group of an operation, or None outside ranged prefixes. Raises `InvalidRequest` if it has several."""
-        key, is_tree = operation.dir_ent.key, operation.verb in TREE_VERBS
+        key = operation.dir_ent.key
+        is_tree = operation.verb in TREE_VERBS
         for ranged in self.table.prefixes:
             is_inside = key.startswith(ranged.prefix)
             if is_inside and (not is_tree or is_within_key_group(ranged.prefix, ranged.depth, key)):

@@ -133,8 +133,11 @@ class Router:
 
     async def _repeat(self, attempt: Callable[[Routes, Any], Awaitable[Any]], request: Any) -> Any:
         """Call `attempt` until it is executed. A blocking query keeps the end of its wait."""
-        clock, pause, after_moves = self._groups.now, _FIRST_PAUSE_SECONDS, False
-        deadline, is_repeated = clock() + self._hold_seconds, False
+        clock = self._groups.now
+        pause = _FIRST_PAUSE_SECONDS
+        after_moves = False
+        deadline = clock() + self._hold_seconds
+        is_repeated = False
         while True:
             started = clock()
             routes = Routes(self._groups.table, after_moves=True) if after_moves else self.routes
@@ -149,7 +152,8 @@ class Router:
                 after_moves = not after_moves and bool(self._groups.table.moves)
             await self._groups.pause(pause)
             pause = min(2 * pause, _MAX_PAUSE_SECONDS)
-            request, is_repeated = reduce_wait(request, clock() - started), True
+            request = reduce_wait(request, clock() - started)
+            is_repeated = True
 
     async def _call_all(self, routes: Routes, method: Method[Any, Any], requests: Mapping[int, Any]) -> dict[int, Any]:
         """Return the reply of each group to its request. Raises the first error."""
@@ -170,7 +174,8 @@ class Router:
             require_consistent=request.require_consistent,
         )
         parts = {group: replace(common, expected=owned) for group, owned in routes.find_owners(prefix).items()}
-        indexes, wait_ns = await self._call_all(routes, s.PART_INDEX, parts), request.max_query_time
+        indexes = await self._call_all(routes, s.PART_INDEX, parts)
+        wait_ns = request.max_query_time
         if max(each.index for each in indexes.values()) > request.min_query_index:
             reply = await self._read(routes, method, parts, indexes)
             if reply.index > request.min_query_index:
@@ -303,10 +308,12 @@ def _merge(parts: Mapping[int, s.PartRequest], lists: Mapping[int, list[Any]], k
     """Return the entries or keys of all groups in order. A key that is cut at a separator may come from several groups."""
 
     def list_pieces() -> Iterator[list[Any]]:
-        others, position = lists.get(MAIN, []), 0
+        others = lists.get(MAIN, [])
+        position = 0
         for group, part in parts.items():
             if group != MAIN:
-                start, position = position, bisect_left(others, part.expected.spans[0].start, key=key_of)
+                start = position
+                position = bisect_left(others, part.expected.spans[0].start, key=key_of)
                 yield others[start:position]
                 yield lists[group]
         yield others[position:]

@@ -52,7 +52,8 @@ async def follow_sessions(leader: GroupLeader) -> None:
             continue
         living = await _end_missing(leader, copies.keys() - confirmed)
         if living.index != index:
-            index, confirmed = living.index, set()
+            index = living.index
+            confirmed = set()
         confirmed.update(session.id for session in living.sessions)
         await leader.wait([], COMPARISON_SECONDS)
 

@@ -14,7 +14,10 @@ def find_split_key(chunks: Iterable[Iterable[DirEntry]], size: int, prefix: Rang
 
     Empty: they are one group, or the names of all further groups are too long for a boundary.
     """
-    below, previous, best, best_distance = 0, "", "", size
+    below = 0
+    previous = ""
+    best = ""
+    best_distance = size
     for chunk in chunks:
         for entry in chunk:
             group = key_group(prefix.prefix, prefix.depth, entry.key)
@@ -22,7 +25,8 @@ def find_split_key(chunks: Iterable[Iterable[DirEntry]], size: int, prefix: Rang
                 distance = abs(2 * below - size)
                 if distance >= best_distance:
                     return best
-                best, best_distance = group, distance
+                best = group
+                best_distance = distance
             previous = group
             below += entry_size(entry)
         yield

@@ -64,7 +64,9 @@ def _build_prefix(survey: Survey, prefix: RangedPrefix) -> PrefixStatus:
 
 
 def _build_range(survey: Survey, view: RangeView) -> RangeStatus:
-    row, whole, move = view.row, span_of(view.row.prefix), survey.table.find_move(view.row.id)
+    row = view.row
+    whole = span_of(view.row.prefix)
+    move = survey.table.find_move(view.row.id)
     span = row.span or (move.span if move else whole)
     figures = view.figures if view.has_figures else None
     leaders = (each.server for each in row.replicas if view.leader and each.id == view.leader.id)
@@ -89,7 +91,8 @@ def _plan_recovery(survey: Survey, view: RangeView) -> RecoveryPlan | None:
     """Return None if the range needs no operator: it has a majority, has no keys, or its recovery is in progress."""
     if view.has_majority or not view.has_data:
         return None
-    survivor, starting = view.find_survivor(), view.list_starting()
+    survivor = view.find_survivor()
+    starting = view.list_starting()
     if view.row.recovery and (survivor or starting):
         return None
     reporting = {each.id for each in view.reports}
@@ -102,7 +105,8 @@ def _plan_recovery(survey: Survey, view: RangeView) -> RecoveryPlan | None:
 
 
 def _build_replica(survey: Survey, view: RangeView, replica: RangeReplica) -> ReplicaStatus:
-    server, report = survey.get_server(replica.server), survey.reports.get(replica.id)
+    server = survey.get_server(replica.server)
+    report = survey.reports.get(replica.id)
     return ReplicaStatus(
         id=replica.id,
         server=server.name,

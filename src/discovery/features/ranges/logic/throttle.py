@@ -61,7 +61,8 @@ class Throttle:
         if self._is_leading and state.move and state.status.phase == COPYING and (self.is_active or not chunk.is_current):
             keys = chunk.end.changes - chunk.start.changes or len(chunk.rows)
             copied = keys * _BYTES_PER_KEY + sum(map(entry_size, chunk.rows))
-            self._span, self._idle_checks = state.move.span, 0
+            self._span = state.move.span
+            self._idle_checks = 0
             self._credit = min(self._credit, 0) + _WRITE_SHARE * copied
             self._spend_credit()
 
@@ -86,6 +87,7 @@ class Throttle:
             proceed()
 
     def _open(self) -> None:
-        self._span, self._credit = None, 0
+        self._span = None
+        self._credit = 0
         while self._waiting:
             self._waiting.popleft()[1]()

@@ -56,7 +56,8 @@ class RangeProcess:
                 self._channel.send(settings)
             if assignment != self._assignment:
                 self._channel.send(assignment)
-        self._settings, self._assignment = settings, assignment
+        self._settings = settings
+        self._assignment = assignment
 
     async def collect_reports(self) -> Reports | None:
         """Return the state of the replicas, or None if the process does not reply soon."""

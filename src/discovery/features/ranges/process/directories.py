@@ -88,7 +88,8 @@ class Directories:
 
     def delete(self, range_id: int, replica_id: int) -> None:
         """Delete the directory of a removed replica. That of a damaged one replaces the previous such directory of its range."""
-        directory, kept = self.locate(range_id, replica_id), self.root / f"{DAMAGED}-range-{range_id}"
+        directory = self.locate(range_id, replica_id)
+        kept = self.root / f"{DAMAGED}-range-{range_id}"
         if (directory / DAMAGED).exists():
             shutil.rmtree(kept, ignore_errors=True)
             directory.rename(kept)

@@ -100,7 +100,8 @@ class RangeGroup(GroupContext):
 
     def list_fresher_voters(self) -> list[ServerId]:
         """Return the voters whose servers are fresher. A leader omits silent ones: the range would otherwise be unavailable."""
-        replica, fresher = self.replica, self.host.server_check.freshness.list_fresher(runtime.monotonic())
+        replica = self.replica
+        fresher = self.host.server_check.freshness.list_fresher(runtime.monotonic())
         return [
             voter
             for address, voter in self.map_other_voters().items()
@@ -110,7 +111,8 @@ class RangeGroup(GroupContext):
 
     def map_other_voters(self) -> dict[Address, ServerId]:
         """Return the Raft ids of the other voters by the addresses of their processes."""
-        row, servers = self.host.table.find_range(self.range_id), self.host.servers
+        row = self.host.table.find_range(self.range_id)
+        servers = self.host.servers
         voters = self.replica.configuration.voters()
         return {
             join_child_address(servers[each.server], each.process): raft_id(each.id)
@@ -154,7 +156,9 @@ class RunningReplica:
         log: logging.Logger,
         failed: Callable[[BaseException], None],
     ) -> None:
-        settings, store, metrics = host.settings, storage.store, Metrics()
+        settings = host.settings
+        store = storage.store
+        metrics = Metrics()
         self.meter = Meter(metrics)
         self._is_founder = own.id == row.founder
         parts = self._parts = Group(
@@ -175,7 +179,9 @@ class RunningReplica:
             metrics=metrics,
             log=log,
         )
-        self.raft_node, self.execute, self.execute_batch = parts.raft_node, parts.execute, parts.execute_batch
+        self.raft_node = parts.raft_node
+        self.execute = parts.execute
+        self.execute_batch = parts.execute_batch
         replica = self._replica = parts.replica
         replica.hooks.failure_effect = "this replica stops"
         self._duties = LeaderTasks(replica=replica, store=store, metrics=metrics, log=log)

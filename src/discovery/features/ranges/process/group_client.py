@@ -85,7 +85,8 @@ class GroupClient:
     async def call_many(self, range_id: int, method: Method[Request, Any], requests: Sequence[Request]) -> list[Any]:
         """Execute writes, or reads with the same consistency, in batches. Return the reply or the error of `call` for each."""
         target = self._get_target(range_id, method, requests[0])
-        address, started = target.current_address, runtime.monotonic()
+        address = target.current_address
+        started = runtime.monotonic()
         if not address:
             return await replace_outcomes(
                 [None] * len(requests), {position: self.call(range_id, method, each) for position, each in enumerate(requests)}
@@ -108,7 +109,8 @@ class GroupClient:
         return await replace_outcomes(outcomes, repeated) if repeated else outcomes
 
     async def _call(self, send: Callable[..., Awaitable[Any]], range_id: int, method: Method[Any, Any], request: Any) -> Any:
-        target, deadline = self._get_target(range_id, method, request), runtime.monotonic() + self._hold_time
+        target = self._get_target(range_id, method, request)
+        deadline = runtime.monotonic() + self._hold_time
         check_seconds = _BLOCKING_CHECK_SECONDS if is_blocking(request) else _CHECK_SECONDS
         has_failed = False
         while True:
@@ -203,7 +205,9 @@ class _Target:
                 return refusal.with_traceback(None)
             return address
 
-        reasons, addresses, present = [], list(self._list_addresses()), self.address
+        reasons = []
+        addresses = list(self._list_addresses())
+        present = self.address
         probes = []
         if self._is_stale and present in addresses:
             addresses.remove(present)
@@ -215,7 +219,8 @@ class _Target:
         for probe in asyncio.as_completed([*probes, *(self._tasks.spawn(ask(each)) for each in addresses)]):
             outcome: Address | NoLeader = await probe
             if not isinstance(outcome, NoLeader):
-                self.address, self._found_at = outcome, runtime.monotonic()
+                self.address = outcome
+                self._found_at = runtime.monotonic()
                 return outcome
             reasons.append(outcome.reason)
         self.address = Address("")

@@ -171,7 +171,8 @@ class ReplicaHost:
         await self._port.finish_calls()
 
     def _reconfigure(self, settings: Settings) -> None:
-        previous, self.settings = self.settings, settings
+        previous = self.settings
+        self.settings = settings
         self._port.reconfigure(settings.limits)
         for each in self._replicas.values():
             each.update()
@@ -183,7 +184,9 @@ class ReplicaHost:
                 _log.error("range process keeps its certificates; correct the files and reload", extra=fields(error=error))
 
     def _assign(self, assignment: Assignment) -> None:
-        self.table, self.servers, self._assigned = assignment.table, assignment.servers, assignment.replicas
+        self.table = assignment.table
+        self.servers = assignment.servers
+        self._assigned = assignment.replicas
         self._server_hosts = {address.rpartition(":")[0].strip("[]") for address in self.servers.values()}
         for each in self._replicas.values():
             each.update()
@@ -294,7 +297,8 @@ def _get_range_log(range_id: int) -> logging.Logger:
 async def serve(install: Callable[[RangeGroup], None], channel: Channel, sockets: Sequence[socket.socket]) -> None:
     """Run the process. The server sends `Settings` first, and then an `Assignment`, which says which hosts are servers."""
     messages = channel.receive(ToProcess)
-    settings, assignment = await anext(messages, None), await anext(messages, None)
+    settings = await anext(messages, None)
+    assignment = await anext(messages, None)
     if settings is None or assignment is None:
         return
     host = ReplicaHost(channel, settings, install)

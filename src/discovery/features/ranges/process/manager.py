@@ -101,7 +101,8 @@ class ProcessManager:
         store = self._server.store
         while True:
             await self._server.replica.finish_entry()
-            result, changed = store.feature(State).read_table(), asyncio.Event()
+            result = store.feature(State).read_table()
+            changed = asyncio.Event()
             watch = store.watches.watch(result.topics)
             watch.on_fire(changed.set)
             try:
@@ -184,7 +185,8 @@ class ProcessManager:
             if each.started and found.get(key):
                 assigned[each.process].add(each.id)
         if assigned:
-            settings, servers = self._build_settings(), self._map_servers(table)
+            settings = self._build_settings()
+            servers = self._map_servers(table)
             for number, replicas in assigned.items():
                 self._assign(number, settings, Assignment(table, servers, frozenset(replicas)))
         for number in self._processes.keys() - assigned.keys():
@@ -211,7 +213,8 @@ class ProcessManager:
         return {each: address for each in ids if (address := server.address_of(each))}
 
     def _build_settings(self) -> Settings:
-        options, tls = self._server.options, self._server.tls
+        options = self._server.options
+        tls = self._server.tls
         return Settings(
             datacenter=options.datacenter,
             bind_address="" if ip_address(options.bind_address).is_unspecified else options.bind_address,

@@ -84,7 +84,8 @@ class Port:
         self._is_server = is_server
         self._request_limits = RequestLimits(limits.request_limits, Counter(), _log)
         self.limits = PortLimits(self._request_limits, limits.client_request_rate, is_server)
-        bound, refusals = _BoundMethods(self._methods, (BATCH, *process_endpoints)), RateLimitedLog(_log)
+        bound = _BoundMethods(self._methods, (BATCH, *process_endpoints))
+        refusals = RateLimitedLog(_log)
         self._rpc = RpcServer(
             BatchServer(bound, self._execute, self._execute_batch).dispatch, bound, is_server=is_server, admit=self._admit
         )
@@ -129,7 +130,8 @@ class Port:
     def _select(self, bound: Method[Any, Any], *, is_stale: bool) -> tuple[RunningReplica, Method[Any, Any]]:
         """Return the replica and the method of a call. Raises `NoLeader`."""
         name, range_id = split_method(bound)
-        method, replica = self._methods[name], self._replicas.get(range_id or 0)
+        method = self._methods[name]
+        replica = self._replicas.get(range_id or 0)
         if replica is None:
             raise NoLeader("the replica does not run")
         if method is not PROBE and is_stale and not replica.is_voter:

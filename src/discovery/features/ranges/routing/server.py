@@ -15,7 +15,8 @@ from .key_router import AgentGroups, RangeRouter
 
 
 def install(server: ServerContext) -> None:
-    dispatcher, options = server.dispatcher, server.options
+    dispatcher = server.dispatcher
+    options = server.options
 
     async def call_main(method: Method[Any, Any], request: Any) -> Any:
         return (await dispatcher.execute_in_group(method, request)).reply

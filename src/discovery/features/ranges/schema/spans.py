@@ -27,7 +27,8 @@ class Span(Record, frozen=True, order=True):
 
     def intersect(self, other: "Span") -> "Span | None":
         """Return the keys that both spans have. None: there are none."""
-        start, end = max(self.start, other.start), min(self.end, other.end)
+        start = max(self.start, other.start)
+        end = min(self.end, other.end)
         return Span(start, end) if start < end else None
 
     def under(self, prefix: str) -> "Span | None":

@@ -44,7 +44,8 @@ class State(FeatureState):
         self.stored_table = StoredTable(core)
         self._core = core
         self._owner = Owner(core, self.stored_table)
-        self._source, self._target = Source(core, self._owner), Target(core, self._owner)
+        self._source = Source(core, self._owner)
+        self._target = Target(core, self._owner)
 
     def become_range(self) -> None:
         """Make this the state of a range, which owns nothing at first. The state from a range's snapshot stays as it is."""
@@ -146,7 +147,8 @@ class State(FeatureState):
         return self.status
 
     def _load(self, command: s.Load) -> Steps[s.MoveStatus]:
-        move, chunk = command.move, command.chunk
+        move = command.move
+        chunk = command.chunk
         if chunk.start == s.Cursor() and self._can_start(move.id, command.attempt):
             if not self.ownership.lacks_span(move.span):
                 raise RequestFailed(f"move {move.id} cannot be loaded: its target already owns keys {move.span}")
@@ -164,7 +166,8 @@ class State(FeatureState):
         return self.status
 
     def _reconcile(self, command: s.Reconcile) -> Steps[bool]:
-        owner, status = self._owner, command.status
+        owner = self._owner
+        status = command.status
         if self.status != command.expected or owner.ownership.is_main:
             return False
         self.changes.index = max(self.changes.index, status.index + 1)
@@ -192,7 +195,8 @@ class State(FeatureState):
         return self._core.kv.delete_tree(command.prefix)
 
     def _write_with_sessions(self, command: s.WithSessions) -> Steps[bool | TxnOutcome]:
-        core, write = self._core, command.command
+        core = self._core
+        write = command.command
         if not self.ownership.is_main:
             ended = {fold(lock.session) for lock in s.list_locks(write)} - {session.id for session in command.sessions}
             if any(session_id in core.sessions.table.rows for session_id in ended):
@@ -241,7 +245,9 @@ class State(FeatureState):
         }
 
     def capture(self) -> tuple[Mapping[str, Rows], list[Releasable]]:
-        owner, loaded, changed = self._owner, self._target.rows.view(), self._owner.changed_keys.copy()
+        owner = self._owner
+        loaded = self._target.rows.view()
+        changed = self._owner.changed_keys.copy()
         row = s.GroupRow(
             ownership=owner.ownership,
             size=owner.size,
@@ -313,7 +319,8 @@ def merge_tables(saved: RangeTable, replaced: RangeTable) -> RangeTable:
 def retire(core: CoreTables, owner: Owner, command: Retire) -> Steps[int]:
     """Make a range whose move attempt has ended serve nothing for good, and return its state index."""
     span = span_of(command.prefix)
-    owner.ownership, owner.move = Ownership(), None
+    owner.ownership = Ownership()
+    owner.move = None
     owner.set_phase(_LAST_MOVE_ID, 0, DROPPED)
     for _ in core.kv.remove_between(span.start, span.end):
         yield

@@ -38,7 +38,8 @@ class Owner:
         """At a source: the ended sessions that still hold frozen locks. At a target: the sessions of the loaded locks."""
         self._table = table
         self._outgoing: Span | None = None
-        self._changes, self._topics = core.changes, core.topics
+        self._changes = core.changes
+        self._topics = core.topics
         # The KV store refers to this object, and a cycle would keep a replaced state in memory.
         self._kv = weakref.proxy(core.kv)
 

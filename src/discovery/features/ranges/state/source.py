@@ -35,7 +35,9 @@ class Source:
     """Commands and reads of a group that gives a span away."""
 
     def __init__(self, core: CoreTables, owner: Owner) -> None:
-        self._kv, self._sessions, self._owner = core.kv, core.sessions, owner
+        self._kv = core.kv
+        self._sessions = core.sessions
+        self._owner = owner
 
     def begin(self, move: Move, attempt: int) -> MoveStatus:
         self._owner.move = move
@@ -56,7 +58,8 @@ class Source:
         return owner.status
 
     def release(self, command: Release) -> Steps[MoveStatus]:
-        owner, move = self._owner, self._owner.move
+        owner = self._owner
+        move = self._owner.move
         if move is not None and owner.is_in(command.move_id, command.attempt, FROZEN):
             owner.ownership = owner.ownership.remove(move.span)
             owner.set_phase(move.id, command.attempt, RELEASED)
@@ -77,7 +80,9 @@ class Source:
 
     def read_chunk(self, move_id: int, attempt: int, start: Cursor, max_keys: int = CHUNK_KEYS) -> Chunk | None:
         """Return the chunk at a cursor, without `delays`. None: the attempt cannot go on, so begin a new one."""
-        owner, move, changed = self._owner, self._owner.move, self._owner.changed_keys
+        owner = self._owner
+        move = self._owner.move
+        changed = self._owner.changed_keys
         if move is None or not owner.is_in(move_id, attempt, COPYING, FROZEN) or len(changed) >= MAX_CHANGED_KEYS:
             return None
         if start.key is not None:

@@ -19,7 +19,8 @@ class StoredTable:
 
     def __init__(self, core: CoreTables) -> None:
         self._rows: Table[str, RangeTable] = Table(core.changes)
-        self._changes, self._topics = core.changes, core.topics
+        self._changes = core.changes
+        self._topics = core.topics
 
     @property
     def section(self) -> Section:

@@ -23,7 +23,8 @@ class Target:
         self.rows: OrderedMap[DirEntry] = OrderedMap()
         self.size = 0
         self._locked_keys: set[str] = set()
-        self._core, self._owner = core, owner
+        self._core = core
+        self._owner = owner
 
     def begin(self, move: Move, attempt: int) -> None:
         self._owner.move = move
@@ -64,11 +65,15 @@ class Target:
         """Remove everything that has been loaded."""
         while self.rows.remove_some_under(""):
             yield
-        self.size, self._locked_keys, self._owner.delays = 0, set(), []
+        self.size = 0
+        self._locked_keys = set()
+        self._owner.delays = []
 
     def own_loaded_rows(self, span: Span) -> Steps[None]:
         """Serve what has been loaded, because a recovery has lost the `Own` of this move, and perhaps the last chunks."""
-        owner, status, highest = self._owner, self._owner.status, 0
+        owner = self._owner
+        status = self._owner.status
+        highest = 0
         for key in self.rows.keys_between(span.start, span.end):
             row = self.rows.rows[key]
             highest = max(highest, row.modify_index)
@@ -80,7 +85,10 @@ class Target:
         yield from self.own(Own(status.move_id, status.attempt, highest))
 
     def own(self, command: Own) -> Steps[MoveStatus]:
-        owner, move, kv, changes = self._owner, self._owner.move, self._core.kv, self._core.changes
+        owner = self._owner
+        move = self._owner.move
+        kv = self._core.kv
+        changes = self._core.changes
         if move is None or not owner.is_in(command.move_id, command.attempt, LOADED):
             return owner.status
         changes.index = max(changes.index, command.source_index + 1)

@@ -40,7 +40,8 @@ def translate_call(node: exp.Expr, scope: Scope, translate: Translate) -> Value:
     """Translate a call, which may be inside the nodes for `OVER`, `FILTER` and `WITHIN GROUP`."""
     window = condition = ""
     if isinstance(node, exp.Window):
-        window, node = f" OVER ({_translate_window(node, scope, translate)})", node.this
+        window = f" OVER ({_translate_window(node, scope, translate)})"
+        node = node.this
     if isinstance(node, exp.Filter):
         condition = f" FILTER (WHERE {coerce(translate(node.expression.this, scope), 'bool', 'FILTER').sql})"
         node = node.this
@@ -92,10 +93,12 @@ def _order_interval_parts(nodes: Sequence[exp.Expr], scope: Scope, translate: Tr
 def _translate_aggregate(name: str, nodes: Sequence[exp.Expr], over: str, scope: Scope, translate: Translate) -> Value:
     order = distinct = ""
     if nodes and isinstance(last := nodes[-1], exp.Order):
-        order, nodes = _translate_order(last, scope, translate), [*nodes[:-1], last.this]
+        order = _translate_order(last, scope, translate)
+        nodes = [*nodes[:-1], last.this]
     if len(nodes) == 1 and isinstance(nodes[0], exp.Distinct):
         require_only(nodes[0], "expressions")
-        distinct, nodes = "DISTINCT ", nodes[0].expressions
+        distinct = "DISTINCT "
+        nodes = nodes[0].expressions
     if len(nodes) == 1 and isinstance(nodes[0], exp.Star):
         require_only(nodes[0])
         nodes = []

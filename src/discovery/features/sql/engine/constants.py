@@ -180,7 +180,9 @@ def _read_interval(text: str) -> Interval:
         rest = (iso[1] or "") + (iso[2] or "")
     sign = -1 if rest.endswith(" ago") else 1
     rest = _require(r".{1,200}", rest.removesuffix(" ago"))
-    months, days, microseconds = 0, 0, Decimal(0)
+    months = 0
+    days = 0
+    microseconds = Decimal(0)
     while rest:
         if not (part := _INTERVAL_PART.match(rest)):
             raise ValueError(text)
@@ -189,7 +191,8 @@ def _read_interval(text: str) -> Interval:
             seconds = int(part[2]) * 3600 + int(part[3]) * 60 + Decimal(part[4] or 0)
             microseconds += seconds * (-1_000_000 if part[1] == "-" else 1_000_000)
             continue
-        count, unit = Decimal(part[5]), _UNITS.get(part[6] or "s")
+        count = Decimal(part[5])
+        unit = _UNITS.get(part[6] or "s")
         if unit is None or (unit.months and count % 1):
             raise ValueError(text)
         months += int(count * unit.months)

@@ -153,9 +153,11 @@ def equals(document: Value, other: Value) -> Value:
 
 def _equals(sql: str, wanted: object) -> str:
     if isinstance(wanted, dict):
-        size, steps = f"json_type({sql}) = 'OBJECT' AND len(_jsonb_keys({sql}))", list(wanted.items())
+        size = f"json_type({sql}) = 'OBJECT' AND len(_jsonb_keys({sql}))"
+        steps = list(wanted.items())
     elif isinstance(wanted, list):
-        size, steps = f"json_type({sql}) = 'ARRAY' AND json_array_length({sql})", list(enumerate(wanted))
+        size = f"json_type({sql}) = 'ARRAY' AND json_array_length({sql})"
+        steps = list(enumerate(wanted))
     else:
         return _contains(sql, wanted, 0)
     parts = (_equals(f"json_extract({sql}, _pointer({quote(str(step))}))", each) for step, each in steps)
@@ -171,12 +173,14 @@ def _contains(sql: str, wanted: object, depth: int) -> str:
         tests = (_contains(f"e{depth}", each, depth + 1) for each in wanted)
         parts = [f"len(list_filter(json_extract({sql}, '$[*]'), lambda e{depth}: {test})) > 0" for test in tests]
     elif isinstance(wanted, str):
-        kind, parts = "string", [f"json_extract_string({sql}, '$') = {quote(wanted)}"]
+        kind = "string"
+        parts = [f"json_extract_string({sql}, '$') = {quote(wanted)}"]
     elif wanted is None or isinstance(wanted, bool):
         return f"(CAST(json_extract({sql}, '$') AS VARCHAR) = '{json.dumps(wanted)}')"
     else:
         # The decimal tells long integers apart, and the float small fractions.
-        kind, number = "number", f"json_extract_string({sql}, '$')"
+        kind = "number"
+        number = f"json_extract_string({sql}, '$')"
         parts = [f"TRY_CAST({number} AS {each}) = {quote(str(wanted))}" for each in ("DECIMAL(38,15)", "DOUBLE")]
     return "(" + " AND ".join([f"_json_kind({sql}) = '{kind}'", *parts]) + ")"
 

@@ -102,7 +102,8 @@ def _negate(value: Value, is_negated: object = True) -> Value:
 
 
 def _column(node: exp.Expr, scope: Scope) -> Value:
-    table, name = node.text("table"), node.name
+    table = node.text("table")
+    name = node.name
     if node.text("db") not in ("", "public", "pg_catalog", "information_schema"):
         raise SqlError(State.UNDEFINED_TABLE, f'missing FROM-clause entry for table "{node.text("db")}.{table}"')
     if isinstance(node.this, exp.Star):
@@ -191,7 +192,8 @@ def _operator(node: exp.Expr, scope: Scope, *escape: Value) -> Value:
     name = _OPERATORS.get(type(node)) or node.text("operator").removeprefix("pg_catalog.") or "?!"
     is_negated = bool(node.args.get("negate")) or name.startswith("!~")
     name = name[1:] if name.startswith("!~") else name
-    left, right = translate(node.this, scope), node.expression
+    left = translate(node.this, scope)
+    right = node.expression
 
     def test(other: Value) -> Value:
         return _negate(_apply_operator(name, left, other, *escape), is_negated)
@@ -272,7 +274,9 @@ def _minus(node: exp.Expr, scope: Scope) -> Value:
 
 def _connective(node: exp.Expr, scope: Scope) -> Value:
     # Generated statements have long chains, which must not need one level of recursion for each condition.
-    operator, operands, chain = node.key.upper(), [], node
+    operator = node.key.upper()
+    operands = []
+    chain = node
     while type(chain) is type(node):
         operands.append(chain.expression)
         chain = chain.this
@@ -280,7 +284,8 @@ def _connective(node: exp.Expr, scope: Scope) -> Value:
 
 
 def _is(node: exp.Expr, scope: Scope) -> Value:
-    value, word = translate(node.this, scope), "IS NOT" if node.args.get("negate") else "IS"
+    value = translate(node.this, scope)
+    word = "IS NOT" if node.args.get("negate") else "IS"
     if isinstance(node.expression, exp.Boolean):
         return Value(f"({coerce(value, 'bool', 'IS').sql} {word} {'TRUE' if node.expression.this else 'FALSE'})", "bool")
     if not isinstance(node.expression, exp.Null) or value.type == "record":
@@ -319,7 +324,8 @@ def _default_to_int4(value: Value) -> Value:
 
 
 def _subscript(node: exp.Expr, scope: Scope) -> Value:
-    items, index = translate(node.this, scope), node.expressions[0] if len(node.expressions) == 1 else None
+    items = translate(node.this, scope)
+    index = node.expressions[0] if len(node.expressions) == 1 else None
     if items.type == "jsonb" and isinstance(index, exp.Literal) and index.is_string:
         return call(FUNCTIONS, "#>", [items, make_constant([index.name], "text[]")])
     if index is None or not items.type.endswith("[]") or isinstance(node.this, exp.Bracket):

@@ -52,7 +52,8 @@ def _format(pattern: Value, *arguments: Value) -> Value:
     text = get_constant(pattern, "a format")
     if text is None:
         return pattern
-    remaining, parts = list(arguments), []
+    remaining = list(arguments)
+    parts = []
     for part in re.split(r"(%.?)", text):
         if part == "%s" and remaining:
             parts.append(format_output(remaining.pop(0)))

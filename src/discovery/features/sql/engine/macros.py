@@ -200,7 +200,8 @@ _REPETITIONS: Final = {
 
 def limit_expansion(sql: str) -> None:
     """Raise `SqlError` if nested macros would make a statement huge. DuckDB cannot be interrupted while it expands them."""
-    copies, total = [1], 0
+    copies = [1]
+    total = 0
     for match in re.finditer(r"""'[^']*'|"[^"]*"|(\w*+)\(|\)|\w+""", sql):
         if match[0] == ")":
             copies.pop()

@@ -40,7 +40,9 @@ def _translate(pattern: Value, flags: Value | None = None, *, extracts: bool = T
     prefix = "(?si)" if "i" in options or text.startswith("(?i)") else "(?s)"
     if "i" in prefix and not text.isascii():
         raise refuse("ignoring the case of a pattern that is not ASCII")
-    text, tokens, position = text.removeprefix("(?i)"), [], 0
+    text = text.removeprefix("(?i)")
+    tokens = []
+    position = 0
     while position < len(text):
         if same := _SAME_MEANING.get(text[position : position + 2]):
             token = same

@@ -97,7 +97,8 @@ def _translate_with(clause: exp.With, outer: Scope) -> str:
     entries = []
     for cte in clause.expressions:
         require_only(cte, "this", "alias", "materialized")
-        alias, first = outer.context.make_alias(), None
+        alias = outer.context.make_alias()
+        first = None
         is_recursive = clause.recursive and any(find_cte(table) is cte for table in cte.find_all(exp.Table))
         if is_recursive and isinstance(cte.this, exp.Union):
             first = _name_columns(translate_query(cte.this.this, outer), cte)
@@ -138,7 +139,8 @@ def _translate_select(node: exp.Select, scope: Scope) -> Query:
 
 def _expand_grouped_sets(node: exp.Select, scope: Scope) -> list[str]:
     """Move calls such as `unnest` to `FROM` if the query groups by them, which DuckDB does not allow."""
-    group, calls = node.args.get("group"), {}
+    group = node.args.get("group")
+    calls = {}
     for key in group.expressions if group else ():
         if key.is_int:
             outputs = [each for number, each in enumerate(node.expressions, 1) if key.name == str(number)]

@@ -66,17 +66,21 @@ def translate_from(first: exp.Expr, joins: Sequence[exp.Expr], scope: Scope) -> 
         elif side or kind:
             raise SqlError(State.SYNTAX_ERROR, "syntax error: JOIN needs ON or USING")
         else:
-            sql, start = f"{sql}, {entry}", middle
+            sql = f"{sql}, {entry}"
+            start = middle
     return sql
 
 
 def _merge_columns(join: exp.Expr, scope: Scope, start: int, middle: int) -> str:
     """Return the condition of `USING` or `NATURAL`, and put one column in the place of each pair."""
-    left, right = scope.fields[start:middle], scope.fields[middle:]
+    left = scope.fields[start:middle]
+    right = scope.fields[middle:]
     names = [each.name for each in join.args.get("using") or ()] or [each.name for each in left if find_field(right, each.name)]
-    merged, conditions = [], []
+    merged = []
+    conditions = []
     for name in names:
-        first, second = find_field(left, name), find_field(right, name)
+        first = find_field(left, name)
+        second = find_field(right, name)
         if not first or not second:
             raise SqlError(State.UNDEFINED_COLUMN, f'column "{name}" specified in USING clause does not exist in both tables')
         first, second = unify([first, second], "JOIN/USING")

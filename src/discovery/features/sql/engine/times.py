@@ -148,7 +148,8 @@ def list_series(start: Value, end: Value, step: Value) -> Value:
 
 def measure_age(later: Value, earlier: Value) -> Value:
     """Return the result of `age`, which compares local times."""
-    first, second = localize(later).sql, localize(earlier).sql
+    first = localize(later).sql
+    second = localize(earlier).sql
     sql = f"age({first}, {second})"
     if first != later.sql:
         failure = "_fail('0A000 age within the hour that the clocks repeat is not supported')"
@@ -186,7 +187,8 @@ def format_time(time: Value, pattern: Value) -> Value:
     """Return the result of `to_char`."""
     text = get_constant(pattern, "a format")
     formats = _INTERVAL_FORMATS if time.type == "interval" else _FORMATS | _FORMATS_IN_LOWER_CASE
-    parts, position = [], 0
+    parts = []
+    position = 0
     while text and position < len(text):
         match = _FORMAT_PART.match(text, position)
         if not match or (match[1] and match[1] not in formats):

@@ -35,7 +35,8 @@ def create_settings(settings: Iterable[tuple[str, str]]) -> Relation:
 
 def create_activity(rows: Sequence[Row]) -> Relation:
     """Return `pg_stat_activity`."""
-    text, time = SqlType.TEXT, SqlType.TIMESTAMPTZ
+    text = SqlType.TEXT
+    time = SqlType.TIMESTAMPTZ
     types = {"pid": SqlType.INT4, "usename": text, "application_name": text, "client_addr": SqlType.INET, "backend_start": time}
     return Relation([Column(*each) for each in (types | {"state": text, "state_change": time}).items()], rows)
 
@@ -139,7 +140,9 @@ _ROLE: Final = {
     **dict.fromkeys(("rolinherit", "rolcanlogin"), True),
     **dict.fromkeys(("rolsuper", "rolcreaterole", "rolcreatedb", "rolreplication", "rolbypassrls"), False),
 }
-_INT4, _TEXT, _TEXT_ARRAY = SqlType.INT4, SqlType.TEXT, SqlType.TEXT_ARRAY
+_INT4 = SqlType.INT4
+_TEXT = SqlType.TEXT
+_TEXT_ARRAY = SqlType.TEXT_ARRAY
 
 RELATIONS: Final[Mapping[str, Relation]] = {
     "pg_database": _create([_DATABASE], daticulocale=_TEXT, datacl=_TEXT_ARRAY),

@@ -33,7 +33,8 @@ def rewrite(tree: exp.Expr) -> exp.Expr:
         elif _has_no_rows(select):
             _remove_sources(select)
     for comparison in tree.find_all(exp.EQ, exp.NEQ):
-        column, number = comparison.this, comparison.expression
+        column = comparison.this
+        number = comparison.expression
         if isinstance(column, exp.Column) and column.name in ("typreceive", "typsend") and number.is_int and number.name == "0":
             # The columns have the names of functions. PostgreSQL shows the number 0, which means no function, as `-`.
             number.replace(exp.Literal.string("-"))

@@ -208,7 +208,8 @@ class Server:
                 if login is not None:
                     await self._serve_session(client, host, login)
             except SqlError as error:
-                accessor, reason = login.accessor if login else "", error.state.name.lower()
+                accessor = login.accessor if login else ""
+                reason = error.state.name.lower()
                 _limited_log.warning(
                     "refused SQL connection", client=host, accessor=accessor, sqlstate=error.state, reason=reason
                 )
@@ -292,7 +293,8 @@ class Server:
         rows: list[Row] = []
         for number, connection in self._connections.copy().items():
             if sees_all or connection.token == token:
-                (address, accessor, _), activity = connection.place, connection.activity
+                (address, accessor, _) = connection.place
+                activity = connection.activity
                 times = activity.start_time, activity.state, activity.change_time
                 rows.append((number, accessor or None, activity.application_name, address.partition("%")[0], *times))
         return rows

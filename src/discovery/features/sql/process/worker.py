@@ -74,7 +74,9 @@ class Worker:
             self._thread_id = threading.get_ident()
             return function()
 
-        self._thread_id, self._is_interrupted, started = None, False, time.monotonic()
+        self._thread_id = None
+        self._is_interrupted = False
+        started = time.monotonic()
         future = self._threads.start(call)
         self._call = future
         timer = asyncio.get_running_loop().call_later(self._timeout_seconds, partial(self.interrupt, is_timeout=True))

@@ -121,7 +121,8 @@ class Backend:
         return len(self._input) >= end + self._input.startswith(_EXECUTE)
 
     def _find_end(self) -> int:
-        kind, length = bytes(self._input[:1]), bytes(self._input[1 : messages.HEADER_BYTES])
+        kind = bytes(self._input[:1])
+        length = bytes(self._input[1 : messages.HEADER_BYTES])
         if kind not in _HANDLERS and kind != messages.TERMINATE:
             raise messages.violation(f"invalid frontend message type {kind[0]}")
         return messages.HEADER_BYTES + messages.decode_length(length, messages.MAX_MESSAGE_BYTES)
@@ -134,7 +135,8 @@ class Backend:
                 self.is_closed = True
                 yield messages.encode_error(error, fatal=True)
                 return
-            kind, body = bytes(self._input[:1]), bytes(self._input[messages.HEADER_BYTES : end])
+            kind = bytes(self._input[:1])
+            body = bytes(self._input[messages.HEADER_BYTES : end])
             del self._input[:end]
             if kind == messages.TERMINATE:
                 self.is_closed = True

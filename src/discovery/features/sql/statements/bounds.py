@@ -61,7 +61,8 @@ def _is_count(node: exp.Expr | None) -> bool:
 
 
 def _bound_table(table: exp.Table, parameters: Sequence[object]) -> Bounds:
-    clause, alias = table.parent, table.args.get("alias")
+    clause = table.parent
+    alias = table.args.get("alias")
     if not isinstance(clause, exp.From | exp.Join) or not isinstance(select := clause.parent, exp.Select):
         return ALL_KEYS
     joins = select.args.get("joins") or ()
@@ -128,7 +129,8 @@ class _Analysis(NamedTuple):
         """Return the value of a constant text, or None for any other expression."""
         node = _unwrap(node)
         if isinstance(node, exp.DPipe):
-            left, right = self._evaluate(node.this), self._evaluate(node.expression)
+            left = self._evaluate(node.this)
+            right = self._evaluate(node.expression)
             return None if left is None or right is None else left + right
         value = node.name if node.is_string or isinstance(node, exp.RawString) else self._find_parameter(node)
         return value if isinstance(value, str) else None

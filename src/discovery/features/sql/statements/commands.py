@@ -174,7 +174,8 @@ class _Reader:
         """Return the text up to a keyword or symbol outside parentheses, or for None up to the end of the command."""
         if not self.tokens:
             raise self.build_error()
-        start, depth = self.tokens[0].start, 0
+        start = self.tokens[0].start
+        depth = 0
         while self.tokens:
             token = self.tokens.popleft()
             if not depth and token.text == end and token.kind in ("word", "symbol"):

@@ -121,5 +121,6 @@ def _split(entries: Sequence[Entry], unused: set[str]) -> Iterator[list[Row]]:
         batch_bytes += measure(entry)
         if batch_bytes >= _BYTES_PER_LOAD:
             yield batch
-            batch, batch_bytes = [], 0
+            batch = []
+            batch_bytes = 0
     yield batch

@@ -41,7 +41,8 @@ class Interruption:
         finally:
             timer.cancel()
             with self._lock:
-                self._statement, self._reason = None, ""
+                self._statement = None
+                self._reason = ""
 
     def _interrupt(self, statement: object, reason: str) -> None:
         with self._lock:

@@ -42,7 +42,9 @@ def tokenize(text: str) -> Iterator[Token]:
     """Yield the tokens without spaces and comments. Raises `SqlError` for an open quote or comment, or too many tokens."""
     end = count = 0
     while match := _TOKEN.match(text, end):
-        kind, content, (start, end) = match.lastgroup or "", match[0], match.span()
+        kind = match.lastgroup or ""
+        content = match[0]
+        (start, end) = match.span()
         count += not content.isspace()
         if count > MAX_TOKENS:
             message = f"the statement has more than {MAX_TOKENS} words, values and symbols"
@@ -50,7 +52,8 @@ def tokenize(text: str) -> Iterator[Token]:
         if kind == "comment":
             end = _find_comment_end(text, start)
         elif kind == "dollar" and (closing := text.find(content, end)) >= 0:
-            body, end = text[end:closing], closing + len(content)
+            body = text[end:closing]
+            end = closing + len(content)
             yield Token("string", body, start, end)
         elif kind in ("dollar", "unterminated"):
             raise SqlError(State.SYNTAX_ERROR, "unterminated quoted string or identifier")

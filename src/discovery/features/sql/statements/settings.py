@@ -188,10 +188,12 @@ class Settings:
 
     def save(self) -> Callable[[], None]:
         """Return a function that undoes the later changes of this transaction."""
-        pending, local = dict(self._pending), dict(self._local)
+        pending = dict(self._pending)
+        local = dict(self._local)
 
         def restore() -> None:
-            self._pending, self._local = dict(pending), dict(local)
+            self._pending = dict(pending)
+            self._local = dict(local)
 
         return restore
 
@@ -200,7 +202,8 @@ class Settings:
         self.rollback()
 
     def rollback(self) -> None:
-        self._pending, self._local = {}, {}
+        self._pending = {}
+        self._local = {}
         self._local = {name: self.get(f"default_{name}") for name in _SETTINGS if is_transaction_mode(name)}
 
     def _convert(self, name: str, text: str) -> str:

@@ -152,7 +152,8 @@ class Insert(Write):
         self._returning = self._build_returning()
 
     def _prepare_source(self) -> None:
-        source, target = self._tree.expression, self._tree.this
+        source = self._tree.expression
+        target = self._tree.this
         if source is None:
             raise SqlError(State.SYNTAX_ERROR, "syntax error: expected VALUES or a query")
         # sqlglot reads the columns after an alias as a part of it.
@@ -277,9 +278,11 @@ def _detach_joins(source: exp.Expr) -> list[exp.Join]:
 def _read_assignment(assignment: exp.Expr) -> list[tuple[str, exp.Expr]]:
     if not isinstance(assignment, exp.EQ):
         raise SqlError(State.SYNTAX_ERROR, "syntax error: expected SET column = value")
-    targets, values = [assignment.this], [assignment.expression]
+    targets = [assignment.this]
+    values = [assignment.expression]
     if isinstance(assignment.this, exp.Tuple) and isinstance(assignment.expression, exp.Tuple):
-        targets, values = assignment.this.expressions, assignment.expression.expressions
+        targets = assignment.this.expressions
+        values = assignment.expression.expressions
     if len(targets) != len(values):
         raise SqlError(State.SYNTAX_ERROR, "number of columns does not match number of values")
     if not all(isinstance(target, exp.Column) for target in targets):

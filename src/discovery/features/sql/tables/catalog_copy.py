@@ -98,7 +98,8 @@ class CatalogCopy:
 
     def _apply_waiting(self) -> None:
         with self._state_lock:
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
         changes = [change for change in waiting if change.index > self._read_index]
         if not changes:
             return

@@ -103,8 +103,12 @@ def _decode_text(record: Record) -> str | None:
         return None
 
 
-_TEXT, _TEXTS, _JSON, _TIME = SqlType.TEXT, SqlType.TEXT_ARRAY, SqlType.JSON, SqlType.TIMESTAMPTZ
-_INT4, _INT8 = SqlType.INT4, SqlType.INT8
+_TEXT = SqlType.TEXT
+_TEXTS = SqlType.TEXT_ARRAY
+_JSON = SqlType.JSON
+_TIME = SqlType.TIMESTAMPTZ
+_INT4 = SqlType.INT4
+_INT8 = SqlType.INT8
 _AUTHOR: Final = {"token_accessor": _author("AccessorID"), "token_description": _author("Description"), "agent": _author("Agent")}
 
 # fmt: off

@@ -214,7 +214,9 @@ class FailureTable:
 
         One transaction for several slices would keep all replaced temporary tables, and copy the periods when it commits.
         """
-        execute, after, is_replaced = self._connection.execute, self._first_new - 1, self._first_new == 0
+        execute = self._connection.execute
+        after = self._first_new - 1
+        is_replaced = self._first_new == 0
         if self._first_new != NEVER:
             # A wait counts as a failure until its end shows that it was a start, so its rows are applied again.
             execute(_FIND_STARTS, [after])

@@ -90,7 +90,8 @@ class HistoryCopy:
     def pop_first_new(self) -> int:
         """Return the lowest sequence that was added since the last call: 0 if the table was replaced, or else `NEVER`."""
         with self.lock:
-            first, self._first_new = self._first_new, NEVER
+            first = self._first_new
+            self._first_new = NEVER
             return first
 
     def invalidate(self) -> None:
@@ -99,7 +100,8 @@ class HistoryCopy:
 
     def clear(self) -> None:
         with self.lock:
-            self._cursor, self._first_new = "", 0
+            self._cursor = ""
+            self._first_new = 0
             self._connection.create_table(self._name, self._table.columns)
 
     def _read(self, client: Client) -> int | None:

@@ -139,7 +139,8 @@ class Instance:
         private_rows: dict[str, list[Row]] = {}
         warnings = []
         for name in names:
-            table, history = TABLES[name], self._failures if name == FAILURE_TABLE else self._histories.get(name)
+            table = TABLES[name]
+            history = self._failures if name == FAILURE_TABLE else self._histories.get(name)
             with request_errors(f"read the table {name}"):
                 if table.read is not None:
                     private_rows[name] = list(table.to_rows(table.read(client)))
@@ -161,7 +162,8 @@ class Instance:
 
     def _follow(self, kinds: tuple[str, ...]) -> ChangeStream:
         """Return the stream with the events of `kinds`, and open it first if necessary. Raises `RequestError`, `SqlError`."""
-        catalog, listeners = self._catalog, self._listeners
+        catalog = self._catalog
+        listeners = self._listeners
 
         def deliver(batch: Batch) -> None:
             # In this order, a query that follows a notification sees the change.

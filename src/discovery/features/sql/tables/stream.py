@@ -103,7 +103,9 @@ class ChangeStream:
 
 def parse_batches(lines: Iterable[bytes]) -> Iterator[Batch | None]:
     """Yield each complete batch, and None for each report that no server responds. Raises `RequestError`."""
-    name, index, is_reset = b"", 0, False
+    name = b""
+    index = 0
+    is_reset = False
     changes: list[Change] = []
     excluded: list[str] | None = None
     for line in lines:
@@ -116,11 +118,14 @@ def parse_batches(lines: Iterable[bytes]) -> Iterator[Batch | None]:
             if name == b"ready":
                 yield Batch(index, [], is_reset=False, excluded=change.excluded_prefixes)
             elif name == b"reset":
-                is_reset, excluded = True, change.excluded_prefixes or []
+                is_reset = True
+                excluded = change.excluded_prefixes or []
             else:
                 changes.append(change)
         elif field == b":":
             yield Batch(index, changes, is_reset, excluded)
-            changes, is_reset, excluded = [], False, None
+            changes = []
+            is_reset = False
+            excluded = None
         elif value and not field:
             yield None

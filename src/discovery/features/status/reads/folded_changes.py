@@ -139,10 +139,14 @@ def fold_changes(store: StateStore, request: RecentChangesRequest, may_read: May
 
 def _fold_keys(store: StateStore, request: RecentChangesRequest, may_read: MayRead) -> Steps[list[RecentChange]]:
     """Return the last change of each key, folded by folder and by whether the key was deleted."""
-    feed, lines, depth = store.feed, _Lines(), len(request.fold_below or "")
+    feed = store.feed
+    lines = _Lines()
+    depth = len(request.fold_below or "")
     # The ranges report their keys, even while these return to the main group.
     omitted = (MARKER_PREFIX, *(() if request.is_part else store.kv.find_excluded(request.key_prefix)))
-    keys, times, time = feed.list_keys_after(request.since), feed.list_key_times(), ""
+    keys = feed.list_keys_after(request.since)
+    times = feed.list_key_times()
+    time = ""
     seen: set[str] = set()
     for index, key in keys:
         yield
@@ -174,7 +178,8 @@ def _fold_registrations(store: StateStore, request: RecentChangesRequest, may_re
     """Return the changes of nodes and instances, folded by action."""
     if NODE not in request.kinds and SERVICE not in request.kinds:
         return []
-    feed, lines = store.feed, _Lines()
+    feed = store.feed
+    lines = _Lines()
     transitions = feed.list_transitions_after(request.since)
     failing: dict[tuple[int, str, str], HealthCheck] = {}
     for transition in reversed(transitions):
@@ -200,7 +205,8 @@ def _fold_registrations(store: StateStore, request: RecentChangesRequest, may_re
 
 def _fold_health(store: StateStore, request: RecentChangesRequest, may_read: MayRead) -> Steps[list[RecentChange]]:
     """Return the changes of checks, folded by service and new state. The flapping checks of a service have one line."""
-    checks, lines = list(store.feed.health.values()), _Lines()
+    checks = list(store.feed.health.values())
+    lines = _Lines()
     found: list[_HealthEvent] = []
     for check in checks:
         yield

@@ -67,20 +67,23 @@ def _build_problem(catalog: Catalog, key: Key) -> Problem:
 
 def _add_checks(catalog: Catalog, instance: Key, health: _Health) -> _Health:
     """Return `health` together with the checks of an instance. The key of the node itself has an empty ID."""
-    (problem, changed_at), state = health, health.state
+    (problem, changed_at) = health
+    state = health.state
     for key in catalog.checks.by_instance[instance]:
         changed_at = max(changed_at, catalog.status_times.rows.get(key, ""))
         other = find_state(catalog.checks.rows[key])
         # The other checks of a failed node are out of date.
         if _PRECEDENCE[other] > _PRECEDENCE[state] or (other == state == CRITICAL and key[1] == _SERF_CHECK):
-            problem, state = _build_problem(catalog, key), other
+            problem = _build_problem(catalog, key)
+            state = other
     return _Health(problem, changed_at)
 
 
 def _add_sidecars(catalog: Catalog, sidecars: Iterable[Key], health: _Health) -> _Health:
     """Return `health` of an instance together with its sidecars. A sidecar decides only if it is in a worse state."""
     for key in sorted(sidecars):
-        sidecar, problem = _add_checks(catalog, key, _NO_CHECKS), health.problem
+        sidecar = _add_checks(catalog, key, _NO_CHECKS)
+        problem = health.problem
         # The alias check of a sidecar is critical while its instance is in maintenance.
         if sidecar.problem and health.state != MAINTENANCE and _URGENCY[sidecar.state] > _URGENCY[health.state]:
             problem = replace(sidecar.problem, of_sidecar=True)
@@ -105,7 +108,8 @@ class _Totals:
         self._last_problem = ""
 
     def add(self, health: _Health) -> None:
-        state, problem = health.state, health.problem
+        state = health.state
+        problem = health.problem
         self._counts[state] = self._counts.get(state, 0) + 1
         self._changed_at = max(self._changed_at, health.changed_at)
         if problem is None:
@@ -121,9 +125,11 @@ class _Totals:
     def rate_service(self) -> dict[str, Any]:
         """Return the fields for the impact on callers. The first page and `discovery status` both show these."""
         if PASSING not in self._counts and WARNING not in self._counts:
-            impact, since = DOWN, self._last_problem
+            impact = DOWN
+            since = self._last_problem
         elif CRITICAL in self._counts:
-            impact, since = DEGRADED, self._first_critical
+            impact = DEGRADED
+            since = self._first_critical
         else:
             return {}
         return {"impact": impact, "impact_since": since, "on_failed_nodes": self._on_failed_nodes or None}
@@ -179,7 +185,8 @@ class RowCache(ABC):
         """Return the rows that have changed after the index `since`, or all rows if these changes are not known."""
         yield from self._drop_outdated()
         changed = yield from self._find_changed(since)
-        rows, removed = [], []
+        rows = []
+        removed = []
         names = sorted(self._list_names() if changed is None else changed)
         yield
         for position, name in enumerate(names):
@@ -230,7 +237,8 @@ class RowCache(ABC):
         return names
 
     def _list_failed_nodes(self) -> Steps[list[Problem]]:
-        catalog, checks = self._store.catalog, self._store.catalog.checks
+        catalog = self._store.catalog
+        checks = self._store.catalog.checks
         problems: dict[str, Problem] = {}
         for key in sorted([key for key in checks.not_passing_by_status[CRITICAL] if not checks.rows[key].service_id]):
             yield
@@ -310,7 +318,9 @@ class ServiceRowCache(RowCache):
                 yield destination.service
 
     def _build(self, name: str) -> Steps[HealthRow | None]:
-        catalog, totals, kind = self._store.catalog, _Totals(), None
+        catalog = self._store.catalog
+        totals = _Totals()
+        kind = None
         tags: set[str] = set()
         meta: set[str] = set()
         proxies = catalog.services.by_connect_name[fold(name)]
@@ -355,7 +365,8 @@ class NodeRowCache(RowCache):
         return filter(None, (record.former_node, node.node if node is not None else ""))
 
     def _build(self, name: str) -> Steps[HealthRow | None]:
-        catalog, totals = self._store.catalog, _Totals()
+        catalog = self._store.catalog
+        totals = _Totals()
         node = catalog.find_node(name)
         if node is None or node.node != name:
             return None

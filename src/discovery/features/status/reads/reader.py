@@ -48,7 +48,8 @@ class _SharedChanges(NamedTuple):
 
 
 def list_locks(store: StateStore, may_read: Callable[[str], bool]) -> Steps[HeldLocks]:
-    index, locks = store.index, []
+    index = store.index
+    locks = []
     for key, session in store.kv.iterate_locks():
         if may_read(key):
             locks.append(HeldLock(key, session))
@@ -58,7 +59,9 @@ def list_locks(store: StateStore, may_read: Callable[[str], bool]) -> Steps[Held
 
 def search_keys(store: StateStore, request: KeySearchRequest, may_read: Callable[[str], bool]) -> Steps[KeyMatches]:
     """Return the first matches in the order of the keys. Hidden values are not searched, so the time reveals nothing."""
-    index, text, limit = store.index, _to_lower(request.text), min(request.limit, MAX_RESULTS)
+    index = store.index
+    text = _to_lower(request.text)
+    limit = min(request.limit, MAX_RESULTS)
     matches: list[KeyMatch] = []
     for entry in store.kv.ordered.view(request.prefix).rows():
         if may_read(entry.key) and (match := _find_match(entry, text)) is not None:
@@ -72,7 +75,8 @@ def search_keys(store: StateStore, request: KeySearchRequest, may_read: Callable
 def _find_match(entry: DirEntry, text: str) -> KeyMatch | None:
     data = entry.value or b""
     value = data.decode(errors="replace")
-    in_name, start = text in _to_lower(entry.key), _to_lower(value).find(text)
+    in_name = text in _to_lower(entry.key)
+    start = _to_lower(value).find(text)
     if not in_name and start < 0:
         return None
     excerpt = value[max(0, start - _CONTEXT_CHARACTERS) : start + len(text) + _CONTEXT_CHARACTERS] if start >= 0 else ""
@@ -156,7 +160,8 @@ class StatusReader:
 
     async def _list_own_changes(self, request: schema.RecentChangesRequest) -> schema.RecentChanges:
         await self._wait_for_change(request, with_keys=includes_keys(request))
-        authorizer, index = await self._find_authorizer(request), self._store.index
+        authorizer = await self._find_authorizer(request)
+        index = self._store.index
         may_read = partial(_may_read, authorizer, self._key_access)
         filters = (request.since, request.limit, request.key_prefix, request.node, request.service, *request.kinds)
         key = (authorizer and authorizer.key, request.fold_below, request.is_part, *filters)
@@ -171,7 +176,8 @@ class StatusReader:
                 end = runtime.monotonic()
                 shared = _SharedChanges(reply, end + min(_REST_FACTOR * (end - start), _MAX_REST_SECONDS))
             self._shared_changes.put(key, shared)
-        changes, restore = list(shared.reply.changes), describe_restore(self._store)
+        changes = list(shared.reply.changes)
+        restore = describe_restore(self._store)
         return self._build_reply(schema.RecentChanges, request, shared.reply.index, changes=changes, restore=restore)
 
     async def search_keys(self, request: schema.KeySearchRequest) -> schema.KeyMatches:
@@ -200,7 +206,9 @@ class StatusReader:
 
     async def _run(self, request: QueryOptions, start: Callable[[], Steps[ReplyT]]) -> ReplyT:
         """Run a read with pauses. It never sees a half applied entry, and starts again if a restore replaces the state."""
-        steps, feed, scheduler = start(), self._store.feed, get_scheduler()
+        steps = start()
+        feed = self._store.feed
+        scheduler = get_scheduler()
         restored_at = feed.started_at
         if not scheduler.has_time():
             await scheduler.wait()
@@ -208,7 +216,8 @@ class StatusReader:
         while True:
             await self._replica.finish_entry()
             if restored_at != feed.started_at:
-                steps, restored_at = start(), feed.started_at
+                steps = start()
+                restored_at = feed.started_at
             deadline = runtime.monotonic() + STEP_SECONDS
             try:
                 while runtime.monotonic() < deadline:

@@ -22,7 +22,8 @@ MayRead = Callable[[str, str], bool]
 
 def list_changes(store: StateStore, request: RecentChangesRequest, may_read: MayRead) -> Steps[RecentChanges]:
     """Return the latest changes that match the request, newest first."""
-    index, limit = store.index, min(request.limit, MAX_RESULTS)
+    index = store.index
+    limit = min(request.limit, MAX_RESULTS)
     since = request.since if request.since <= index else 0
     keys = store.feed.list_keys_after(since) if includes_keys(request) else []
     transitions = filter(_is_notable, reversed(store.feed.list_transitions_after(since)))
@@ -105,7 +106,8 @@ def _find_service_name(transition: Transition) -> str:
 
 
 def describe_transition(transition: Transition) -> RecentChange:
-    old, new = transition.old, transition.new
+    old = transition.old
+    new = transition.new
     action = name_action(is_new=old is None, exists=new is not None)
     change = RecentChange(index=transition.index, time=transition.time, kind=NODE, action=action, node=transition.node)
     row = new or old

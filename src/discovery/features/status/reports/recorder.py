@@ -36,7 +36,8 @@ class Recorder:
             self.samples.append(self._build_sample(ended_at))
 
     def _build_sample(self, ended_at: int) -> MetricsSample:
-        metrics, replica = self._server.metrics, self._server.replica
+        metrics = self._server.metrics
+        replica = self._server.replica
         dns = (metrics.dns_domain_query, metrics.dns_ptr_query)
         writes = (
             metrics.kvs_apply,

@@ -75,7 +75,8 @@ class Reporter:
         return (stored.node.meta or {}).get(tag, "") if stored is not None and stored.node is not None else ""
 
     def _build_own_report(self, request: ServerReportsRequest) -> ServerReport:
-        comparison, primary = self._server.get_comparison(), self._server.primary
+        comparison = self._server.get_comparison()
+        primary = self._server.primary
         return ServerReport(
             name=self._server.agent_options.node_name,
             has_replied=True,

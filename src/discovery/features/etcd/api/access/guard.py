@@ -97,7 +97,8 @@ class Guard:
 
     def _refresh(self) -> None:
         if self._backend.has_caught_up:
-            was_enabled, self._is_enabled = self._is_enabled, self._backend.store.auth.is_enabled
+            was_enabled = self._is_enabled
+            self._is_enabled = self._backend.store.auth.is_enabled
             self._is_disabled = not self._is_enabled
             if was_enabled and self._is_disabled:
                 self._on_disabled()
@@ -113,7 +114,8 @@ class Guard:
 
     def _try_accept(self, call: Call, needs_root: bool) -> bool:
         """Return whether the state of this server is sufficient to accept the call."""
-        store, metadata = self._backend.store, call.metadata
+        store = self._backend.store
+        metadata = call.metadata
         if not store.auth.is_enabled:
             if metadata.token:
                 return self._is_disabled and read_login_revision(metadata.token) < store.auth.revision
@@ -134,7 +136,8 @@ class Guard:
 
     async def _decide(self, call: Call, size: int, was_enabled: bool) -> None:
         """Decide with the newest state, because this server may lack a login or a grant. Raises `EtcdError`."""
-        backend, rule = self._backend, RULES[call.route.path]
+        backend = self._backend
+        rule = RULES[call.route.path]
         self._context.admit(call)
         # Operators need the status of a restarted server that finds no leader.
         if backend.has_leader or not (backend.has_caught_up or call.route.path == _STATUS):

@@ -48,7 +48,8 @@ class Tokens:
             if not metadata.common_name:
                 raise EtcdError(errors.USER_EMPTY)
             return Caller(metadata.common_name)
-        now, known = self._clock(), self._recent.get(metadata.token)
+        now = self._clock()
+        known = self._recent.get(metadata.token)
         if known is None or known.token_key is not auth.token_key or known.user is not auth.users.get(known.caller.user):
             known = self._add(auth, metadata.token, now)
         if now - known.used_at > self._ttl_seconds:
@@ -84,7 +85,8 @@ def _sign(auth: AuthState, user: User, revision: int, time_ms: int) -> str:
 def _verify(auth: AuthState, token: str) -> _VerifiedToken:
     match = _FORMAT.fullmatch(token)
     if match and (user := auth.users.get(bytes.fromhex(match[1]).decode(errors="replace"))) and user.password_hash:
-        revision, time_ms = int(match[2]), int(match[3])
+        revision = int(match[2])
+        time_ms = int(match[3])
         # A server that is behind the login may still have permissions that were revoked before it.
         is_current = auth.enabled_revision <= revision <= auth.revision
         if is_current and hmac.compare_digest(token, _sign(auth, user, revision, time_ms)):

@@ -119,14 +119,16 @@ def _split_into_leaves(rows: Iterable[Row]) -> Iterator[list[Row]]:
         row_size = LEAF_ELEMENT.size + len(row[0]) + len(row[1])
         if leaf and size + row_size > _PAGE_BYTES:
             yield leaf
-            leaf, size = [], PAGE_HEADER.size
+            leaf = []
+            size = PAGE_HEADER.size
         leaf.append(row)
         size += row_size
     yield leaf
 
 
 def _encode_leaf(rows: list[Row], *, has_buckets: bool) -> bytes:
-    elements, distance = [], len(rows) * LEAF_ELEMENT.size
+    elements = []
+    distance = len(rows) * LEAF_ELEMENT.size
     for key, value in rows:
         elements.append(LEAF_ELEMENT.pack(has_buckets, distance, len(key), len(value)))
         distance += len(key) + len(value) - LEAF_ELEMENT.size
@@ -134,7 +136,8 @@ def _encode_leaf(rows: list[Row], *, has_buckets: bool) -> bytes:
 
 
 def _encode_branch(children: list[_Child]) -> bytes:
-    elements, distance = [], len(children) * BRANCH_ELEMENT.size
+    elements = []
+    distance = len(children) * BRANCH_ELEMENT.size
     for key, page in children:
         elements.append(BRANCH_ELEMENT.pack(distance, len(key), page))
         distance += len(key) - BRANCH_ELEMENT.size

@@ -27,11 +27,13 @@ class StoreView:
     """
 
     def __init__(self, store: EtcdStore) -> None:
-        self.revision, self.compact_revision = store.revision, store.compact_revision
+        self.revision = store.revision
+        self.compact_revision = store.compact_revision
         self._history = store.keyspace.history.copy()
         self._leases = list(store.leases.values())
         auth = store.auth
-        self._users, self._roles = list(auth.users.values()), list(auth.roles.values())
+        self._users = list(auth.users.values())
+        self._roles = list(auth.roles.values())
         self._auth_rows = [(layout.AUTH_ENABLED, bytes([auth.is_enabled])), (layout.AUTH_REVISION, auth.revision.to_bytes(8))]
 
     def prepare(self) -> Steps[None]:

@@ -168,7 +168,9 @@ class HttpConnection(BaseConnection):
                 self._await_head(lines)
             return
         request = self._request = self._gateway.parse(lines)
-        head, target, size = request.head, request.target, request.head.content_length
+        head = request.head
+        target = request.target
+        size = request.head.content_length
         self._is_http_1_0 = head.is_http_1_0
         self._keep_alive = head.keep_alive
         self._deadline = math.inf
@@ -248,7 +250,8 @@ class HttpConnection(BaseConnection):
         if size is not None:
             framing = b"Content-Length: %d\r\n" % size
         elif self._is_http_1_0:
-            framing, self._keep_alive = b"", False
+            framing = b""
+            self._keep_alive = False
         else:
             framing = b"Transfer-Encoding: chunked\r\n"
         start = encode_start(status, JSON, self._is_http_1_0, self._keep_alive)

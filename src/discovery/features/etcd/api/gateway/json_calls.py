@@ -93,7 +93,8 @@ class JsonCall(Call):
 
     async def _encode_in_steps(self, message: bytes) -> deque[bytes]:
         parts: deque[bytes] = deque()
-        pauses, part = Pauses(), bytearray()
+        pauses = Pauses()
+        part = bytearray()
         for data in encode_in_parts(self._method.response, memoryview(message)):
             part += data
             if len(part) >= _PART_BYTES:

@@ -90,7 +90,8 @@ class Gateway:
         return Reply(200, msgspec.json.encode({"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}), JSON)
 
     def _find_endpoint(self, request: HttpRequest, path: str) -> Endpoint | Reply:
-        method, headers = _METHODS.get(path), request.headers
+        method = _METHODS.get(path)
+        headers = request.headers
         if method is None:
             return error_reply(Status.NOT_FOUND, "Not Found")
         if request.method != "POST":

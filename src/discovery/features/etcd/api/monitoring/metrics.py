@@ -80,7 +80,9 @@ histogram = partial(_create_series, "histogram")
 
 
 def _list_server(context: Context) -> Iterator[Series]:
-    backend, status, writer = context.backend, context.backend.status(), context.writer
+    backend = context.backend
+    status = context.backend.status()
+    writer = context.writer
     minor_version = CLUSTER_VERSION.rpartition(".")[0]
     yield gauge("etcd_cluster_version", "Version of the API", {(minor_version,): 1}, "cluster_version")
     yield gauge("etcd_server_version", "Release of etcd whose behavior the API has", {(SERVER_VERSION,): 1}, "server_version")
@@ -120,7 +122,8 @@ def _list_peers(raft: RaftMeasurements, backend: Backend) -> Iterator[Series]:
 
 
 def _list_store(store: EtcdStore, key_count: int) -> Iterator[Series]:
-    keyspace, size = store.keyspace, max(MIN_SIZE, store.size)
+    keyspace = store.keyspace
+    size = max(MIN_SIZE, store.size)
     yield gauge("etcd_mvcc_db_total_size_in_bytes", "Size that counts towards the quota", size)
     yield gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The same size, because the store is never fragmented", size)
     yield counter("etcd_mvcc_put_total", "Puts that this server has applied", keyspace.put_count)
@@ -171,12 +174,15 @@ def _list_calls(routes: Collection[Route]) -> Iterator[Series]:
 
 
 def _list_messages(routes: Collection[Route]) -> Iterator[Series]:
-    requests, responses = {}, {}
+    requests = {}
+    responses = {}
     for route in routes:
-        labels, counts = _list_labels(route), route.counts
+        labels = _list_labels(route)
+        counts = route.counts
         requests[labels] = counts.stream_requests if route.kind == "bidi_stream" else counts.started
         responses[labels] = counts.ended[Status.OK] if route.kind == "unary" else counts.stream_responses
-    received, sent = sum(each.counts.received_bytes for each in routes), sum(each.counts.sent_bytes for each in routes)
+    received = sum(each.counts.received_bytes for each in routes)
+    sent = sum(each.counts.sent_bytes for each in routes)
     yield counter("grpc_server_msg_received_total", "Requests", requests, *_METHOD)
     yield counter("grpc_server_msg_sent_total", "Responses", responses, *_METHOD)
     yield counter("etcd_network_client_grpc_received_bytes_total", "Size of the requests as protobuf", received)

@@ -64,4 +64,5 @@ class RaftMeasurements(RaftObserver):
         """Record a sent heartbeat. As in etcd, it is late if the previous one is more than two intervals old."""
         peer = self.peers[server_id]
         self.late_heartbeats += term == peer.heartbeat_term and now - peer.heartbeat_sent_at > 2 * self._heartbeat_interval
-        peer.heartbeat_term, peer.heartbeat_sent_at = term, now
+        peer.heartbeat_term = term
+        peer.heartbeat_sent_at = now

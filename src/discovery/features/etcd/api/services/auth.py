@@ -115,7 +115,8 @@ class AuthService:
     async def _write(self, change: o.AuthChange, call: Call) -> bytes:
         self._context.admit(call)
         result = await self._context.write(change, call.caller, o.Done)
-        target, caller = getattr(change, "name", ""), call.caller.user if call.caller else ""
+        target = getattr(change, "name", "")
+        caller = call.caller.user if call.caller else ""
         _log.info("changed etcd's authentication", extra=fields(change=type(change).__name__, target=target, caller=caller))
         return self._context.header(result.revision)
 

@@ -32,7 +32,8 @@ class ClusterService:
 
     async def _add(self, data: bytes, call: Call) -> bytes:
         self._context.admit(call)
-        request, options = parse(m.MemberAddRequest, data), self._context.options
+        request = parse(m.MemberAddRequest, data)
+        options = self._context.options
         addresses = await resolve(request.peerURLs)
         await self._catch_up(call)
         if request.isLearner and options.has_acls:
@@ -99,12 +100,16 @@ class ClusterService:
 
     def _describe(self, member: Member) -> m.Member:
         """Describe a member. It has no client URLs before its start, and if etcd's API is off there."""
-        backend, options = self._backend, self._context.options
+        backend = self._backend
+        options = self._context.options
         published = backend.find_published(member)
-        name, client_urls = backend.name_of(member), published.client_urls if published else ()
+        name = backend.name_of(member)
+        client_urls = published.client_urls if published else ()
         advertised = published.peer_urls if published else ()
         if member.id == backend.member_id:
-            name, client_urls, advertised = options.name, options.advertise_client_urls, options.advertise_peer_urls
+            name = options.name
+            client_urls = options.advertise_client_urls
+            advertised = options.advertise_peer_urls
         peer_urls = list((member.announcement and member.announcement.peer_urls) or advertised)
         if member.server and not peer_urls:
             peer_urls = [f"{'https' if options.has_peer_tls else 'http'}://{member.server.address}"]

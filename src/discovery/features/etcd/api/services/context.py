@@ -158,7 +158,8 @@ class Context:
 
     def header(self, revision: int) -> bytes:
         """Return the encoded first field of a response. The other encoded fields follow it directly."""
-        term, member_id = self.backend.term, self.backend.member_id
+        term = self.backend.term
+        member_id = self.backend.member_id
         if term != self._header_term or member_id != self._header_member_id:
             cluster_id = self.backend.cluster_id
             self._encoded_ids = number_field(1, cluster_id) + number_field(2, member_id)

@@ -77,7 +77,9 @@ class LockAndElectionService:
 
     async def _observe(self, data: bytes, call: Call) -> None:
         with self._context.admit_stream(call):
-            name, pauses, sent = parse(m.LeaderRequest, data).name, Pauses(), None
+            name = parse(m.LeaderRequest, data).name
+            pauses = Pauses()
+            sent = None
             leader, revision = await self._read_leader(call, name)
             while True:
                 self._context.check_read(call, *queue_range(name))

@@ -80,7 +80,9 @@ class KvService:
 
     def _read_keys(self, reads: list[_Read]) -> None:
         store = self._backend.store
-        keyspace, header, is_public = store.keyspace, self._context.header(store.revision), not store.auth.is_enabled
+        keyspace = store.keyspace
+        header = self._context.header(store.revision)
+        is_public = not store.auth.is_enabled
         for key, call in reads:
             if isinstance(key, o.Range):
                 self._read_key(key, call)

@@ -81,7 +81,8 @@ class MaintenanceService:
     async def _status(self, _data: bytes, call: Call) -> bytes:
         self._context.admit(call)
         backend = self._backend
-        status, size = backend.status(), max(MIN_SIZE, backend.store.size)
+        status = backend.status()
+        size = max(MIN_SIZE, backend.store.size)
         problems = [] if backend.has_leader else [errors.NO_LEADER.text]
         problems += [f"memberID:{each.member_id} alarm:{o.ALARM_NAMES[each.kind]} " for each in sorted(backend.store.alarms)]
         response = m.StatusResponse(

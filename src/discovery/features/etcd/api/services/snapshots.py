@@ -57,11 +57,14 @@ class SnapshotService:
         self._context.admit(call)
         backend = self._backend
         async with self._open_view(call) as view:
-            store, rate = backend.store, MinimumRate()
+            store = backend.store
+            rate = MinimumRate()
             voter_ids = [member.id for member in backend.roster.members if member.has_vote]
             buckets = view.file_buckets(backend.status().applied_index, backend.term, voter_ids)
             layout = await run_in_steps(bbolt.measure(buckets))
-            remaining, digest, pauses = layout.size, sha256(), Pauses()
+            remaining = layout.size
+            digest = sha256()
+            pauses = Pauses()
             for blob in _split_into_blobs(bbolt.encode_file(buckets, layout)):
                 digest.update(blob)
                 remaining -= len(blob)

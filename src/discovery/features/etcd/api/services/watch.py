@@ -90,7 +90,8 @@ class WatchStream(Subscriber):
     async def _read_requests(self) -> None:
         pauses = Pauses()
         while (data := await self._call.receive()) is not None:
-            request, revision = parse(m.WatchRequest, data), self._context.backend.store.revision
+            request = parse(m.WatchRequest, data)
+            revision = self._context.backend.store.revision
             match request.WhichOneof("request_union"):
                 case "create_request":
                     self._create(request.create_request, revision)
@@ -251,6 +252,7 @@ def _split(events: list[bytes], max_bytes: int) -> Iterator[list[bytes]]:
     for position, event in enumerate(events):
         if size and size + len(event) > max_bytes:
             yield events[start:position]
-            start, size = position, 0
+            start = position
+            size = 0
         size += len(event)
     yield events[start:]

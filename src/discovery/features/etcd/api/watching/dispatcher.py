@@ -212,7 +212,8 @@ class Subscriber(ABC):
         for watcher in watchers:
             index.add(watcher.key, watcher.range_end, watcher)
             await pauses.pause_if_due()
-        position, end = min(watcher.next_revision for watcher in watchers), get_store().revision
+        position = min(watcher.next_revision for watcher in watchers)
+        end = get_store().revision
         while position <= end and self.lagging:
             await pauses.pause_if_due()
             await self.drain()

@@ -81,7 +81,9 @@ class RangeEvents:
 
 
 def _encode(events: list[Event], options: EventOptions) -> Steps[Selection]:
-    encoded, first, last = [], 0, 0
+    encoded = []
+    first = 0
+    last = 0
     for event in events:
         if options.puts if event.pair.version else options.deletions:
             encoded.append(event.encode(options.prev_kv))

@@ -31,7 +31,8 @@ class Group(Generic[T]):
 
     def link(self, left: Group[T] | None, right: Group[T] | None) -> Group[T]:
         """Set the children, and return this node."""
-        self.left, self.right = left, right
+        self.left = left
+        self.right = right
         self.max_end = max(self.end, left.max_end if left else "", right.max_end if right else "")
         return self
 

@@ -57,7 +57,9 @@ def _pack(element: Codec, element_number: int, values: Sequence[object]) -> byte
 
 def _unpack(element: Codec, element_number: int, data: bytes) -> list[object]:
     fields = Fields(data)
-    dimensions, _has_nulls, number = fields.read_int32(), fields.read_int32(), fields.read_int32()
+    dimensions = fields.read_int32()
+    _has_nulls = fields.read_int32()
+    number = fields.read_int32()
     if number != element_number:
         raise ValueError
     count, first_index = (fields.read_int32(), fields.read_int32()) if dimensions else (0, 1)

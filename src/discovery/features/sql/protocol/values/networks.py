@@ -20,7 +20,8 @@ def _create_codec(name: str, *, is_network: bool) -> Codec:
         return _HEADER.pack(_FAMILIES[len(packed)], prefix_length, is_network, len(packed)) + packed
 
     def unpack(data: bytes) -> str:
-        (family, prefix_length, _, size), packed = _HEADER.unpack_from(data), data[_HEADER.size :]
+        (family, prefix_length, _, size) = _HEADER.unpack_from(data)
+        packed = data[_HEADER.size :]
         if size != len(packed) or _FAMILIES.get(size) != family:
             raise ValueError
         return Address(packed, prefix_length).require_valid(is_network=is_network).format(is_network=is_network)
