@@ -43,11 +43,11 @@ _MONITOR_QUEUE: Final = 512
 """Maximum number of lines that are buffered for a slow reader of the log. Beyond it, the oldest lines are dropped."""
 _BARE: Final = re.compile(r"[^\s\"=]*\Z")
 _LOGGER_PREFIXES: Final = {
-    "discovery.features.": "discovery.",
-    "discovery.transport.grpc.": "discovery.grpc.",
-    "discovery.transport.listeners.": "discovery.listeners.",
-    "discovery.client.": "discovery.daemon.client.",
-    "discovery.replication.": "discovery.server.replication.",
+    "features.": "",
+    "transport.grpc.": "grpc.",
+    "transport.listeners.": "listeners.",
+    "client.": "daemon.client.",
+    "replication.": "server.replication.",
 }
 """Packages that log under another name. Operators filter by subsystem, so a subsystem must not change when a module moves."""
 _AGENT_PACKAGES: Final = frozenset({"local", "daemon", "telemetry"})
@@ -426,8 +426,8 @@ def _translate_name(logger: str) -> str:
     """Return a logger's name with `_LOGGER_PREFIXES` applied. The keys of `LogOptions.sublevels` have this form."""
     name = f"{logger}."
     for prefix, replacement in _LOGGER_PREFIXES.items():
-        if name.startswith(prefix):
-            return (replacement + name.removeprefix(prefix)).removesuffix(".")
+        if name.startswith(f"discovery.{prefix}"):
+            return name.replace(prefix, replacement, 1).removesuffix(".")
     return logger
 
 
