@@ -7,7 +7,7 @@ from unittest.mock import patch
 from tests.framework.agents import Agent
 
 _PROGRAM = (
-    "import runpy; from discovery.model import support; support._select_protections = lambda *_: ();"
+    "import runpy; from discovery.validation import unsupported_fields; unsupported_fields._select_protections = lambda *_: ();"
     " runpy.run_module('discovery', run_name='__main__')"
 )
 
