@@ -245,3 +245,7 @@ def start_local_state(folder: Path | None, wall_clock: WallClock | None = None, 
     local = create_local_state(data_dir=folder, wall_clock=wall_clock, **options)
     local.start([], [])
     return local
+
+
+def statuses(local: LocalState) -> dict[str, tuple[str, str]]:
+    return {key: (check.status, check.output) for key, check in local.checks().items()}

@@ -1,4 +1,4 @@
-"""Local state: registration, TTL checks, maintenance mode, reload, and removal of critical services."""
+"""Local state: registration, maintenance mode, reload, and removal of critical services."""
 
 import asyncio
 from typing import Any
@@ -12,7 +12,7 @@ from discovery.local.services import LocalState
 from discovery.model.definitions import CheckSpec, ServiceSpec
 from discovery.model.records import Connect, Proxy, Upstream, Weights
 from discovery.syntax.duration import Duration
-from tests.unit.local.helpers import create_local_state, run_ready_tasks, simulate
+from tests.unit.local.helpers import create_local_state, run_ready_tasks, simulate, statuses
 
 TTL = Duration.from_seconds(600)
 MINUTE = Duration.from_seconds(60)
@@ -24,10 +24,6 @@ def start_local_state(**options: Any) -> tuple[LocalState, list[Change]]:
     local.start([], [])
     local.on_change(changes.append)
     return local, changes
-
-
-def statuses(local: LocalState) -> dict[str, tuple[str, str]]:
-    return {key: (check.status, check.output) for key, check in local.checks().items()}
 
 
 def test_minimal_service_has_consul_json_format() -> None:
@@ -155,54 +151,6 @@ def test_invalid_checks_are_refused(spec: CheckSpec, text: str, status: int) -> 
         with pytest.raises(DiscoveryError) as caught:
             local.add_check(spec)
         assert (caught.value.text, caught.value.status) == (text, status)
-        await local.close()
-
-    simulate(scenario())
-
-
-def test_expired_ttl_check_is_critical_until_next_update() -> None:
-    async def scenario() -> None:
-        local, _ = start_local_state()
-        local.add_check(CheckSpec(name="c", ttl=Duration.from_seconds(10), status="passing"))
-        await asyncio.sleep(9)
-        assert statuses(local)["c"] == ("passing", "")
-        await asyncio.sleep(2)
-        assert statuses(local)["c"] == ("critical", "TTL expired")
-        local.update_ttl("c", "passing", "back")
-        await asyncio.sleep(9)
-        assert statuses(local)["c"] == ("passing", "back")
-        await asyncio.sleep(2)
-        assert statuses(local)["c"] == ("critical", "TTL expired (last output before timeout follows): back")
-        await local.close()
-
-    simulate(scenario())
-
-
-def test_ttl_output_is_truncated() -> None:
-    async def scenario() -> None:
-        local, _ = start_local_state()
-        local.add_check(CheckSpec(name="c", ttl=TTL, output_max_size=10))
-        local.update_ttl("c", "passing", "0123456789abcdef")
-        assert statuses(local)["c"] == ("passing", "0123456789 ... (captured 10 of 16 bytes)")
-        await local.close()
-
-    simulate(scenario())
-
-
-def test_only_ttl_checks_accept_updates() -> None:
-    async def scenario() -> None:
-        local, _ = start_local_state()
-        local.add_service(ServiceSpec(name="w"))
-        local.set_service_maintenance("w", True, "")
-        for check_id in ("nope", ""):
-            with pytest.raises(NotFound, match=f'^Unknown check ID "{check_id}"'):
-                local.update_ttl(check_id, "passing", "")
-        with pytest.raises(RequestFailed) as caught:
-            local.update_ttl("_service_maintenance:w", "passing", "")
-        assert (caught.value.status, caught.value.text) == (400, 'CheckID "_service_maintenance:w" does not have associated TTL')
-        local.add_check(CheckSpec(name="c", ttl=TTL))
-        with pytest.raises(InvalidRequest, match="Invalid check status: 'blue'"):
-            local.update_ttl("c", "blue", "")
         await local.close()
 
     simulate(scenario())
