@@ -16,7 +16,7 @@ from discovery.syntax.duration import Duration, InvalidDuration
 from discovery.syntax.field_names import go_name
 from discovery.syntax.go_text import parse_bool, parse_int
 from discovery.syntax.hcl import Array, Entry, Node, Scalar, Table
-from discovery.validation import services as service_rules
+from discovery.validation import services
 
 from . import definitions, schema
 from .definitions import SHAPES, Nested, Repetition
@@ -59,7 +59,7 @@ def decode(document: Document) -> Decoded:
 
 def format_errors(errors: list[str]) -> str:
     """Return a list of errors as `consul validate` prints it: without the empty line at the end that responses have."""
-    return service_rules.format_errors(errors).removesuffix("\n")
+    return services.format_errors(errors).removesuffix("\n")
 
 
 def parse_value(value_type: ValueType, text: str) -> object:

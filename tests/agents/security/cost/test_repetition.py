@@ -16,7 +16,7 @@ import pytest
 from discovery.http.response import long_json
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeService
 from discovery.server.execution import sizes as request_sizes
-from discovery.state.catalog import reads as catalog_reads
+from discovery.state.catalog import reads
 from discovery.validation import sizes
 from tests.framework.agents import Cluster, running
 from tests.framework.virtual.agents import run_virtual_agents
@@ -117,7 +117,7 @@ CHANGES: Final[list[Request]] = [
 
 @pytest.fixture(autouse=True)
 def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (sizes, request_sizes, catalog_reads):
+    for module in (sizes, request_sizes, reads):
         monkeypatch.setattr(module, "MAX_COPIED_BYTES", COPIED_BYTES)
 
 

@@ -27,7 +27,7 @@ from discovery.model.rpc.requests import QueryOptions
 from discovery.server.access.call import READ, SERVERS_ONLY, Call, Rule
 from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
-from discovery.state.catalog import writes as catalog
+from discovery.state.catalog import writes
 from discovery.state.change_feed import OBJECTS, ObjectChange, Transition
 from discovery.state.containers.tables import KeyChange, Steps
 from discovery.state.watches import PREFIX
@@ -42,7 +42,7 @@ _KEY_POLL_SECONDS: Final = 0.5
 It then returns the new index without rows. The recorder's index must stay recent, because a new leader holds few earlier changes,
 and would reply to an old index with a loss.
 """
-_CATALOG_TOPICS: Final = (catalog.NODES, catalog.SERVICES, catalog.CHECKS)
+_CATALOG_TOPICS: Final = (writes.NODES, writes.SERVICES, writes.CHECKS)
 
 
 def install_catalog_read(server: GroupContext) -> None:
