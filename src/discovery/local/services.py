@@ -1,8 +1,9 @@
 """Local state of the agent: the services and checks that are registered with it.
 
-Registrations come from configuration files or from the API. They are validated and persisted, and their checks run here. `sync`
-copies every change to the catalog. Registering the same definition again changes nothing. Registering a new definition for an
-existing check keeps its status and output, unless it passed for another target. IDs are case-insensitive, as in the catalog.
+Registrations come from configuration files or from the API. They are validated and persisted, and their checks run here.
+`anti_entropy.py` copies every change to the catalog. Registering the same definition again changes nothing. Registering a new
+definition for an existing check keeps its status and output, unless it passed for another target. IDs are case-insensitive, as in
+the catalog.
 
 Source: Consul documentation (agent API, service and check definitions) and the observed behaviour of 1.8.
 """

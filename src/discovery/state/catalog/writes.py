@@ -1,4 +1,4 @@
-"""Writes to the catalog: nodes, services and health checks. `catalog_reads` has the reads.
+"""Writes to the catalog: nodes, services and health checks. `reads.py` has the reads.
 
 A node is identified by its name, ignoring case. It may also have an id, which stays the same when the node is renamed. Each
 service name has its own topic, which changes with the instances, their checks, their nodes and the checks of these nodes. So a
