@@ -28,6 +28,7 @@ INSTRUMENTED: Final = [
     *(
         "discovery.features.etcd.api.gateway",
         "discovery.features.etcd.files",
+        "discovery.syntax.hcl",
         "discovery.transport.grpc",
         "discovery.wire.http2",
         "discovery.transport.rpc.batches",
