@@ -386,11 +386,12 @@ class Views:
                 now = runtime.monotonic()
                 until = deadline
                 first_index = first_index or view.index
+                reply_index = view.reply_index
                 # Only a server can tell whether a higher index is from before a restore.
-                if self._can_answer(view, request, identity) and view.reply_index >= min_index:
+                if self._can_answer(view, request, identity) and reply_index >= min_index:
                     unusable_since = math.inf
-                    is_over = now >= deadline and view.reply_index == min_index and not view.key.datacenter
-                    if view.reply_index > min_index or is_over:
+                    is_over = now >= deadline and reply_index == min_index and not view.key.datacenter
+                    if reply_index > min_index or is_over:
                         return None if self._is_still_valid(request.token, identity) else replace(request, max_query_time=1)
                 else:
                     # To forward at once would send the queries of all agents of a lost server to the others.
@@ -447,9 +448,10 @@ class Views:
         found = narrow_instances(view.instances, request.list_required_tags(), request.node_meta_filters, connect=request.connect)
         self._record_index(self._find_service(request), view.index)
         self._metrics.client_view_reads.inc()
+        reply_index = view.reply_index
         reply = ViewReply(
-            index=view.reply_index,
-            data_index=view.index if view.index < view.reply_index else 0,
+            index=reply_index,
+            data_index=view.index if view.index < reply_index else 0,
             last_contact=status.last_contact + int((runtime.monotonic() - view.received_at) * 1e9) if request.allow_stale else 0,
             known_leader=status.known_leader,
             consistency_level="stale" if request.allow_stale else "leader",
