@@ -230,9 +230,13 @@ def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: lo
             log_store.claim(server_id)
         snapshot_files = SnapshotStore(directory / SNAPSHOTS)
         recovered = recover(log_store, snapshot_files, store.restore)
-        _refuse_unsupported_commands(store.schema, log_store, recovered)
+        old_index = _check_commands(store.schema, log_store, recovered)
         # This adds checksums to a very old log, which must stay unchanged if it is rejected.
         log_store.claim(server_id)
+        if old_index:
+            # A follower would reject these entries, so it must get the snapshot instead.
+            log_store.compact(old_index)
+            recovered = recover(log_store, snapshot_files, store.restore)
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
             recovered = recover(log_store, snapshot_files, store.restore)
         if len(latest_configuration(recovered).servers) > 1:
@@ -244,23 +248,30 @@ def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: lo
     return Storage(log_store, snapshot_files, recovered, store)
 
 
-def _refuse_unsupported_commands(schema: Schema, log_store: LogStore, recovered: RecoveredState) -> None:
-    """Raise `UnsupportedFormat` if the log after the snapshot has commands that are too new or too old for this release."""
+def _check_commands(schema: Schema, log_store: LogStore, recovered: RecoveredState) -> int:
+    """Return the index of the last entry that is too old for this release but covered by the snapshot, or 0.
+
+    Raises `UnsupportedFormat` if an entry after the snapshot is too old or too new.
+    """
     previous = (log_store.get_meta(_KNOWN_CAPABILITIES) or b"").decode(errors="replace")
     known = schema.encode_capabilities()
     unknown = schema.find_unknown(previous.split())
     applied = recovered.snapshot.index if recovered.snapshot else 0
-    for entry in log_store.iterate(applied + 1):
+    old_index = 0
+    for entry in log_store.iterate(log_store.base_index + 1):
         if entry.kind is not EntryKind.COMMAND:
             continue
         try:
             block = schema.decode_block(entry.data)
         except (ValueError, RecursionError) as error:
-            if unknown and isinstance(error, commands.UnknownCommand):
+            if unknown and entry.index > applied and isinstance(error, commands.UnknownCommand):
                 raise UnsupportedFormat(f"{log_store.path} needs one of the features {', '.join(unknown)}: {error}") from None
             # A leader may still replace this entry. Otherwise the replica reports the error when it applies the entry.
             continue
         if needs_old_rules(block):
-            raise UnsupportedFormat(f"entry {entry.index} of {log_store.path} {OLD_ENTRY_ADVICE}")
+            if entry.index > applied:
+                raise UnsupportedFormat(f"entry {entry.index} of {log_store.path} {OLD_ENTRY_ADVICE}")
+            old_index = entry.index
     if previous != known:
         log_store.set_meta(_KNOWN_CAPABILITIES, known.encode())
+    return old_index
