@@ -14,7 +14,7 @@ from discovery.model.records import Record
 from discovery.model.rpc.requests import QueryOptions
 
 from . import schema
-from .dns_status import DnsStatus, examine
+from .lookup_diagnosis import DnsStatus, examine
 from .schema import (
     INTERNAL_NODE_HEALTH,
     INTERNAL_RECENT_CHANGES,
