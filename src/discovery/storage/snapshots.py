@@ -181,6 +181,8 @@ class _SnapshotFile(LargeFile):
     """Snapshot file that is being written under a temporary name."""
 
     def __init__(self, path: Path) -> None:
+        # An operator may have deleted the directory, for example to free space.
+        make_directory(path.parent)
         super().__init__(path)
         self.size = 0
         self._digest = hashlib.sha256()

@@ -1,6 +1,7 @@
 """Snapshot files are complete or absent, and damage is detected before they are used."""
 
 import logging
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -156,3 +157,14 @@ def test_full_disk_does_not_affect_older_snapshots(tmp_path: Path) -> None:
             store.save(meta(2), chunks(STATE * 2))
         assert store.newest() == older
         assert [path.name for path in (disk / "snapshots").glob("*.partial")] == []
+
+
+def test_store_recreates_its_deleted_directory(tmp_path: Path) -> None:
+    store = SnapshotStore(tmp_path / "snapshots")
+    shutil.rmtree(store.directory)
+    saved = store.save(meta(7), [b"state"])
+    assert store.newest() == saved
+    shutil.rmtree(store.directory)
+    receiver = store.receive(saved)
+    receiver.write(0, b"state")
+    assert receiver.finish() == store.newest()
