@@ -8,6 +8,7 @@ from typing import Final
 
 from discovery.transport.dialer import configure_socket
 from discovery.transport.grpc.client import ClientCall
+from discovery.transport.network_errors import describe_network_error
 from discovery.transport.tls_handshake import AlertingContext, connect_tls
 from discovery.wire.grpc import GrpcError, Status
 
@@ -38,7 +39,7 @@ async def dial(addresses: Sequence[str], server_name: str, roots: Sequence[str])
             reasons.append(f"{address}: its certificate is not that of the peer ({error.verify_message})")
             failure = UnverifiedServer
         except (OSError, ValueError, OverflowError) as error:
-            reasons.append(f"{address}: {str(error) or 'the server has closed the connection'}")
+            reasons.append(f"{address}: {describe_network_error(error) or 'the server has closed the connection'}")
     details = "; ".join(reasons[:_MAX_REPORTED_ADDRESSES]) or "it has no addresses"
     raise failure(Status.UNAVAILABLE, f"no server of the peer accepts a connection: {details}")
 

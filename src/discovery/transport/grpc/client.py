@@ -21,6 +21,7 @@ from discovery.tasks import cancel_task, start_task
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import GRPC
 from discovery.transport.dialer import Dialer
+from discovery.transport.network_errors import describe_network_error
 from discovery.transport.rpc.client import NoReply, RpcError
 from discovery.wire.grpc import MESSAGE_PREFIX, GrpcError, Status
 
@@ -294,7 +295,7 @@ async def call_once(dialer: Dialer, address: str, path: str, token: str, message
     try:
         call = await dialer.dial(address, GRPC, ClientCall(address))
     except OSError as error:
-        raise NoReply(address, sent=False, reason=str(error) or "dial timed out") from error
+        raise NoReply(address, sent=False, reason=describe_network_error(error) or "dial timed out") from error
     try:
         return await call.call(path, message, token=token)
     except NoStatus as error:

@@ -25,6 +25,7 @@ from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import RAFT
 from discovery.transport.dialer import Dialer
+from discovery.transport.network_errors import describe_network_error
 
 from .frames import MAX_FRAME_BYTES, FrameConnection
 from .hello import FORMAT, Hello, PeerRefused
@@ -199,7 +200,7 @@ class RaftPeers:
             await self._dialer.dial(peer.address, RAFT, connection, timeout=self._dial_timeout)
         except OSError as error:
             peer.dial = None
-            self._on_failure(peer, str(error) or "timed out")
+            self._on_failure(peer, describe_network_error(error) or "timed out")
             return
         peer.dial = None
         peer.connection = connection

@@ -38,6 +38,7 @@ from discovery.tasks.response_memory import LARGE_BYTES, LimitReached, Share, re
 from discovery.telemetry import fields
 from discovery.transport.connection_types import RPC_MULTIPLEXED
 from discovery.transport.dialer import Dialer
+from discovery.transport.network_errors import describe_network_error
 from discovery.transport.tls_handshake import describe_tls_error
 from discovery.wire import consul_forms, go_msgpack, msgpack_rpc, protobuf, yamux
 
@@ -362,7 +363,7 @@ class RpcPool:
         try:
             return await asyncio.shield(dial.task)
         except OSError as error:
-            raise NoReply(address, sent=False, reason=str(error) or "dial timed out") from error
+            raise NoReply(address, sent=False, reason=describe_network_error(error) or "dial timed out") from error
         except asyncio.CancelledError:
             if self._closed:
                 raise NoReply(address, sent=False, reason="the pool is closed") from None
@@ -670,7 +671,7 @@ class ServerConnection(MultiplexedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_unusable(self)
-        reason = self.abort_reason or (str(exc) if exc else "EOF") + self._refusal_hint
+        reason = self.abort_reason or (describe_network_error(exc) if exc else "EOF") + self._refusal_hint
         sent = True
         if isinstance(exc, ssl.SSLError) and "ALERT" in (exc.reason or ""):
             reason = describe_tls_error(exc, verified_by="verify_outgoing").describe(self.address)

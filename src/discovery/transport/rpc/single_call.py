@@ -6,6 +6,7 @@ from typing import Final
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.transport.connection import Connection
 from discovery.transport.dialer import Dialer
+from discovery.transport.network_errors import describe_network_error
 from discovery.wire import go_msgpack, msgpack_rpc
 
 from .client import NoReply, RpcError
@@ -57,7 +58,7 @@ async def call_without_certificate(
             raise RpcError(header.error, header.status, header.kind)
         return go_msgpack.decode(bytes(message.body), method.reply_type)
     except (OSError, msgpack_rpc.MalformedStream, go_msgpack.DecodeError) as error:
-        raise NoReply(address, sent=True, reason=str(error) or f"no reply within {timeout:g} s") from error
+        raise NoReply(address, sent=True, reason=describe_network_error(error) or f"no reply within {timeout:g} s") from error
     finally:
         if hasattr(connection, "transport"):
             connection.transport.abort()

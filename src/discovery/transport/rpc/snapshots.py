@@ -27,6 +27,7 @@ from discovery.telemetry.logs import describe_error
 from discovery.transport.connection import Connection
 from discovery.transport.connection_types import SNAPSHOT
 from discovery.transport.dialer import Dialer
+from discovery.transport.network_errors import describe_network_error
 from discovery.wire import go_msgpack, msgpack_rpc
 from discovery.wire.archive import EndFinder
 
@@ -156,7 +157,7 @@ async def _dial(dialer: Dialer, address: str) -> "_ClientConnection":
     try:
         return await dialer.dial(address, SNAPSHOT, _ClientConnection())
     except OSError as error:
-        raise NoReply(address, sent=False, reason=str(error) or "dial timed out") from error
+        raise NoReply(address, sent=False, reason=describe_network_error(error) or "dial timed out") from error
 
 
 async def _read_reply(connection: "_ClientConnection", address: str, timeout: float) -> QueryMeta:
