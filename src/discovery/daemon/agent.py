@@ -679,11 +679,13 @@ class Agent:
         await self._tokens.wait_until_stored()
 
     def describe_loaded_config(self) -> dict[str, object]:
+        return {"Checksums": dict(self._loaded.checksums), "NeedsRestart": self.list_keys_awaiting_restart()}
+
+    def list_keys_awaiting_restart(self) -> list[str]:
         changed = find_keys_requiring_restart(self._options_at_start, self._loaded.options)
         # A restart applies neither of these. The keyring and the cluster have their own values.
         has_keyring = self.gossip.keyrings.overrides_encrypt
-        waiting = [key for key in changed if not (key.startswith("autopilot.") or (key == "encrypt" and has_keyring))]
-        return {"Checksums": dict(self._loaded.checksums), "NeedsRestart": waiting}
+        return [key for key in changed if not (key.startswith("autopilot.") or (key == "encrypt" and has_keyring))]
 
     def list_tokens_from_api(self) -> list[str]:
         """Return the keys of `acl.tokens` for which this agent uses a token that was set over the API."""

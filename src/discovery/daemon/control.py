@@ -91,8 +91,9 @@ class Control:
     async def wait_for_first_sync(self) -> None:
         await self._agent.syncer.wait_for_first_sync()
 
-    async def reload(self) -> None:
+    async def reload(self) -> list[str]:
         await self._agent.reload()
+        return self._agent.list_keys_awaiting_restart()
 
     # --- Membership --------------------------------------------------------------------------------------------------
 

@@ -101,6 +101,9 @@ class AgentContext(Protocol):
     def describe_loaded_config(self) -> dict[str, object]:
         """Return the `Checksums` of the files that were loaded last, and in `NeedsRestart` the keys that are not applied."""
 
+    def list_keys_awaiting_restart(self) -> list[str]:
+        """Return the configuration keys that have changed since the start, and that only a restart applies."""
+
     def list_tokens_from_api(self) -> list[str]:
         """Return the keys of `acl.tokens` for which this agent uses a token that was set over the API."""
 

@@ -203,8 +203,8 @@ class AgentControl(Protocol):
     async def wait_for_first_sync(self) -> None:
         """Wait briefly until this agent, if it has just started, is in the catalog. A timeout is not an error."""
 
-    async def reload(self) -> None:
-        """Read the configuration files again and apply the options that can change at runtime."""
+    async def reload(self) -> list[str]:
+        """Read the configuration files again and apply them. Return the changed keys that need a restart."""
 
     async def fire_event(self, event: UserEvent, *, datacenter: str, token: str) -> UserEvent:
         """Send a user event to all agents of `datacenter`, and return it with its ID."""

@@ -101,6 +101,9 @@ def test_reload_keeps_the_name_and_address_of_the_node(tmp_path: Path) -> None:
         for name in ("Node", "Address", "TaggedAddresses", "Locality"):
             assert after.get(name) == before.get(name)
         assert "restart the agent to apply it: option=node_name" in agent.log()
+        assert "node_name" in agent.exchange("PUT", "/v1/agent/reload")[1]["X-Discovery-Warning"]
+        file.write_text('node_name = "before"')
+        assert "X-Discovery-Warning" not in agent.exchange("PUT", "/v1/agent/reload")[1]
     finally:
         agent.kill()
 

@@ -245,8 +245,9 @@ class FakeAgent:
     async def wait_for_first_sync(self) -> None:
         """Return at once."""
 
-    async def reload(self) -> None:
+    async def reload(self) -> list[str]:
         self.calls.append(("reload",))
+        return []
 
     async def fire_event(self, event: UserEvent, *, datacenter: str, token: str) -> UserEvent:
         fired = msgspec.structs.replace(event, id=f"00000000-0000-0000-0000-00000000000{len(self.user_events) + 1}")

@@ -272,7 +272,8 @@ async def force_leave(context: RequestContext) -> Reply:
 
 @documented("Reloads the configuration of the agent.")
 async def reload(context: RequestContext) -> Reply:
-    await context.api.agent.reload()
+    if keys := await context.api.agent.reload():
+        context.warn([f"Restart the agent to apply these changed options: {', '.join(keys)}"])
     return DONE
 
 
