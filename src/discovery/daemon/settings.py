@@ -291,6 +291,7 @@ def dns_options(options: Options, tokens: TokenSlots) -> DnsOptions:
         recursors=options.recursors,
         translate_wan_addrs=options.translate_wan_addrs,
         token=tokens.dns_token,
+        token_source="acl.tokens.default" if tokens.default and not tokens.dns else "acl.tokens.dns",
         max_recursor_sockets=max_sockets,
         max_tcp_connections=max_sockets,
     )

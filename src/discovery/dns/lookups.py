@@ -227,7 +227,8 @@ class Resolver:
                     return await self._resolve_alias(query, result, search)
                 return result
         except DiscoveryError as error:
-            _limited_log.warning("DNS lookup failed", name=format_name(query.name), error=error)
+            advice = {"advice": f"check {self._options.token_source}"} if is_lasting_refusal(error) else {}
+            _limited_log.warning("DNS lookup failed", name=format_name(query.name), error=error, **advice)
             return LookupResult(LOOKUP_FAILED, error=error)
 
     async def _look_up(self, query: Query, lookup: Lookup, search: _Search) -> LookupResult:

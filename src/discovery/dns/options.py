@@ -20,6 +20,8 @@ class DnsOptions(DnsConfig, frozen=True, kw_only=True):
     translate_wan_addrs: bool = False
     token: str = ""
     """ACL token for catalog reads."""
+    token_source: str = "acl.tokens.dns"
+    """Origin of `token`, for the log."""
     max_cached_responses: int = 8192
     """Maximum number of cached responses, for UDP and TCP each. 0 disables the cache."""
     max_cached_bytes: int = 16 * 1024 * 1024

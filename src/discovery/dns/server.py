@@ -315,7 +315,7 @@ class DnsServer:
                     self._token_watch = start_task(self._watch_token())
             return self._config
         config = self._config
-        options = msgspec.structs.replace(config.options, token=token)
+        options = msgspec.structs.replace(config.options, token=token, token_source="the caller's token")
         resolver = self._create_resolver(self._delegate, options, config.zones, config.recursors)
         return msgspec.structs.replace(config, resolver=resolver, uses_caches=False)
 
