@@ -27,6 +27,8 @@ from discovery.cli.values import read_file
 CHECKSUM_FILE: Final = "checksums.json"
 _MAX_SHOWN_LINES: Final = 20
 _SECRET: Final = re.compile(r"[0-9a-fA-F-]{36}|[\w+/]{22,}=+")
+_HCL_TOKEN: Final = re.compile(r'"(\\.|[^"\\])*"|(#|//).*|((?P<name>\w+)[\s=]*)?(?P<opening>\{)|(?P<closing>\})')
+"""String, comment or brace. An edited file may be invalid, so the HCL parser cannot be used."""
 _ADVICE: Final = {
     ".hcl": f"Put these settings into {{folder}}/{SITE_FILE}, inside the same blocks.",
     ".sh": "Put these lines into {folder}/site.sh.",
@@ -107,13 +109,35 @@ def find_edits(found: Files, wanted: Files, earlier: Sequence[Mapping[Path, byte
 
 def _compare(original: bytes, edited: bytes, path: Path) -> list[str]:
     """Return the removed lines after `- ` and the added ones after `+ `, without secrets."""
-    lines = list(difflib.unified_diff(list_settings(original), list_settings(edited), n=0))[2:]
-    changes = [(line[0], _SECRET.sub("(hidden)", line[1:])) for line in lines if not line.startswith("@@")]
+    list_lines = _list_with_blocks if path.suffix == ".hcl" else list_settings
+    old = list_lines(original)
+    new = list_lines(edited)
+    changes = []
+    matcher = difflib.SequenceMatcher(None, list_settings(original), list_settings(edited))
+    for operation, old_start, old_end, new_start, new_end in matcher.get_opcodes():
+        if operation != "equal":
+            changes += [("-", _SECRET.sub("(hidden)", line)) for line in old[old_start:old_end]]
+            changes += [("+", _SECRET.sub("(hidden)", line)) for line in new[new_start:new_end]]
     if path.suffix == ".token":
         return [f"{sign} (hidden)" for sign, _ in changes]
     if path.name == "secrets.hcl":
         changes = [(sign, re.sub(r'"[^"]*"?', '"(hidden)"', text)) for sign, text in changes]
     return [f"{sign} {text}" for sign, text in changes]
+
+
+def _list_with_blocks(data: bytes) -> list[str]:
+    """Return the lines of `list_settings` for an HCL file. A nested line gets a comment such as `# in tls { https { } }`."""
+    lines = []
+    blocks: list[str] = []
+    for line in list_settings(data):
+        path = "".join(f" {name} {{" for name in blocks if name)
+        lines.append(f"{line}  # in{path}{' }' * path.count('{')}" if path and line != "}" else line)
+        for token in _HCL_TOKEN.finditer(line):
+            if token["opening"]:
+                blocks.append(token["name"] or "")
+            elif token["closing"] and blocks:
+                blocks.pop()
+    return lines
 
 
 def describe_edits(edits: Mapping[Path, Sequence[str]]) -> str:

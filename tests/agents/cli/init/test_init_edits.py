@@ -380,3 +380,11 @@ def test_servers_in_another_layout_are_left_to_the_operator() -> None:
     assert not describe_remaining_steps(replace_servers(text, old, new), old, new)
     text = text.replace(json.dumps(old), "".join(f"\n    - {address}" for address in old))
     assert describe_remaining_steps(replace_servers(text, old, new), old, new) == ["remove a:8501", "add d:8501"]
+
+
+@pytest.mark.usefixtures("any_folder")
+def test_edit_is_shown_with_its_blocks(capsys: pytest.CaptureFixture[str]) -> None:
+    path = Path(SERVERS[0], "server.hcl")
+    path.write_text(path.read_text().replace("defaults {\n", 'defaults {\na = "}" # }\nb = 1\n', 1) + "c = 2\n")
+    assert INIT(["-overwrite", *SERVERS]) == 1
+    assert "+ b = 1  # in tls { defaults { } }\n      + c = 2\n" in capsys.readouterr().err
