@@ -23,6 +23,7 @@ from .records import (
 
 SYNTHETIC_NODE_META: Final = {"synthetic-node": "true"}
 """Metadata of a node that a controller has created for instances whose proxies use consul-dataplane."""
+ESM_SERVICE: Final = "consul-esm"
 KUBERNETES_SOURCE: Final = "kubernetes"
 _READINESS_TYPE: Final = "kubernetes-readiness"
 

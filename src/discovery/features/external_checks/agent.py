@@ -19,7 +19,7 @@ from discovery.daemon.features import AgentContext
 from discovery.local.checks.open_connection import address_rule
 from discovery.local.checks.periodic import FirstRuns, Periodic, Schedule
 from discovery.local.checks.result import Probe, Result, Spawn
-from discovery.model.agentless import has_network_target
+from discovery.model.agentless import ESM_SERVICE, has_network_target
 from discovery.model.definitions import CheckSpec
 from discovery.model.records import (
     ANY,
@@ -53,7 +53,6 @@ _MAX_WAIT: Final = Duration.from_seconds(10)
 """Duration of a blocking query. A new token takes effect with the next one."""
 _WARNING_PAUSE_SECONDS: Final = 600.0
 _CONCURRENT_WRITES: Final = 32
-_ESM_SERVICE: Final = "consul-esm"
 _LOCAL_NETWORKS: Final = tuple(
     ipaddress.ip_network(text)
     for text in (
@@ -274,7 +273,7 @@ class ExternalMonitor:
 
     async def _detect_esm(self) -> bool:
         """Return whether a healthy consul-esm is registered. Two monitors would overwrite the results of each other."""
-        request = r.ServiceSpecificRequest(service_name=_ESM_SERVICE, **self._request_options())
+        request = r.ServiceSpecificRequest(service_name=ESM_SERVICE, **self._request_options())
         reply = await self._delegate.call(methods.HEALTH_SERVICE_NODES, request)
         if reply.results_filtered_by_acls:
             self._warn("consul-esm may be hidden from this agent, give acl.tokens.agent read access to it and its nodes")

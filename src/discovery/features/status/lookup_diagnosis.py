@@ -43,7 +43,7 @@ from discovery.dns.server import DnsServer
 from discovery.dns.wire import AAAA, CNAME, NOERROR, PTR, RD, A, Query, format_name, get_target
 from discovery.http.endpoints.access import readable
 from discovery.http.request.context import RequestContext
-from discovery.model.agentless import HealthWriter, find_health_writer
+from discovery.model.agentless import ESM_SERVICE, HealthWriter, find_health_writer
 from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
@@ -58,6 +58,7 @@ from discovery.model.records import (
 )
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import PreparedQueryExecuteRequest
+from discovery.model.server_members import ALIVE, EXTERNAL_CHECKS_TAG
 from discovery.state import query_selection
 from discovery.tasks import in_batches
 from discovery.validation.dns_names import Name, explain_dotted_name, explain_service_name, parse_name
@@ -220,6 +221,7 @@ class _Examination:
         self._is_partial = False
         self._serves_pods = False
         """Whether DNS returns an instance whose health consul-k8s writes."""
+        self._has_external_checks = False
         self._reads_all = authorizer.allows_all(NODE, Access.READ) and authorizer.allows_all(SERVICE, Access.READ)
 
     @property
@@ -252,7 +254,7 @@ class _Examination:
             returned=len(found.hosts),
             obstacles=obstacles,
             is_partial=self._is_partial,
-            not_examined=list(self._list_limits(found.hosts)),
+            not_examined=[*await self._explain_frozen_checks(), *self._list_limits(found.hosts)],
             answers=list(found.answers),
             source=found.source,
             service=service if has_callers else "",
@@ -427,7 +429,23 @@ class _Examination:
                 if _identify(each) not in served
             ]
             self._serves_pods = self._serves_pods or any(_identify(each) in served and _is_pod(each) for each in batch)
+            self._has_external_checks = self._has_external_checks or any(map(_has_external_check, batch))
         return _Findings(obstacles, hosts, len(visible))
+
+    async def _explain_frozen_checks(self) -> list[str]:
+        """Return a sentence for `not_examined` if the instances have external checks that nothing runs."""
+        if not (self._has_external_checks and self._is_local):
+            return []
+        if any(EXTERNAL_CHECKS_TAG in each.tags and each.status == ALIVE for each in self._api.agent.members(wan=False) or ()):
+            return []
+        esm = ServiceLookup(ESM_SERVICE)
+        if filter_healthy(await self._read_instances(esm, self._context.token), only_passing=True):
+            return []
+        condition = " unless consul-esm runs them" if self._may_hide(esm) else ""
+        return [
+            f"The current health of external instances. No agent runs their checks, so they keep their last status{condition}. "
+            "Run at least two agents with enable_external_checks."
+        ]
 
     # --- Other names ---
 
@@ -626,6 +644,13 @@ class _Examination:
 
 def _is_pod(instance: CheckServiceNode) -> bool:
     return any(find_health_writer(instance.node, instance.checks, each) is HealthWriter.KUBERNETES for each in instance.checks)
+
+
+def _has_external_check(instance: CheckServiceNode) -> bool:
+    return any(
+        each.check_id == PING_CHECK_ID or find_health_writer(instance.node, instance.checks, each) is HealthWriter.EXTERNAL_CHECKS
+        for each in instance.checks
+    )
 
 
 def _is_unknown_token(error: DiscoveryError) -> bool:
