@@ -48,6 +48,7 @@ from .audit import AuditLog, WriteRecord
 from .browser_requests import BrowserRequests
 from .fastpath.key_requests import KeyRequests
 from .guard import SAFE_METHODS, RequestGuard
+from .hidden_results import EMPTY_BODIES, mark_if_hidden
 from .lookups import count_lookup
 from .openapi.operation import find_operation
 from .options import HttpOptions
@@ -215,8 +216,8 @@ class HttpServer:
 
     # --- Requests ----------------------------------------------------------------------------------------------------
 
-    async def read(self, path: str, query: str, holds: ExitStack | None = None) -> tuple[int, int, bytes]:
-        """Execute a GET request of the agent itself, and return status, index (0: none) and body. `path` is not escaped.
+    async def read(self, path: str, query: str, holds: ExitStack | None = None) -> tuple[int, int, bytes, bytes]:
+        """Execute a GET request of the agent itself, and return status, index (0: none), headers and body. `path` is unescaped.
 
         The request needs no listener, but its token needs the usual permissions. Its route must not stream. If it looks up a
         service, that lookup is open until `holds` is closed.
@@ -226,7 +227,7 @@ class HttpServer:
             reply = await self._get(self._clean(path), query, holds)
         index = _INDEX_HEADER.search(reply.headers)
         body = await asyncio.to_thread(b"".join, reply.parts) if reply.parts else reply.body
-        return reply.status, int(index[1]) if index else 0, body
+        return reply.status, int(index[1]) if index else 0, reply.headers, body
 
     async def _get(self, path: str, query: str, holds: ExitStack | None) -> Reply:
         request = create_get_request(f"{quote(path)}?{query}")
@@ -330,6 +331,8 @@ class HttpServer:
                 reply = await self._call(route, handler, context)
             else:
                 reply = _redirect(self._clean(path), query, request.method)
+            if self.api.identities.enabled and isinstance(reply, Reply) and reply.body in EMPTY_BODIES:
+                reply = await mark_if_hidden(context, reply)
             if context.ignored:
                 context.warn(f"The parameter ?{name} has no effect on this request. Remove it." for name in context.ignored)
             if context.warnings and isinstance(reply, Reply):

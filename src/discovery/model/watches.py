@@ -13,6 +13,9 @@ from discovery.base.identifiers import compute_event_index
 INDEX_VARIABLE: Final = "CONSUL_INDEX"
 FIRST_RETRY_SECONDS: Final = 5.0
 MAX_RETRY_SECONDS: Final = 180.0
+HIDDEN_HEADER: Final = "X-Discovery-Hidden-By-ACLs"
+"""Header of an empty response to a watch whose token may not read all that it watches (`http/hidden_results.py`)."""
+_EMPTY_RESULTS: Final = ("null", "[]", "{}")
 _WITHOUT_VALUE: Final = ("",)
 _KEY_TYPES: Final = ("key", "keyprefix")
 _PAIR_FIELDS: Final = ("Key", "CreateIndex", "ModifyIndex", "LockIndex", "Flags", "Value", "Session")
@@ -41,6 +44,36 @@ WATCH_TYPES: Final[Mapping[str, WatchType]] = {
 }
 
 
+class ReadRule(NamedTuple):
+    """ACL rule with the policy `read`. By default, it covers all objects of its resource."""
+
+    resource: str
+    name: str = ""
+    is_prefix: bool = True
+
+    def __str__(self) -> str:
+        return f'{self.resource}{"_prefix" if self.is_prefix else ""} "{self.name}"'
+
+
+def list_needed_rules(path: str, event_name: str) -> list[ReadRule]:
+    """Return the rules that a token needs to see the whole list at `path`. Watches of single objects get status 403 instead."""
+    match path.split("/")[2:]:
+        case ["kv", *prefix]:
+            return [ReadRule("key", "/".join(prefix))]
+        case ["catalog", "services"]:
+            return [ReadRule("service")]
+        case ["catalog", "nodes"]:
+            return [ReadRule("node")]
+        case ["health", "service" | "checks", *name]:
+            return [ReadRule("service", "/".join(name), is_prefix=False), ReadRule("node")]
+        case ["health", "state", _]:
+            return [ReadRule("service"), ReadRule("node")]
+        case ["event", "list"]:
+            return [ReadRule("event", event_name, is_prefix=not event_name)]
+        case _:
+            return []
+
+
 class WatchQuery(NamedTuple):
     """HTTP request that a watch repeats. `path` is not percent-encoded yet."""
 
@@ -52,6 +85,9 @@ class WatchQuery(NamedTuple):
     def statuses(self) -> tuple[int, ...]:
         """HTTP statuses that count as a result, and not as a failure. For watches of keys, they include 404."""
         return (200, 404) if self.type in _KEY_TYPES else (200,)
+
+    def describe_needed_rules(self) -> str:
+        return " and ".join(map(str, list_needed_rules(self.path, str(self.params.get("name", "")))))
 
 
 def build_query(type_name: str, values: Mapping[str, Any]) -> WatchQuery:
@@ -97,6 +133,7 @@ class WatchProgress:
         self._index = 0
         self._result = ""
         self._failures = 0
+        self._is_hidden = False
 
     @property
     def params(self) -> dict[str, str | tuple[str, ...]]:
@@ -108,6 +145,12 @@ class WatchProgress:
         self._failures += 1
         self._blocking = {}
         return min(FIRST_RETRY_SECONDS * self._failures**2, MAX_RETRY_SECONDS)
+
+    def record_filtering(self, is_filtered: bool) -> bool:
+        """Record whether ACLs may have filtered the last response. Return whether they have just begun to hide the result."""
+        was_hidden = self._is_hidden
+        self._is_hidden = is_filtered and self._result in _EMPTY_RESULTS
+        return self._is_hidden and not was_hidden
 
     def record_response(self, status: int, index: int, body: bytes) -> str | None:
         """Return the line of JSON for the handler, or None if nothing has changed. Raises `ValueError` if `body` is not JSON."""
@@ -128,6 +171,9 @@ class WatchProgress:
             self._blocking = {"index": str(max(index, 1))}
         if result == previous_result:
             return None
+        if previous_result and result in _EMPTY_RESULTS and type_name != "key":
+            # A client agent can learn of a lost permission up to a second after the result, so check for `HIDDEN_HEADER` again.
+            self._blocking["wait"] = "2s"
         if type_name == "event" and previous_result:
             events = _select_new_events(json.loads(result), previous_index)
             return _ENCODER.encode(events) + "\n" if events else None

@@ -18,10 +18,12 @@ from discovery.cli.errors import CommandError, UsageError
 from discovery.cli.flags import ARGUMENTS, Arguments, Flag, FlagType
 from discovery.cli.output import JSON_FORMAT, print_json
 from discovery.model import read_purposes
-from discovery.model.watches import INDEX_VARIABLE, WATCH_TYPES, WatchProgress, WatchQuery, build_query
+from discovery.model.watches import HIDDEN_HEADER, INDEX_VARIABLE, WATCH_TYPES, WatchProgress, WatchQuery, build_query
 from discovery.syntax.go_text import parse_bool
 
 _TEXT_FLAGS: Final = ("filter", "key", "name", "prefix", "service", "service-id", "state")
+_FILTER_HEADERS: Final = (HIDDEN_HEADER.lower(), "x-consul-results-filtered-by-acls")
+"""Consul's agents and 0.5.0 agents send only the second header."""
 
 
 def _build_query(args: Arguments) -> WatchQuery:
@@ -45,7 +47,7 @@ def _parse_passing_only(text: str) -> bool:
 
 def _watch(args: Arguments) -> None:
     query = _build_query(args)
-    client = create_client(args)._replace(purpose=read_purposes.WATCH)
+    client = create_client(args)._replace(purpose=read_purposes.WATCH, empty_results=None)
     with error_context("Error querying Consul agent"):
         client.get("/v1/agent/self")
     with contextlib.suppress(KeyboardInterrupt), subprocesses.raise_on_interrupt():
@@ -71,8 +73,20 @@ def _watch_results(query: WatchQuery, client: Client) -> Iterator[tuple[int, str
             print(f"Watch (type: {query.type}) errored: {error}, retry in {pause:.0f}s", file=sys.stderr, flush=True)
             time.sleep(pause)
             continue
+        if progress.record_filtering(not response.headers.isdisjoint(_FILTER_HEADERS)):
+            _warn_hidden(query, client.endpoint.token_source)
         if result is not None:
             yield response.index, result
+
+
+def _warn_hidden(query: WatchQuery, token_source: str | None) -> None:
+    token = f"the token from {token_source}" if token_source else "the agent's acl.tokens.default, or else the anonymous token"
+    print(
+        f"Warning: The result of the {query.type} watch ({query.path}) is empty and may be filtered by ACLs. It uses {token}. "
+        f"Pass a token that may read {query.describe_needed_rules()}.",
+        file=sys.stderr,
+        flush=True,
+    )
 
 
 def _run_program(args: Arguments, index: int, result: str) -> None:

@@ -17,7 +17,14 @@ from discovery.local.checks.result import NotStarted
 from discovery.local.checks.tls import TlsContexts
 from discovery.model.definitions import CheckSpec
 from discovery.model.records import PASSING
-from discovery.model.watches import FIRST_RETRY_SECONDS, INDEX_VARIABLE, MAX_RETRY_SECONDS, WatchProgress, WatchQuery
+from discovery.model.watches import (
+    FIRST_RETRY_SECONDS,
+    HIDDEN_HEADER,
+    INDEX_VARIABLE,
+    MAX_RETRY_SECONDS,
+    WatchProgress,
+    WatchQuery,
+)
 from discovery.tasks import BackgroundTasks, Pacing, cancel_task, follow, keep_running
 from discovery.telemetry import fields
 from discovery.telemetry.logs import describe_error
@@ -141,10 +148,24 @@ class WatchRunner:
 
     async def _query(self, query: WatchQuery, progress: WatchProgress, holds: ExitStack) -> tuple[int, str | None]:
         """Wait for the next response. Return its index, and its result if that has changed."""
-        status, index, body = await self._agent.http.read(query.path, urlencode(progress.params, doseq=True), holds)
+        status, index, headers, body = await self._agent.http.read(query.path, urlencode(progress.params, doseq=True), holds)
         if status not in query.statuses:
             raise RequestFailed(f"status {status}: {body.decode(errors='replace')}")
-        return index, await asyncio.to_thread(progress.record_response, status, index, body)
+        result = await asyncio.to_thread(progress.record_response, status, index, body)
+        if progress.record_filtering(HIDDEN_HEADER.encode() in headers):
+            self._warn_hidden(query)
+        return index, result
+
+    def _warn_hidden(self, query: WatchQuery) -> None:
+        fallback = "acl.tokens.default" if self._agent.access.tokens.default else "anonymous"
+        _log.warning(
+            "watch result is empty and may be filtered by ACLs, give the watch a token with the needed permissions",
+            extra=fields(
+                watch=query.path,
+                token_source="the watch's token" if "token" in query.params else fallback,
+                needs_read=query.describe_needed_rules(),
+            ),
+        )
 
     async def _handle(self, watch: Watch, index: int, result: str) -> None:
         try:
