@@ -268,6 +268,8 @@ class Replica:
         self._scheduled = False
         self._stopped = False
         self._started_at = runtime.monotonic()
+        self._led_until = -math.inf
+        """Monotonic time at which this server last stopped serving as the leader."""
         self.recovered_index = raft.last_index
         """Index of the last entry that was in the log when this server started."""
         self._rebuilt_index = 0
@@ -390,6 +392,12 @@ class Replica:
     def measure_silence(self) -> float:
         """Return the seconds since the last message from the leader, or since the start. 0 on the leader itself."""
         return 0.0 if self.is_leader else runtime.monotonic() - max(self._raft.leader_contact, self._started_at)
+
+    def measure_leaderless_seconds(self) -> float:
+        """Return the seconds since this server last heard from a leader or served as one. Winning an election is not enough."""
+        if self.leader_ready:
+            return 0.0
+        return runtime.monotonic() - max(self._raft.leader_contact, self._started_at, self._led_until)
 
     # --- Status ---
 
@@ -1185,6 +1193,8 @@ class Replica:
 
     def _step_down(self) -> None:
         self._log.info("cluster leadership lost")
+        if self._leading_reported:
+            self._led_until = runtime.monotonic()
         self._leading_reported = False
         self._fail_waiting(OutcomeUnknown(), self._is_committed)
         self.hooks.leadership_lost()

@@ -97,7 +97,7 @@ class _Series(msgspec.Struct, frozen=True):
 class Metrics:
     """All metrics of an agent. Use this class only on the event loop.
 
-    Series without labels are reported from the start, except for the gauges that only the leader reports. `host` is the host name
+    Series without labels are reported from the start, except for optional gauges and the leader's gauges. `host` is the host name
     that is included in the names of gauges. It is empty if `telemetry.disable_hostname` is set. `node` is the value of the label
     `node`. `of_features` are the series that features declare.
     """
@@ -294,8 +294,8 @@ class Metrics:
         self.leader_reconcile = self._sample("leader.reconcile", "Time to compare the members with the catalog")
         self.leader_reconcile_member = self._sample("leader.reconcileMember", "Time to update one member in the catalog")
         self.leader_reap_tombstones = self._sample("leader.reapTombstones", "Time to remove tombstones of deleted keys")
-        self.autopilot_healthy = self._leader_gauge("autopilot.healthy", "1 if all servers are healthy")
-        self.autopilot_failure_tolerance = self._leader_gauge(
+        self.autopilot_healthy = self._optional_gauge("autopilot.healthy", "1 if there is a leader and all servers are healthy")
+        self.autopilot_failure_tolerance = self._optional_gauge(
             "autopilot.failure_tolerance", "Number of voters that can fail without an outage"
         )
         self.state_differing_servers = self._leader_gauge(
@@ -472,6 +472,13 @@ class Metrics:
     def _gauge(self, name: str, text: str) -> Gauge:
         gauge = Gauge()
         self._add(name, "gauge", text, gauge)
+        return gauge
+
+    def _optional_gauge(self, name: str, text: str, **labels: str) -> Gauge:
+        """Declare a gauge that is omitted while it has no value, because alerts would mistake 0 for a measurement."""
+        gauge = Gauge()
+        children = [(tuple(labels.values()), gauge)]
+        self._series.append(_Series(name, "gauge", text, tuple(labels), lambda: children if gauge.has_value else []))
         return gauge
 
     def _leader_gauge(self, name: str, text: str) -> Gauge:

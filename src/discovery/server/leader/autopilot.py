@@ -37,6 +37,8 @@ DEFAULTS: Final = AutopilotConfig(
     server_stabilization_time=Duration.from_seconds(10),
 )
 
+_OUTAGE_ELECTION_TIMEOUTS: Final = 3
+"""Number of election timeouts without a leader after which the gauges report an outage. An election starts within two."""
 DEAD_SERVER_TIMEOUT: Final = 5.0
 """Seconds without contact in Raft after which a server that is not alive in gossip counts as dead.
 
@@ -131,7 +133,6 @@ class Autopilot:
         self._store = store
         self._servers = servers
         self._options = options
-        self._metrics = metrics
         self._log = log
         self._health: dict[str, _HealthRecord] = {}
         self._replicas_since: dict[ServerId, float] = {}
@@ -141,6 +142,11 @@ class Autopilot:
         self.other_groups = OtherGroups()
         self.refusal = ""
         """Reason why autopilot's last check did not remove the dead servers, or an empty string."""
+        self._observed_term = 0
+        self._was_healthy = False
+        self._last_tolerance = 0
+        metrics.autopilot_healthy.read = lambda: self._read_gauge(self._was_healthy)
+        metrics.autopilot_failure_tolerance.read = lambda: self._read_gauge(self._last_tolerance)
 
     @property
     def settings(self) -> AutopilotConfig:
@@ -243,9 +249,17 @@ class Autopilot:
         ids = {server.id for server in servers}
         self._health = {server_id: health for server_id, health in self._health.items() if server_id in ids}
         statuses = [each.status for each in observations]
-        self._metrics.autopilot_healthy.set(float(self._is_healthy(statuses)))
-        self._metrics.autopilot_failure_tolerance.set(float(self._limit_tolerance(failure_tolerance(statuses))))
+        self._observed_term = self._replica.term
+        self._was_healthy = self._is_healthy(statuses)
+        self._last_tolerance = self._limit_tolerance(failure_tolerance(statuses))
         return observations
+
+    def _read_gauge(self, observed: float) -> float | None:
+        """Return `observed` on the leader, 0 on a server without a leader, and None on a follower, which cannot know it."""
+        replica = self._replica
+        if replica.measure_leaderless_seconds() > _OUTAGE_ELECTION_TIMEOUTS * replica.timings.election_timeout:
+            return 0.0
+        return observed if replica.leader_ready and self._observed_term == replica.term else None
 
     def _is_healthy(self, statuses: Iterable[ServerStatus]) -> bool:
         return all(status.healthy for status in statuses) and self.other_groups.are_healthy()
