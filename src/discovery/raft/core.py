@@ -126,6 +126,8 @@ class Raft:
         """Newest durable snapshot."""
         self.disk: DiskReport | None = None
         """State of this server's disk, which it reports to the leader in heartbeat replies. The caller keeps it up to date."""
+        self.campaigns = 0
+        """Number of attempts to become the leader. A pre-vote and the election that follows it are one attempt."""
         self._timings = options.timings()
         self._now = now
         self._log = build_log(snapshot, entries, options.recent_bytes)
@@ -679,6 +681,7 @@ class Raft:
 
     def _start_pre_vote(self) -> None:
         """Ask the other voters whether this server could win an election, without increasing any term (dissertation, 9.6)."""
+        self.campaigns += 1
         self._become_candidate(Role.PRE_CANDIDATE)
         for request in self._vote_requests(self.term + 1, pre_vote=True):
             self._messages.append(request)
@@ -754,6 +757,7 @@ class Raft:
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
         if self.leader_id == message.sender and self._can_campaign():
+            self.campaigns += 1
             self._start_election(transfer=True)
 
     def _become_leader(self) -> None:

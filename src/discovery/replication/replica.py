@@ -262,6 +262,7 @@ class Replica:
         self._leadership_waiters: list[asyncio.Future[None]] = []
         self._leader_calls: OrderedSet[asyncio.Timeout] = OrderedSet()
         self._last_leadership = self._get_leadership()
+        self._counted_campaigns = 0
         self._ready_term = -1
         self._leading_reported = False
         self._had_leader = False
@@ -1140,6 +1141,10 @@ class Replica:
         return self._raft.role, self._raft.term, self._raft.leader_id
 
     def _check_leadership(self) -> None:
+        # A repeated pre-vote changes neither the role nor the term.
+        while self._counted_campaigns < self._raft.campaigns:
+            self._counted_campaigns += 1
+            self._metrics.raft_state_candidate.inc()
         current = self._get_leadership()
         if current != self._last_leadership:
             previous = self._last_leadership
@@ -1188,8 +1193,6 @@ class Replica:
             self._metrics.raft_state_follower.inc()
         elif role is Role.PRE_CANDIDATE:
             self._metrics.raft_heartbeat_timeout.inc()
-        else:
-            self._metrics.raft_state_candidate.inc()
 
     def _step_down(self) -> None:
         self._log.info("cluster leadership lost")

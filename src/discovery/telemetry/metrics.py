@@ -286,7 +286,9 @@ class Metrics:
         self.raft_fsm_snapshot = self._sample("raft.fsm.snapshot", "Time to capture the state")
         self.raft_fsm_restore = self._sample("raft.fsm.restore", "Time to restore the state")
         self.raft_snapshot_take = self._sample("raft.snapshot.takeSnapshot", "Total time of a snapshot")
-        self.raft_state_candidate = self._counter("raft.state.candidate", "Elections that this server started")
+        self.raft_state_candidate = self._counter(
+            "raft.state.candidate", "Elections that this server started, including failed pre-votes"
+        )
         self.raft_state_follower = self._counter("raft.state.follower", "Times this server became a follower")
         self.raft_state_leader = self._counter("raft.state.leader", "Times this server became the leader")
         self.raft_heartbeat_timeout = self._counter("raft.transition.heartbeat_timeout", "Heartbeat timeouts of the leader")
