@@ -4,6 +4,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
+from discovery.base.identifiers import ServerId
+from discovery.raft.core import Raft
 from discovery.raft.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, Message
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
@@ -40,7 +42,9 @@ def _record(pending: _Pending, number: int, now: float, last_index: int) -> None
 class ReplicationMetrics:
     """Measures the response times of all followers."""
 
-    def __init__(self, metrics: Metrics) -> None:
+    def __init__(self, metrics: Metrics, raft: Raft, heartbeat_interval: float) -> None:
+        self._raft = raft
+        self._overdue_seconds = 2 * heartbeat_interval
         self._appends = metrics.raft_replication_append_entries_rpc
         self._heartbeats = metrics.raft_replication_heartbeat
         self._contact = metrics.raft_leader_contact
@@ -67,8 +71,18 @@ class ReplicationMetrics:
                 _record(self._pending_for(message.target).appends, message.entries[-1].index, now, last_index)
                 self._entries.inc(len(message.entries))
             elif type(message) is Heartbeat:
-                _record(self._pending_for(message.target).heartbeats, message.sequence, now, last_index)
+                heartbeats = self._pending_for(message.target).heartbeats
+                if heartbeats:
+                    self._record_silence(message.target, now)
+                _record(heartbeats, message.sequence, now, last_index)
                 self._metrics.raft_observer.record_heartbeat(message.target, message.term, now)
+
+    def _record_silence(self, follower: ServerId, now: float) -> None:
+        """Record the time since the last reply of an overdue voter. Replies alone would never show a voter that is down."""
+        progress = self._raft.progress.get(follower)
+        silent_seconds = now - progress.last_contact if progress is not None else 0.0
+        if silent_seconds > self._overdue_seconds and follower in self._raft.configuration.voters():
+            self._contact.observe(silent_seconds)
 
     def received(self, messages: Sequence[Message]) -> None:
         now = runtime.monotonic()

@@ -240,7 +240,7 @@ class Replica:
         self.handover = Handover(raft, space, self._find_noted_condition, lambda: self.hooks.may_lead(), log)
         self._proposals = Proposals(loop, metrics)
         self._barriers = ReadBarriers(loop, metrics)
-        self._replication_metrics = ReplicationMetrics(metrics)
+        self._replication_metrics = ReplicationMetrics(metrics, raft, timings.heartbeat_interval)
         self.delays = LeaderDelays(metrics.loop_delays)
         self._to_apply: deque[Entry] = deque()
         self._application: _Application | None = None
