@@ -121,6 +121,12 @@ class Certificates:
         """
         return self._issued.certificate if self._issued is not None else self.rpc.trusted
 
+    @property
+    def rpc_certificate(self) -> bytes:
+        """Certificate that this agent uses for RPC, followed by its chain, in PEM. Empty if it has none."""
+        issued = self._issued.certificate.encode() if self._issued is not None else b""
+        return self._contexts.rpc.files.get("cert_file") or issued
+
     def https(self) -> ssl.SSLContext | None:
         """Return the context for the next HTTPS connection, or None without a certificate."""
         return self._get_incoming(self._contexts.https)

@@ -426,6 +426,7 @@ class Metrics:
         text = "Days until a certificate expires"
         labels = ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
+        self.certificate_expiry = self._optional_gauge("agent.tls.cert.expiry", "Seconds until the RPC certificate expires")
         self.count_dropped_log_lines: Callable[[], int] = lambda: 0
         self.count_lost_audit_records: Callable[[], int] = lambda: 0
         self._poll_counter("log.dropped_lines", "Log lines that an output did not get", lambda: self.count_dropped_log_lines())

@@ -91,6 +91,8 @@ class CertificateMonitor:
         self._reload = reload
         self._days_left = metrics.certificate_days_left
         self._actions = metrics.certificate_actions
+        self._rpc_expiry: Expiry | None = None
+        metrics.certificate_expiry.read = lambda: self._rpc_expiry.days_left() * _DAY_SECONDS if self._rpc_expiry else None
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -121,6 +123,7 @@ class CertificateMonitor:
                 unusable = {} if await self._use_changed_files() else found
             previous = found
         self._days_left.clear()
+        self._rpc_expiry = None
 
     async def _use_changed_files(self) -> bool:
         """Reload the certificate files after a change. If they are unusable, keep the previous certificates and return False."""
@@ -135,8 +138,9 @@ class CertificateMonitor:
         return True
 
     async def _report(self, files: Iterable[str], issued: str) -> None:
-        """Update the metric, and log how long each certificate is valid."""
+        """Update the metrics, and log how long each certificate is valid."""
         found = await CONFIG_THREADS.run(_read_all, files, issued)
+        self._rpc_expiry = await asyncio.to_thread(_parse_leaf_expiry, self._certificates.rpc_certificate)
         self._days_left.clear()
         self._actions.clear()
         for expiry in found:
@@ -148,6 +152,15 @@ class CertificateMonitor:
 def _read_all(files: Iterable[str], issued: str) -> list[Expiry]:
     # After the first issued certificate come retired roots, or the chain with a retired root's signature. These may expire.
     return [expiry for file in files for expiry in read_expiry(Path(file))] + _parse_expiry(issued.encode(), _ISSUED)[:1]
+
+
+def _parse_leaf_expiry(chain: bytes) -> Expiry | None:
+    try:
+        return next(iter(_parse_expiry(chain, "cert_file")), None)
+    except ValueError as error:
+        # OpenSSL accepts some certificates that this parser rejects.
+        _log.warning("cannot read when the RPC certificate expires", extra=fields(error=error))
+        return None
 
 
 def read_expiry(path: Path) -> list[Expiry]:
