@@ -80,12 +80,13 @@ class Metric(NamedTuple):
 
     The feature passes it to `Metrics.gauge`, `counter` or `sample` to get the object that records values. Every agent exports the
     metric from its start, even while the feature is off. Only the leader reports a `leader_gauge`, and only while it has a value.
+    Any agent reports an `optional_gauge` while it has a value.
     A `duration` is observed in seconds. `initial` is the first value of a gauge. Only a `leader_gauge` may have `labels`. Its
     values then come from the function that the feature passes to `Metrics.set_reader`.
     """
 
     name: str
-    kind: Literal["counter", "duration", "gauge", "leader_gauge"]
+    kind: Literal["counter", "duration", "gauge", "leader_gauge", "optional_gauge"]
     help: str
     initial: float | None = None
     labels: tuple[str, ...] = ()

@@ -245,6 +245,7 @@ class Metrics:
                 "duration": self._sample,
                 "gauge": self._gauge,
                 "leader_gauge": self._leader_gauge,
+                "optional_gauge": self._optional_gauge,
             }
             instrument = self._of_features[name] = declare[kind](name, text)
             if initial is not None and isinstance(instrument, Gauge):

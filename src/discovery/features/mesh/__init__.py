@@ -22,8 +22,8 @@ from discovery.model.mesh.peers import INTERNAL_MESH_PEERS
 
 from . import schema
 
-ROOT_EXPIRY: Final = Metric("mesh.active-root-ca.expiry", "gauge", "Seconds until the active root expires")
-SIGNER_EXPIRY: Final = Metric("mesh.active-signing-ca.expiry", "gauge", "Seconds until the signing certificate expires")
+ROOT_EXPIRY: Final = Metric("mesh.active-root-ca.expiry", "optional_gauge", "Seconds until the active root expires")
+SIGNER_EXPIRY: Final = Metric("mesh.active-signing-ca.expiry", "optional_gauge", "Seconds until the signing certificate expires")
 LEAF_EXPIRY: Final = Metric("mesh.leaf.expiry", "gauge", "Seconds until the first certificate of a service expires", initial=0)
 LEAF_OVERDUE: Final = Metric(
     "mesh.leaf.overdue_seconds", "gauge", "Longest time since the renewal of a leaf became due", initial=0

@@ -125,7 +125,7 @@ def check_certificates(target: Target) -> Findings:
         # On a server, `auto_encrypt` stands for the root of the mesh, which is rated below.
         if file not in files and not (file == "auto_encrypt" and target.is_server):
             yield _rate_days_left(file, gauge["Labels"]["subject"], gauge["Value"])
-    # Only servers have this gauge. It is 0 while the mesh has no root.
+    # Only servers have this gauge. A 0.5.0 agent reports 0 if it has no mesh root.
     roots = [gauge["Value"] for gauge in target.read_gauges("mesh.active-root-ca.expiry") if gauge["Value"]]
     yield from map(_rate_mesh_root, roots)
     if not (own or files or gauges or roots):

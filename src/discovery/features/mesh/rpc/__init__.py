@@ -70,8 +70,8 @@ def _report_expiry(metrics: Metrics, store: StateStore) -> None:
     )
 
 
-def _seconds_left(certificate: CaRoot | None) -> float:
-    return 0.0 if certificate is None else certificate.not_after / 1e9 - runtime.time()
+def _seconds_left(certificate: CaRoot | None) -> float | None:
+    return None if certificate is None else certificate.not_after / 1e9 - runtime.time()
 
 
 def _seconds_overdue(signer: CaRoot | None) -> float:
