@@ -357,6 +357,7 @@ class Agent:
             prefix=telemetry.metrics_prefix,
             host=host,
             node=self.options.node_name,
+            datacenter=self.options.datacenter,
             version=COMPATIBLE_VERSION,
             of_features=self._schema.metrics,
         )

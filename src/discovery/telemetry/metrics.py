@@ -98,8 +98,8 @@ class Metrics:
     """All metrics of an agent. Use this class only on the event loop.
 
     Series without labels are reported from the start, except for optional gauges and the leader's gauges. `host` is the host name
-    that is included in the names of gauges. It is empty if `telemetry.disable_hostname` is set. `node` is the value of the label
-    `node`. `of_features` are the series that features declare.
+    that is included in the names of gauges. It is empty if `telemetry.disable_hostname` is set. `node` and `datacenter` are the
+    values of the labels with these names. `of_features` are the series that features declare.
     """
 
     def __init__(
@@ -108,6 +108,7 @@ class Metrics:
         prefix: str = "consul",
         host: str = "",
         node: str = "",
+        datacenter: str = "",
         version: str = "",
         of_features: Iterable[Declaration] = (),
     ) -> None:
@@ -133,10 +134,10 @@ class Metrics:
         """
         self._declare_raft()
         self._declare_replication()
-        self._declare_gossip()
+        self._declare_gossip(datacenter)
         self._declare_rpc()
         self._declare_listeners()
-        self._declare_store()
+        self._declare_store(datacenter)
         self._declare_agent(version)
         for declaration in of_features:
             name, _, text, _, labels = declaration
@@ -320,7 +321,7 @@ class Metrics:
             "replication.primary_replaced", "1 if the primary datacenter is another cluster or an empty one"
         )
 
-    def _declare_gossip(self) -> None:
+    def _declare_gossip(self, datacenter: str) -> None:
         self.serf_events = self._counter("serf.events", "User events received")
         self.serf_member_join = self._counter("serf.member.join", "Members that joined")
         self.serf_member_left = self._counter("serf.member.left", "Members that left")
@@ -346,8 +347,8 @@ class Metrics:
         self.memberlist_health_score = self._gauge(
             "memberlist.health.score", "Local health score: 0 is healthy, higher is slower"
         )
-        self.members_clients = self._gauge("members.clients", "Number of live client agents")
-        self.members_servers = self._gauge("members.servers", "Number of live servers")
+        self.members_clients = self._optional_gauge("members.clients", "Number of live client agents", datacenter=datacenter)
+        self.members_servers = self._optional_gauge("members.servers", "Number of live servers", datacenter=datacenter)
 
     def _declare_rpc(self) -> None:
         self.rpc_request = self._counter("rpc.request", "Requests served")
@@ -385,7 +386,7 @@ class Metrics:
         for verb in ("register", "deregister", "datacenters", "nodes", "services", "service_nodes", "node_services"):
             self.client_api[f"catalog_{verb}"] = self._client_api(f"catalog_{verb}")
 
-    def _declare_store(self) -> None:
+    def _declare_store(self, datacenter: str) -> None:
         self.catalog_register = self._sample("catalog.register", "Registering in the catalog")
         self.catalog_deregister = self._sample("catalog.deregister", "Deregistering from the catalog")
         self.catalog_service_query = self._counter_family("catalog.service.query", "Lookups of a service", "service")
@@ -403,10 +404,12 @@ class Metrics:
         self.txn_read = self._sample("txn.read", "Time of a read-only transaction")
         self.prepared_query_apply = self._sample("prepared-query.apply", "Time to change a prepared query")
         self.prepared_query_execute = self._sample("prepared-query.execute", "Time to execute a prepared query")
-        self.state_nodes = self._gauge("state.nodes", "Nodes in the catalog")
-        self.state_services = self._gauge("state.services", "Names of services in the catalog")
-        self.state_service_instances = self._gauge("state.service_instances", "Service instances in the catalog")
-        self.state_kv_entries = self._gauge("state.kv_entries", "Keys in the KV store")
+        self.state_nodes = self._optional_gauge("state.nodes", "Nodes in the catalog", datacenter=datacenter)
+        self.state_services = self._optional_gauge("state.services", "Names of services in the catalog", datacenter=datacenter)
+        self.state_service_instances = self._optional_gauge(
+            "state.service_instances", "Service instances in the catalog", datacenter=datacenter
+        )
+        self.state_kv_entries = self._optional_gauge("state.kv_entries", "Keys in the KV store", datacenter=datacenter)
         self.token_days_left = self._gauge("acl.token.days_left", "Days until the first long-lived token expires; 0 without one")
 
     def _declare_agent(self, version: str) -> None:
