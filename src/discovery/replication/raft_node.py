@@ -4,7 +4,7 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -49,6 +49,8 @@ class Storage(NamedTuple):
     snapshot_files: SnapshotStore
     recovered: RecoveredState
     store: StateStore
+    restore_seconds: float | None
+    """Time that loading the snapshot took, or None without a snapshot."""
 
 
 class RaftNode:
@@ -75,7 +77,9 @@ class RaftNode:
         log: logging.Logger,
     ) -> None:
         loop = asyncio.get_running_loop()
-        self.log_store, snapshot_files, recovered, store = storage
+        self.log_store, snapshot_files, recovered, store, restore_seconds = storage
+        if restore_seconds is not None:
+            metrics.raft_last_restore_ms.set(restore_seconds * 1000)
         raft = Raft(
             server_id=server_id,
             options=options,
@@ -218,6 +222,14 @@ def _handle_damage(error: CorruptLog, directory: Path, server_id: ServerId, log:
 
 
 def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: logging.Logger, *, is_temporary: bool) -> Storage:
+    restore_seconds: float | None = None
+
+    def restore(chunks: Iterable[bytes]) -> None:
+        nonlocal restore_seconds
+        started = runtime.monotonic()
+        store.restore(chunks)
+        restore_seconds = runtime.monotonic() - started
+
     log_store = LogStore(directory / LOG_FILE, is_temporary=is_temporary)
     try:
         owner = log_store.read_owner()
@@ -229,23 +241,23 @@ def _open_files(store: StateStore, directory: Path, server_id: ServerId, log: lo
         if owner != server_id:
             log_store.claim(server_id)
         snapshot_files = SnapshotStore(directory / SNAPSHOTS)
-        recovered = recover(log_store, snapshot_files, store.restore)
+        recovered = recover(log_store, snapshot_files, restore)
         old_index = _check_commands(store.schema, log_store, recovered)
         # This adds checksums to a very old log, which must stay unchanged if it is rejected.
         log_store.claim(server_id)
         if old_index:
             # A follower would reject these entries, so it must get the snapshot instead.
             log_store.compact(old_index)
-            recovered = recover(log_store, snapshot_files, store.restore)
+            recovered = recover(log_store, snapshot_files, restore)
         if recover_from_peers_file(directory, log_store, recovered, server_id=server_id, log=log):
-            recovered = recover(log_store, snapshot_files, store.restore)
+            recovered = recover(log_store, snapshot_files, restore)
         if len(latest_configuration(recovered).servers) > 1:
             # This is done when the cluster grows, but a crash or a full disk can prevent it.
             log_store.copy_wal_to_database()
     except BaseException:
         log_store.close()
         raise
-    return Storage(log_store, snapshot_files, recovered, store)
+    return Storage(log_store, snapshot_files, recovered, store, restore_seconds)
 
 
 def _check_commands(schema: Schema, log_store: LogStore, recovered: RecoveredState) -> int:

@@ -290,6 +290,7 @@ class Replica:
         """Monotonic start and end of the latest period in which this server received no updates from a leader."""
         metrics.raft_applied_index.read = lambda: float(raft.applied_index)
         metrics.raft_last_index.read = lambda: float(raft.last_index)
+        metrics.raft_peers.read = lambda: float(len(raft.configuration.servers))
 
     def start(self, send: Send) -> None:
         """Take part in the cluster. `send` delivers frames to the other servers."""

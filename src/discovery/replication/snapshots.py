@@ -339,7 +339,7 @@ class Snapshots:
         async with self._opening:
             receiver = await self._open_receiver(header.meta)
         self._log.info("receiving snapshot", extra=fields(sender=sender, index=header.meta.index, bytes=header.meta.size))
-        return _IncomingSnapshot(self, self._replica, receiver, header)
+        return _IncomingSnapshot(self, self._replica, receiver, header, self._metrics)
 
     def _require_no_installation(self) -> None:
         if self._replica.condition is Condition.STOPPED:
@@ -422,7 +422,9 @@ class Snapshots:
             return
         self._last = LastSnapshot(meta.size, self._measure_state(), started)
         self._record_peak()
-        self._metrics.raft_fsm_restore.observe(runtime.monotonic() - started)
+        seconds = runtime.monotonic() - started
+        self._metrics.raft_fsm_restore.observe(seconds)
+        self._metrics.raft_last_restore_ms.set(seconds * 1000)
 
         def on_log_restarted() -> None:
             self._replica.snapshot_installed(meta)
@@ -439,11 +441,13 @@ class _StateReplaced(Exception):
 class _IncomingSnapshot:
     """Snapshot that the leader is sending. Implements `transport.raft.snapshots.SnapshotSink`."""
 
-    def __init__(self, owner: Snapshots, replica: Replica, receiver: Receiver, header: InstallSnapshot) -> None:
+    def __init__(self, owner: Snapshots, replica: Replica, receiver: Receiver, header: InstallSnapshot, metrics: Metrics) -> None:
         self._owner = owner
         self._replica = replica
         self._receiver = receiver
         self._header = header
+        self._metrics = metrics
+        self._started_at = runtime.monotonic()
 
     @property
     def offset(self) -> int:
@@ -458,6 +462,7 @@ class _IncomingSnapshot:
     async def finish(self) -> None:
         """Install the snapshot, if it is valid and the sender still leads."""
         await self._owner.install(self._header, self._receiver)
+        self._metrics.raft_install_snapshot.observe(runtime.monotonic() - self._started_at)
 
     def pause(self) -> None:
         self._owner.keep_interrupted(self._receiver)

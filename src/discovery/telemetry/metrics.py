@@ -273,6 +273,7 @@ class Metrics:
         self.raft_commit_num_logs = self._gauge("raft.commitNumLogs", "Entries of the last commit")
         self.raft_applied_index = self._gauge("raft.applied_index", "Last applied index")
         self.raft_last_index = self._gauge("raft.last_index", "Last index of the log")
+        self.raft_peers = self._leader_gauge("raft.peers", "Servers in the Raft configuration")
         self.raft_commit_stalled_seconds = self._leader_gauge(
             "raft.commit_stalled_seconds", "Time for which the leader has committed none of its entries, or 0"
         )
@@ -287,6 +288,8 @@ class Metrics:
         self.raft_fsm_apply = self._sample("raft.fsm.apply", "Time to apply committed entries")
         self.raft_fsm_snapshot = self._sample("raft.fsm.snapshot", "Time to capture the state")
         self.raft_fsm_restore = self._sample("raft.fsm.restore", "Time to restore the state")
+        self.raft_last_restore_ms = self._optional_gauge("raft.fsm.lastRestoreDuration", "Milliseconds to load the last snapshot")
+        self.raft_install_snapshot = self._sample("raft.rpc.installSnapshot", "Time to receive and install the leader's snapshot")
         self.raft_snapshot_take = self._sample("raft.snapshot.takeSnapshot", "Total time of a snapshot")
         self.raft_state_candidate = self._counter(
             "raft.state.candidate", "Elections that this server started, including failed pre-votes"
