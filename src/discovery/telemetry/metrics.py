@@ -456,6 +456,7 @@ class Metrics:
         self._gauge("runtime.heap_objects", "Blocks that Python has allocated").read = sys.getallocatedblocks
         self._gauge("runtime.num_goroutines", "Tasks of the event loop").read = _task_count
         self._gauge("runtime.total_gc_runs", "Runs of the garbage collector").read = _gc_runs
+        self.total_gc_pause_ns = self._optional_gauge("runtime.total_gc_pause_ns", "Nanoseconds spent in garbage collection")
         self.full_gc_pause = self._sample("runtime.full_gc.pause", "Duration of a full garbage collection")
         self.full_gc_freed_objects = self._counter("runtime.full_gc.freed_objects", "Objects freed by full collections")
         self.full_gc_freed_bytes = self._counter("runtime.full_gc.freed_bytes", "Resident memory freed by full collections")

@@ -13,6 +13,8 @@ import asyncio
 import gc
 import logging
 import sys
+from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from discovery.tasks import runtime
@@ -51,11 +53,34 @@ collection just when the client agents of a failed server connect to it. With 2,
 """
 
 
+class _PauseTimer:
+    """Total duration of this process's collections of all generations. It is None before `start`."""
+
+    def __init__(self) -> None:
+        self.total_ns: float | None = None
+        self._began_at = 0.0
+
+    def start(self) -> None:
+        # A collection can run in any thread, and each thread has its own runtime.
+        gc.callbacks.append(partial(self._record, runtime.current().clock.perf_counter))
+        self.total_ns = 0.0
+
+    def _record(self, clock: Callable[[], float], phase: str, _details: object) -> None:
+        if phase == "start":
+            self._began_at = clock()
+        elif self.total_ns is not None:
+            self.total_ns += (clock() - self._began_at) * 1e9
+
+
+_pauses = _PauseTimer()
+
+
 def configure_collector() -> None:
     """Configure the collector. Call this before the event loop starts."""
     # The objects of the program itself are never garbage. The imports leave too little of it to justify a collection.
     gc.freeze()
     gc.set_threshold(_YOUNG_OBJECTS, _YOUNG_COLLECTIONS, _NEVER)
+    _pauses.start()
 
 
 class HeapSize(NamedTuple):
@@ -106,6 +131,7 @@ class CollectionSchedule:
 
 async def collect_when_grown(metrics: Metrics, interval_seconds: float = _INTERVAL_SECONDS) -> None:
     """Collect all generations whenever the heap has grown, and return the free memory to the system. Run until cancelled."""
+    metrics.total_gc_pause_ns.read = lambda: _pauses.total_ns
     schedule = CollectionSchedule(measure_heap(), runtime.monotonic())
     while True:
         await sleep_until_tick(interval_seconds)
