@@ -35,7 +35,7 @@ from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.tasks import BackgroundTasks, OrderedSet, Pacing, cancel_task, follow, keep_running, runtime
-from discovery.telemetry import fields
+from discovery.telemetry import Sample, fields
 from discovery.telemetry.logs import describe_error
 
 _log = logging.getLogger(__name__)
@@ -94,8 +94,10 @@ class ClientIdentityResolver:
         wait: ReadPermissions,
         clock: Callable[[], float] = runtime.monotonic,
         wall_clock: Callable[[], float] = runtime.time,
+        duration: Sample | None = None,
     ) -> None:
         self.enabled = options.enabled
+        self._duration = duration or Sample()
         self.own_decisions = DecisionLog(wall_clock)
         self._options = options
         self._datacenter = datacenter
@@ -117,15 +119,19 @@ class ClientIdentityResolver:
     async def resolve(self, secret: str) -> Identity:
         if not self.enabled:
             return EVERYONE
-        known = self._known.get(secret)
-        if known is not None and known.task is not None:
-            known.used_at = self._clock()
-            return self._decide(known)
-        lookup = self._lookups.get(secret)
-        if lookup is None:
-            lookup = self._lookups[secret] = self._tasks.spawn(self._look_up(secret), expected=(DiscoveryError,))
-            lookup.add_done_callback(lambda ended: self._end_lookup(secret, ended))
-        return await asyncio.shield(lookup)
+        started = runtime.monotonic()
+        try:
+            known = self._known.get(secret)
+            if known is not None and known.task is not None:
+                known.used_at = self._clock()
+                return self._decide(known)
+            lookup = self._lookups.get(secret)
+            if lookup is None:
+                lookup = self._lookups[secret] = self._tasks.spawn(self._look_up(secret), expected=(DiscoveryError,))
+                lookup.add_done_callback(lambda ended: self._end_lookup(secret, ended))
+            return await asyncio.shield(lookup)
+        finally:
+            self._duration.observe(runtime.monotonic() - started)
 
     def find(self, secret: str) -> Identity:
         """Return the identity of a token without waiting. Raises `TokenUnknown` if `resolve` must look it up first."""

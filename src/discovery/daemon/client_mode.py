@@ -108,6 +108,7 @@ class ClientMode:
             read=self._read_permissions,
             wait=self._wait_for_permissions,
             clock=runtime.monotonic,
+            duration=metrics.acl_resolve_token,
         )
         self._views = Views(options, self._forwarder.subscribe, self.identities, admit=self._admit_one, metrics=metrics, rng=rng)
         self.cluster = track_cluster(self, lambda: self.dialer.connection_count)

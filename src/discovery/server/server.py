@@ -276,6 +276,7 @@ class Server:
             ask_leader=self._ask_leader_for_permissions,
             primary=None if missing is None else RemoteTokens(options.access, options.datacenter, missing.call),
             missing_copies=missing,
+            duration=self._metrics.acl_resolve_token,
         )
 
     async def _ask_leader_for_permissions(self, secret: str) -> Permissions:

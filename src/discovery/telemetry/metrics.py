@@ -416,6 +416,7 @@ class Metrics:
         self.token_days_left = self._gauge("acl.token.days_left", "Days until the first long-lived token expires; 0 without one")
 
     def _declare_agent(self, version: str) -> None:
+        self.acl_resolve_token = self._sample("acl.ResolveToken", "Time to resolve a token")
         self.acl_blocked_service_registration = self._acl_blocked("service", "registration")
         self.acl_blocked_service_deregistration = self._acl_blocked("service", "deregistration")
         self.acl_blocked_check_registration = self._acl_blocked("check", "registration")

@@ -24,6 +24,7 @@ from discovery.replication import condition
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.state.store import StateStore
 from discovery.tasks import runtime
+from discovery.telemetry import Sample
 
 from .missing_copies import MissingCopies
 from .remote_tokens import RemoteTokens
@@ -77,8 +78,10 @@ class ServerIdentityResolver:
         primary: RemoteTokens | None = None,
         clock: Callable[[], float] | None = None,
         missing_copies: MissingCopies | None = None,
+        duration: Sample | None = None,
     ) -> None:
         self.enabled = options.enabled
+        self._duration = duration or Sample()
         self.own_decisions = None
         self.log = log
         self.missing_copies = missing_copies
@@ -98,11 +101,15 @@ class ServerIdentityResolver:
     async def resolve(self, secret: str) -> Identity:
         if not self.enabled:
             return EVERYONE
-        secret = secret or ANONYMOUS_SECRET
-        if self._ask_leader is not None and self._find_source() in _AT_LEADER:
-            with suppress(NoLeader):
-                return self._identify_reply(await self._ask_leader(secret))
-        return self._identify_valid(secret, await self.resolve_token(secret))
+        started = runtime.monotonic()
+        try:
+            secret = secret or ANONYMOUS_SECRET
+            if self._ask_leader is not None and self._find_source() in _AT_LEADER:
+                with suppress(NoLeader):
+                    return self._identify_reply(await self._ask_leader(secret))
+            return self._identify_valid(secret, await self.resolve_token(secret))
+        finally:
+            self._duration.observe(runtime.monotonic() - started)
 
     def _identify_reply(self, reply: Permissions) -> Identity:
         if not reply.found:
