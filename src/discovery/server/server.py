@@ -3,10 +3,10 @@
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterable, Callable
+from collections.abc import AsyncIterable, Callable, Coroutine
 from functools import cached_property, partial
 from ipaddress import ip_address
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -19,7 +19,8 @@ from discovery.model.acl import Permissions, PermissionsRequest
 from discovery.model.feature import Schema
 from discovery.model.mesh.peers import INTERNAL_MESH_PEERS, IndexedMeshPeers, MeshPeersRequest
 from discovery.model.rpc import methods
-from discovery.model.rpc.delegate import ArchiveSink
+from discovery.model.rpc.delegate import ArchiveSink, WatchedReply
+from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import (
     BootstrapReply,
     BootstrapRequest,
@@ -196,8 +197,6 @@ class Server:
         )
         self._archive = self._create_archive()
         self.dispatcher = dispatcher = group.dispatcher
-        self.call = dispatcher.call
-        self.call_watched = dispatcher.call_watched
         self.read_now = dispatcher.read_now
         self.leader_contact = dispatcher.leader_contact
         self.confirm_consistency = dispatcher.confirm_consistency
@@ -676,6 +675,15 @@ class Server:
         self._listener.max_per_client = max_per_client
 
     # --- Requests ---
+
+    def call(self, method: Method[Request, Reply], request: Request) -> Coroutine[Any, Any, Reply]:
+        """Execute a request of this server's own agent. As in Consul, it counts as a client's RPC."""
+        self._metrics.client_rpc.inc()
+        return self.dispatcher.call(method, request)
+
+    def call_watched(self, method: Method[Request, Reply], request: Request) -> Coroutine[Any, Any, WatchedReply[Reply]]:
+        self._metrics.client_rpc.inc()
+        return self.dispatcher.call_watched(method, request)
 
     @property
     def connect_seconds(self) -> float:

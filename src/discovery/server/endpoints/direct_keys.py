@@ -69,7 +69,9 @@ class ServerKeys:
         entries = self._store.kv.rows.get_all(keys)
         if self._guard is not None:
             entries = self._guard.hide_entries(entries, token)
-        self._metrics.rpc_query.inc_many(1.0, sum(map(bool, entries)))
+        count = sum(map(bool, entries))
+        self._metrics.rpc_query.inc_many(1.0, count)
+        self._metrics.client_rpc.inc_many(1.0, count)
         return entries
 
     async def execute_batch(
@@ -80,7 +82,7 @@ class ServerKeys:
         `refusals` has errors by position in the batch. Those requests are not executed, and get their error as the outcome.
         """
         admitted = [each for position, each in enumerate(requests) if position not in refusals]
-        execute = self.write_keys if method.write else self.read_batch
+        execute = self._write_batch if method.write else self.read_batch
         outcomes: list[object] = list(await execute(admitted)) if admitted else []
         for position, refusal in refusals.items():
             outcomes.insert(position, refusal)
@@ -120,6 +122,10 @@ class ServerKeys:
         return not self._replica.is_leader and self._replica.condition is not Condition.STOPPED
 
     async def write_keys(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
+        self._metrics.client_rpc.inc_many(1.0, len(requests))
+        return await self._write_batch(requests)
+
+    async def _write_batch(self, requests: Sequence[KVSRequest]) -> list[bool | Exception]:
         replica = self._replica
         router = self._dispatcher.key_router
         if router is not None and any(router.takes(methods.KVS_APPLY, each) for each in requests):

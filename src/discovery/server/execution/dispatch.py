@@ -325,6 +325,7 @@ class Dispatcher:
             # The lease expired during the read, as in `_execute_as_leader`, which reads again.
             return None
         self._metrics.rpc_query.inc()
+        self._metrics.client_rpc.inc()
         return reply
 
     async def read_many(self, method: Method[Any, Reply], requests: Sequence[Any], consistency: Consistency) -> list[Any]:
