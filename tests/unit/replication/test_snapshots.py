@@ -113,7 +113,11 @@ async def test_lagging_follower_receives_snapshot(tmp_path: Path) -> None:
         await check(behind, 20)
         await check(behind, 200, "while-away")
         await check(behind, 100, "meanwhile")
+        await wait_until(lambda: behind.metrics.raft_install_snapshot.count, "the duration of the installation")
+        assert behind.metrics.raft_last_restore_ms.has_value
+        behind.metrics.raft_last_restore_ms.set(-1)
         await behind.restart()
+        assert behind.metrics.raft_last_restore_ms.value >= 0
         await cluster.wait_for_replication()
         await check(behind, 200, "while-away")
 

@@ -20,7 +20,9 @@ START = HeapSize(100 * MIB, 500_000)
 @pytest.fixture(autouse=True)
 def restore_settings() -> Iterator[None]:
     thresholds = gc.get_threshold()
+    callbacks = list(gc.callbacks)
     yield
+    gc.callbacks[:] = callbacks
     gc.set_threshold(*thresholds)
     gc.unfreeze()
 

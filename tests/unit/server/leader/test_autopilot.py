@@ -456,3 +456,13 @@ async def test_only_present_leader_reports_its_gauges(tmp_path: Path) -> None:
         await first.server.replica.transfer_leadership(second.id)
         await wait_until(lambda: list_leader_gauges(second) == [LEADER_GAUGES] * 3, "the gauges of the new leader")
         assert list_leader_gauges(first) == [set()] * 3
+
+
+async def test_server_without_leader_reports_autopilot_in_all_formats(tmp_path: Path) -> None:
+    async with start_cluster(tmp_path, 3) as cluster:
+        survivor = await cluster.wait_for_reconciliation()
+        for follower in await cluster.followers():
+            await follower.stop()
+        expected = [{"autopilot_healthy", "autopilot_failure_tolerance"}] * 3
+        await wait_until(lambda: list_leader_gauges(survivor) == expected, "the gauges of an outage")
+        assert survivor.metrics.autopilot_healthy.value == survivor.metrics.autopilot_failure_tolerance.value == 0
