@@ -137,8 +137,10 @@ class Sample(Counter):
         super().end_window()
 
     def quantiles(self) -> list[float]:
-        """Return the quantiles 0.5, 0.9 and 0.99 of the recent values; NaN if there are none."""
-        ordered = sorted(self._recent)
+        """Return the quantiles 0.5, 0.9 and 0.99 of the current and the previous window; NaN without values."""
+        # Older values would keep an alert firing for minutes after a short spike.
+        count = self._count + self.finished.count
+        ordered = sorted(self.latest(count)) if count else []
         if not ordered:
             return [float("nan")] * len(QUANTILES)
         return [ordered[min(len(ordered) - 1, int(quantile * len(ordered)))] for quantile in QUANTILES]

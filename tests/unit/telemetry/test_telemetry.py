@@ -117,6 +117,14 @@ def test_prometheus_output_is_well_formed() -> None:
     assert {sample.labels["node"] for sample in families["consul_dns_domain_query"].samples} == {'quo"te\\'}
 
 
+def test_spike_leaves_the_quantiles_after_two_windows() -> None:
+    sample = Metrics().raft_leader_contact
+    for seconds in (30.0, 0.001):
+        sample.observe(seconds)
+        sample.end_window()
+        assert sample.quantiles() == [seconds] * 3
+
+
 def test_raft_alert_series_have_expected_values() -> None:
     metrics = Metrics()
     metrics.raft_leader_elections.inc()
