@@ -240,7 +240,7 @@ class Replica:
         self.handover = Handover(raft, space, self._find_noted_condition, lambda: self.hooks.may_lead(), log)
         self._proposals = Proposals(loop, metrics)
         self._barriers = ReadBarriers(loop, metrics)
-        self._replication_metrics = ReplicationMetrics(metrics)
+        self._replication_metrics = ReplicationMetrics(metrics, raft, timings.heartbeat_interval)
         self.delays = LeaderDelays(metrics.loop_delays)
         self._to_apply: deque[Entry] = deque()
         self._application: _Application | None = None
@@ -262,12 +262,15 @@ class Replica:
         self._leadership_waiters: list[asyncio.Future[None]] = []
         self._leader_calls: OrderedSet[asyncio.Timeout] = OrderedSet()
         self._last_leadership = self._get_leadership()
+        self._counted_campaigns = 0
         self._ready_term = -1
         self._leading_reported = False
         self._had_leader = False
         self._scheduled = False
         self._stopped = False
         self._started_at = runtime.monotonic()
+        self._led_until = -math.inf
+        """Monotonic time at which this server last stopped serving as the leader."""
         self.recovered_index = raft.last_index
         """Index of the last entry that was in the log when this server started."""
         self._rebuilt_index = 0
@@ -287,6 +290,7 @@ class Replica:
         """Monotonic start and end of the latest period in which this server received no updates from a leader."""
         metrics.raft_applied_index.read = lambda: float(raft.applied_index)
         metrics.raft_last_index.read = lambda: float(raft.last_index)
+        metrics.raft_peers.read = lambda: float(len(raft.configuration.servers))
 
     def start(self, send: Send) -> None:
         """Take part in the cluster. `send` delivers frames to the other servers."""
@@ -390,6 +394,12 @@ class Replica:
     def measure_silence(self) -> float:
         """Return the seconds since the last message from the leader, or since the start. 0 on the leader itself."""
         return 0.0 if self.is_leader else runtime.monotonic() - max(self._raft.leader_contact, self._started_at)
+
+    def measure_leaderless_seconds(self) -> float:
+        """Return the seconds since this server last heard from a leader or served as one. Winning an election is not enough."""
+        if self.leader_ready:
+            return 0.0
+        return runtime.monotonic() - max(self._raft.leader_contact, self._started_at, self._led_until)
 
     # --- Status ---
 
@@ -1132,6 +1142,10 @@ class Replica:
         return self._raft.role, self._raft.term, self._raft.leader_id
 
     def _check_leadership(self) -> None:
+        # A repeated pre-vote changes neither the role nor the term.
+        while self._counted_campaigns < self._raft.campaigns:
+            self._counted_campaigns += 1
+            self._metrics.raft_state_candidate.inc()
         current = self._get_leadership()
         if current != self._last_leadership:
             previous = self._last_leadership
@@ -1180,11 +1194,11 @@ class Replica:
             self._metrics.raft_state_follower.inc()
         elif role is Role.PRE_CANDIDATE:
             self._metrics.raft_heartbeat_timeout.inc()
-        else:
-            self._metrics.raft_state_candidate.inc()
 
     def _step_down(self) -> None:
         self._log.info("cluster leadership lost")
+        if self._leading_reported:
+            self._led_until = runtime.monotonic()
         self._leading_reported = False
         self._fail_waiting(OutcomeUnknown(), self._is_committed)
         self.hooks.leadership_lost()

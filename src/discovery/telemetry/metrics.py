@@ -97,9 +97,9 @@ class _Series(msgspec.Struct, frozen=True):
 class Metrics:
     """All metrics of an agent. Use this class only on the event loop.
 
-    Series without labels are reported from the start, except for the gauges that only the leader reports. `host` is the host name
-    that is included in the names of gauges. It is empty if `telemetry.disable_hostname` is set. `node` is the value of the label
-    `node`. `of_features` are the series that features declare.
+    Series without labels are reported from the start, except for optional gauges and the leader's gauges. `host` is the host name
+    that is included in the names of gauges. It is empty if `telemetry.disable_hostname` is set. `node` and `datacenter` are the
+    values of the labels with these names. `of_features` are the series that features declare.
     """
 
     def __init__(
@@ -108,6 +108,7 @@ class Metrics:
         prefix: str = "consul",
         host: str = "",
         node: str = "",
+        datacenter: str = "",
         version: str = "",
         of_features: Iterable[Declaration] = (),
     ) -> None:
@@ -133,10 +134,10 @@ class Metrics:
         """
         self._declare_raft()
         self._declare_replication()
-        self._declare_gossip()
+        self._declare_gossip(datacenter)
         self._declare_rpc()
         self._declare_listeners()
-        self._declare_store()
+        self._declare_store(datacenter)
         self._declare_agent(version)
         for declaration in of_features:
             name, _, text, _, labels = declaration
@@ -245,6 +246,7 @@ class Metrics:
                 "duration": self._sample,
                 "gauge": self._gauge,
                 "leader_gauge": self._leader_gauge,
+                "optional_gauge": self._optional_gauge,
             }
             instrument = self._of_features[name] = declare[kind](name, text)
             if initial is not None and isinstance(instrument, Gauge):
@@ -271,6 +273,7 @@ class Metrics:
         self.raft_commit_num_logs = self._gauge("raft.commitNumLogs", "Entries of the last commit")
         self.raft_applied_index = self._gauge("raft.applied_index", "Last applied index")
         self.raft_last_index = self._gauge("raft.last_index", "Last index of the log")
+        self.raft_peers = self._leader_gauge("raft.peers", "Servers in the Raft configuration")
         self.raft_commit_stalled_seconds = self._leader_gauge(
             "raft.commit_stalled_seconds", "Time for which the leader has committed none of its entries, or 0"
         )
@@ -285,8 +288,12 @@ class Metrics:
         self.raft_fsm_apply = self._sample("raft.fsm.apply", "Time to apply committed entries")
         self.raft_fsm_snapshot = self._sample("raft.fsm.snapshot", "Time to capture the state")
         self.raft_fsm_restore = self._sample("raft.fsm.restore", "Time to restore the state")
+        self.raft_last_restore_ms = self._optional_gauge("raft.fsm.lastRestoreDuration", "Milliseconds to load the last snapshot")
+        self.raft_install_snapshot = self._sample("raft.rpc.installSnapshot", "Time to receive and install the leader's snapshot")
         self.raft_snapshot_take = self._sample("raft.snapshot.takeSnapshot", "Total time of a snapshot")
-        self.raft_state_candidate = self._counter("raft.state.candidate", "Elections that this server started")
+        self.raft_state_candidate = self._counter(
+            "raft.state.candidate", "Elections that this server started, including failed pre-votes"
+        )
         self.raft_state_follower = self._counter("raft.state.follower", "Times this server became a follower")
         self.raft_state_leader = self._counter("raft.state.leader", "Times this server became the leader")
         self.raft_heartbeat_timeout = self._counter("raft.transition.heartbeat_timeout", "Heartbeat timeouts of the leader")
@@ -294,8 +301,8 @@ class Metrics:
         self.leader_reconcile = self._sample("leader.reconcile", "Time to compare the members with the catalog")
         self.leader_reconcile_member = self._sample("leader.reconcileMember", "Time to update one member in the catalog")
         self.leader_reap_tombstones = self._sample("leader.reapTombstones", "Time to remove tombstones of deleted keys")
-        self.autopilot_healthy = self._leader_gauge("autopilot.healthy", "1 if all servers are healthy")
-        self.autopilot_failure_tolerance = self._leader_gauge(
+        self.autopilot_healthy = self._optional_gauge("autopilot.healthy", "1 if there is a leader and all servers are healthy")
+        self.autopilot_failure_tolerance = self._optional_gauge(
             "autopilot.failure_tolerance", "Number of voters that can fail without an outage"
         )
         self.state_differing_servers = self._leader_gauge(
@@ -317,7 +324,7 @@ class Metrics:
             "replication.primary_replaced", "1 if the primary datacenter is another cluster or an empty one"
         )
 
-    def _declare_gossip(self) -> None:
+    def _declare_gossip(self, datacenter: str) -> None:
         self.serf_events = self._counter("serf.events", "User events received")
         self.serf_member_join = self._counter("serf.member.join", "Members that joined")
         self.serf_member_left = self._counter("serf.member.left", "Members that left")
@@ -343,8 +350,8 @@ class Metrics:
         self.memberlist_health_score = self._gauge(
             "memberlist.health.score", "Local health score: 0 is healthy, higher is slower"
         )
-        self.members_clients = self._gauge("members.clients", "Number of live client agents")
-        self.members_servers = self._gauge("members.servers", "Number of live servers")
+        self.members_clients = self._optional_gauge("members.clients", "Number of live client agents", datacenter=datacenter)
+        self.members_servers = self._optional_gauge("members.servers", "Number of live servers", datacenter=datacenter)
 
     def _declare_rpc(self) -> None:
         self.rpc_request = self._counter("rpc.request", "Requests served")
@@ -382,7 +389,7 @@ class Metrics:
         for verb in ("register", "deregister", "datacenters", "nodes", "services", "service_nodes", "node_services"):
             self.client_api[f"catalog_{verb}"] = self._client_api(f"catalog_{verb}")
 
-    def _declare_store(self) -> None:
+    def _declare_store(self, datacenter: str) -> None:
         self.catalog_register = self._sample("catalog.register", "Registering in the catalog")
         self.catalog_deregister = self._sample("catalog.deregister", "Deregistering from the catalog")
         self.catalog_service_query = self._counter_family("catalog.service.query", "Lookups of a service", "service")
@@ -400,13 +407,16 @@ class Metrics:
         self.txn_read = self._sample("txn.read", "Time of a read-only transaction")
         self.prepared_query_apply = self._sample("prepared-query.apply", "Time to change a prepared query")
         self.prepared_query_execute = self._sample("prepared-query.execute", "Time to execute a prepared query")
-        self.state_nodes = self._gauge("state.nodes", "Nodes in the catalog")
-        self.state_services = self._gauge("state.services", "Names of services in the catalog")
-        self.state_service_instances = self._gauge("state.service_instances", "Service instances in the catalog")
-        self.state_kv_entries = self._gauge("state.kv_entries", "Keys in the KV store")
+        self.state_nodes = self._optional_gauge("state.nodes", "Nodes in the catalog", datacenter=datacenter)
+        self.state_services = self._optional_gauge("state.services", "Names of services in the catalog", datacenter=datacenter)
+        self.state_service_instances = self._optional_gauge(
+            "state.service_instances", "Service instances in the catalog", datacenter=datacenter
+        )
+        self.state_kv_entries = self._optional_gauge("state.kv_entries", "Keys in the KV store", datacenter=datacenter)
         self.token_days_left = self._gauge("acl.token.days_left", "Days until the first long-lived token expires; 0 without one")
 
     def _declare_agent(self, version: str) -> None:
+        self.acl_resolve_token = self._sample("acl.ResolveToken", "Time to resolve a token")
         self.acl_blocked_service_registration = self._acl_blocked("service", "registration")
         self.acl_blocked_service_deregistration = self._acl_blocked("service", "deregistration")
         self.acl_blocked_check_registration = self._acl_blocked("check", "registration")
@@ -424,6 +434,7 @@ class Metrics:
         text = "Days until a certificate expires"
         labels = ("file", "subject")
         self._series.append(_Series("tls.certificate.days_left", "gauge", text, labels, self.certificate_days_left.items))
+        self.certificate_expiry = self._optional_gauge("agent.tls.cert.expiry", "Seconds until the RPC certificate expires")
         self.count_dropped_log_lines: Callable[[], int] = lambda: 0
         self.count_lost_audit_records: Callable[[], int] = lambda: 0
         self._poll_counter("log.dropped_lines", "Log lines that an output did not get", lambda: self.count_dropped_log_lines())
@@ -446,6 +457,7 @@ class Metrics:
         self._gauge("runtime.heap_objects", "Blocks that Python has allocated").read = sys.getallocatedblocks
         self._gauge("runtime.num_goroutines", "Tasks of the event loop").read = _task_count
         self._gauge("runtime.total_gc_runs", "Runs of the garbage collector").read = _gc_runs
+        self.total_gc_pause_ns = self._optional_gauge("runtime.total_gc_pause_ns", "Nanoseconds spent in garbage collection")
         self.full_gc_pause = self._sample("runtime.full_gc.pause", "Duration of a full garbage collection")
         self.full_gc_freed_objects = self._counter("runtime.full_gc.freed_objects", "Objects freed by full collections")
         self.full_gc_freed_bytes = self._counter("runtime.full_gc.freed_bytes", "Resident memory freed by full collections")
@@ -472,6 +484,13 @@ class Metrics:
     def _gauge(self, name: str, text: str) -> Gauge:
         gauge = Gauge()
         self._add(name, "gauge", text, gauge)
+        return gauge
+
+    def _optional_gauge(self, name: str, text: str, **labels: str) -> Gauge:
+        """Declare a gauge that is omitted while it has no value, because alerts would mistake 0 for a measurement."""
+        gauge = Gauge()
+        children = [(tuple(labels.values()), gauge)]
+        self._series.append(_Series(name, "gauge", text, tuple(labels), lambda: children if gauge.has_value else []))
         return gauge
 
     def _leader_gauge(self, name: str, text: str) -> Gauge:
