@@ -12,7 +12,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import fold
@@ -36,10 +36,11 @@ if TYPE_CHECKING:
 
 FILE_NAME: Final = "callers.record"
 _NEWS_SECONDS: Final = 3.0
-_BUSY_SECONDS: Final = 60.0
 _AVERAGE_SECONDS: Final = 20.0
 """Average time between reports while news does not end."""
 _BURST_SECONDS: Final = 15 * _AVERAGE_SECONDS
+_BACKOFF_FACTOR: Final = 1.6
+_MAX_BACKOFF_STEPS: Final = 12
 _BYTES_PER_SECOND: Final = 4000
 _ENTRIES_PER_SECOND: Final = 200
 """Rate at which the counter may revisit the entries of its record."""
@@ -93,6 +94,30 @@ def _load(path: Path | None, node: str) -> tuple[r.Record, int]:
     return r.Record(node), 0
 
 
+class Attempt(NamedTuple):
+    """The last attempt to report, with monotonic times. `failures` counts consecutive failed attempts, including this one."""
+
+    time: float
+    size_bytes: int
+    failures: int
+    paid_until: float
+    """Time at which the reports so far would have ended at the average rate."""
+    jitter: float
+    """Factor of at most 1, so that agents that have started together do not report together."""
+
+
+def compute_report_time(last: Attempt, *, has_lookups: bool, has_news: bool) -> float:
+    """Return the time of the next report, given what the servers do not know yet."""
+    latest = r.IDLE_SECONDS * last.jitter
+    pause = max(_NEWS_SECONDS, last.paid_until - last.time - _BURST_SECONDS)
+    if last.failures:
+        latest = min(latest, _BACKOFF_FACTOR ** min(last.failures - 1, _MAX_BACKOFF_STEPS))
+        pause = _AVERAGE_SECONDS
+    if not has_news:
+        pause = max(pause, r.BUSY_SECONDS) if has_lookups else latest
+    return last.time + min(latest, max(pause, last.size_bytes / _BYTES_PER_SECOND))
+
+
 class Reporter:
     """Saves and reports the record of `counter`. `collector` is None on a client agent."""
 
@@ -118,22 +143,16 @@ class Reporter:
             size = await self._save_and_report()
             now = runtime.monotonic()
             paid_until = max(paid_until, now) + (0 if self._failures else _AVERAGE_SECONDS)
-            pause = max(_NEWS_SECONDS, size / _BYTES_PER_SECOND, paid_until - now - _BURST_SECONDS)
-            # Agents that have started together must not report together.
-            delay = r.IDLE_SECONDS * self._agent.rng.uniform(0.9, 1)
-            if self._failures:
-                delay = min(delay, 1.6 ** min(self._failures - 1, 12))
-                pause = min(delay, max(_AVERAGE_SECONDS, size / _BYTES_PER_SECOND))
-                if self._sent is not None and r.has_news(self._sent, counter.record):
-                    delay = pause
-            while (remaining := now + delay - runtime.monotonic()) > 0:
+            last = Attempt(now, size, self._failures, paid_until, jitter=self._agent.rng.uniform(0.9, 1))
+            has_news = self._failures > 0 and self._sent is not None and r.has_news(self._sent, counter.record)
+            has_lookups = False
+            while (remaining := compute_report_time(last, has_lookups=has_lookups, has_news=has_news) - runtime.monotonic()) > 0:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(remaining):
                         await counter.has_pending.wait()
-                        delay = min(delay, max(pause, _BUSY_SECONDS))
+                        has_lookups = True
                         await asyncio.sleep(1)
-                        if r.has_news(self._sent or r.Record(), counter.collect()):
-                            delay = min(delay, pause)
+                        has_news |= r.has_news(self._sent or r.Record(), counter.collect())
                         await asyncio.sleep(len(counter.record.entries) / _ENTRIES_PER_SECOND)
 
     async def stop(self) -> None:

@@ -21,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 RETENTION_SECONDS: Final = 35 * 86_400
+BUSY_SECONDS: Final = 60
 IDLE_SECONDS: Final = 180
 """Time between the reports of an agent without lookups. Such a report may take as long again to reach the other servers."""
 SILENT_SECONDS: Final = 2 * IDLE_SECONDS + 60
