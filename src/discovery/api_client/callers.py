@@ -36,7 +36,7 @@ def sort_by_last_use(callers: Sequence[Json]) -> list[Json]:
 
 def format_last_use(caller: Json, answer: Json) -> str:
     """Return a text such as `5 min ago`. The age is by the server's clock."""
-    return "now (open)" if caller["Open"] else f"{_format_span(caller['Last'], answer['To'])} ago"
+    return "now (open)" if caller["Open"] else f"{_format_span(caller['Last'], answer.get('Time', answer['To']))} ago"
 
 
 def describe_callers(answer: Json) -> str:
@@ -59,10 +59,18 @@ def explain_lack(lack: Json) -> str:
     return _REASONS.get(reason, reason)
 
 
+def has_only_gaps(answer: Json) -> bool:
+    """Return whether an answer is complete apart from gaps in the past."""
+    return {lack["Reason"] for lack in answer["Lacking"]} == {"gap"} and not (answer["Hidden"] or answer["Truncated"])
+
+
 def describe_coverage(answer: Json) -> str:
     """Return sentences with the period of an answer, and with all that it lacks."""
-    sentences = [f"The answer covers {_format_span(answer['From'], answer['To'])}, since {answer['From']}."]
-    if lacking := dict.fromkeys(f"{name_lack(lack)} ({explain_lack(lack)})" for lack in answer["Lacking"]):
+    until = f", until {_format_span(answer['To'], answer['Time'])} ago" if answer.get("Time", "") > answer["To"] else ""
+    sentences = [f"The answer covers {_format_span(answer['From'], answer['To'])}, since {answer['From']}{until}."]
+    if has_only_gaps(answer):
+        sentences.append(f"It is complete since {max(lack['To'] for lack in answer['Lacking'])}, and has gaps before that.")
+    elif lacking := dict.fromkeys(f"{name_lack(lack)} ({explain_lack(lack)})" for lack in answer["Lacking"]):
         sentences.append(f"It lacks {format_names(list(lacking))}.")
     if answer["Hidden"]:
         sentences.append("It lacks the services and nodes that your token may not read.")

@@ -1,7 +1,8 @@
 """Answers to questions about callers, computed from the records of one datacenter. The module is pure.
 
 An answer must never suggest that a service has no callers where it cannot know. So each time in which an agent may have had
-lookups that its record lacks becomes a `Lack`. Times are whole seconds since 1970 until they enter the answer.
+lookups that its record lacks becomes a `Lack`. Lookups that are not due for a report yet are no `Lack`: the answer's period ends
+before them, with the oldest last report of a running agent. Times are whole seconds since 1970 until they enter the answer.
 """
 
 import heapq
@@ -18,17 +19,18 @@ from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, NODE, QUERY, SERVICE, Access
 from discovery.base.identifiers import fold
 from discovery.model.mesh.config_entries import WILDCARD
-from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, Member
+from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, LEFT, Member
 from discovery.state.lookup import is_uuid
 from discovery.syntax.timestamp import Timestamp
 
+from . import record as r
 from . import schema as s
-from .record import ANY, CLOCK_TOLERANCE_SECONDS, RETENTION_SECONDS, SILENT_SECONDS, TAG, Entry, Record, find_earlier, shorten
+from .record import ANY, Entry, Record
 
-MIN_PERIOD_SECONDS: Final = 300
-"""Shortest period of an answer. An agent reports a repeated lookup late, so a shorter period could miss a steady caller."""
+MIN_PERIOD_SECONDS: Final = r.SILENT_SECONDS + r.BUSY_SECONDS
+"""Shortest requested period. Each agent that is not silent has then reported at least the first minute of it."""
 RESTART_SECONDS: Final = 120
-"""Longest time between an orderly stop and the next start that is no gap. In a longer one, the feature may have been off."""
+"""Longest time before a start that counts as an orderly restart, including the restart that enables the feature."""
 GONE_SECONDS: Final = 24 * 3600
 """Time for which an agent counts as down after its last report, even if gossip and the catalog have forgotten it."""
 
@@ -64,7 +66,7 @@ class _Period(NamedTuple):
 
 def to_key(name: str) -> str:
     """Return a name as the entries of a record spell it."""
-    return shorten(fold(name))
+    return r.shorten(fold(name))
 
 
 def format_time(seconds: int) -> str:
@@ -94,33 +96,44 @@ def compute(
     return (yield from builder.finish())
 
 
+def _has_final_report(record: Record) -> bool:
+    """Return whether an agent has reported its orderly stop, and no server has seen it run since."""
+    return any(last.is_stopped and record.time <= last.end + r.CLOCK_TOLERANCE_SECONDS for last in record.periods[-1:])
+
+
 def _find_reason(record: Record, cluster: Cluster) -> str:
-    """Return why the agent of a record does not report now. The text is empty if it does, or if it is gone for good."""
+    """Return why the agent of a record does not report now. The text is empty if it does, restarts, or is gone for good."""
     key = to_key(record.node)
     member = cluster.members.get(key)
+    age = cluster.now - record.time
     if member is None:
-        return s.DOWN if key in cluster.agents or cluster.now - record.time < GONE_SECONDS else ""
+        return s.DOWN if key in cluster.agents or (age < GONE_SECONDS and not _has_final_report(record)) else ""
     if member.status != ALIVE:
-        return s.DOWN
+        is_same_run = r.TAG in member.tags and (not record.run_tag or record.run_tag.startswith(member.tags[r.TAG]))
+        # An agent that has not left may have restarted behind a partition, where it serves stale answers.
+        is_expected = member.status == LEFT or age <= RESTART_SECONDS
+        return "" if _has_final_report(record) and is_same_run and is_expected else s.DOWN
     if CAPABILITIES_TAG not in member.tags:
         return s.CONSUL
-    if TAG not in member.tags:
+    if r.TAG not in member.tags:
         return s.OFF
-    return "" if record.periods and cluster.now - record.periods[-1].end <= SILENT_SECONDS else s.SILENT
+    return "" if record.periods and cluster.now - record.periods[-1].end <= r.SILENT_SECONDS else s.SILENT
 
 
 def _find_gaps(record: Record, *, is_gone: bool) -> Iterator[_Period]:
     """Yield the earlier times in which an agent ran without counting, or lost its counts, oldest first."""
     end = record.first
-    tolerance = CLOCK_TOLERANCE_SECONDS
+    tolerance = RESTART_SECONDS
+    stayed_stopped = False
     for period in record.periods:
-        if period.start - end > tolerance:
+        if period.start - end > tolerance and not stayed_stopped:
             yield _Period(s.GAP, end, period.start)
         end = period.end
         tolerance = RESTART_SECONDS if period.is_stopped else 0
-    if is_gone and (not record.periods or not record.periods[-1].is_stopped or record.time > end + CLOCK_TOLERANCE_SECONDS):
+        stayed_stopped = period.is_stopped and bool(record.run_tag) and end >= record.unverified_until
+    if is_gone and not _has_final_report(record):
         # It may have counted until its next report was due.
-        yield _Period(s.GAP, end, record.time + SILENT_SECONDS)
+        yield _Period(s.GAP, end, record.time + r.SILENT_SECONDS)
 
 
 class _Builder:
@@ -135,15 +148,16 @@ class _Builder:
         # The actual rules decide, or the ACLs' report mode would list `acl:read` as missing for every reader.
         self._sees_tokens = identity.authorizer.actual.allows(ACL, Access.READ, "")
         self._format_time = cache(format_time)
-        seconds = max(request.seconds, MIN_PERIOD_SECONDS) if request.seconds > 0 else RETENTION_SECONDS
+        seconds = max(request.seconds, MIN_PERIOD_SECONDS) if request.seconds > 0 else r.RETENTION_SECONDS
         self._asked_start = max(cluster.now - seconds, 0)
-        self._oldest = max(self._asked_start, cluster.now - RETENTION_SECONDS)
+        self._oldest = max(self._asked_start, cluster.now - r.RETENTION_SECONDS)
         self._first = cluster.now
         """Start of the first period of any agent."""
         self._kept_since = 0
         """Time of the first report. Before it, no server noted the agents that did not count, or kept those that are gone."""
         self._others_start = 0
         """Time since which all other datacenters have counted."""
+        self._reported_until = format_time(cluster.now)
         self._rows: list[tuple[str, int, s.Caller]] = []
         """Heap with the earliest last use at its top."""
         self._numbers = count()
@@ -165,14 +179,17 @@ class _Builder:
     def add_record(self, record: Record) -> None:
         cluster = self._cluster
         reason = _find_reason(record, self._cluster)
-        is_gone = not reason and to_key(record.node) not in cluster.members
+        member = cluster.members.get(to_key(record.node))
+        is_gone = not reason and (member is None or member.status == LEFT)
         if record.periods:
             self._first = min(self._first, record.periods[0].start)
-        self._kept_since = find_earlier(self._kept_since, record.kept_since)
+        self._kept_since = r.find_earlier(self._kept_since, record.kept_since)
         counted_until = record.periods[-1].end if record.periods else record.first
         self._add_lack(record.node, _find_gaps(record, is_gone=is_gone))
         if reason:
             self._add_lack(record.node, [_Period(reason, counted_until, cluster.now)])
+        elif not is_gone:
+            self._reported_until = min(self._reported_until, self._format_time(counted_until))
         # A folded entry may have lookups from the address of the requested node.
         folded = record.entries if self._node and self._node != to_key(record.node) else ()
         if dropped := max([record.dropped, *(entry.last for entry in folded if entry.address == ANY)]):
@@ -268,6 +285,7 @@ class _Builder:
             return
         self._is_hidden |= answer.hidden
         self._is_truncated |= answer.truncated
+        self._reported_until = min(self._reported_until, reply.reported_until or answer.end)
         self._used.update(reply.used)
         self._lacking_elsewhere += answer.lacking
         if reply.is_short:
@@ -320,7 +338,8 @@ class _Builder:
             hidden=self._is_hidden,
             truncated=self._is_truncated,
         )
-        return s.ReadReply(answer=answer, used=visible if request.origin else [], is_short=is_short and self.may_ask)
+        reply = s.ReadReply(answer=answer, used=visible if request.origin else [], is_short=is_short and self.may_ask)
+        return replace(reply, reported_until=max(start_text, self._reported_until))
 
     def _concerns_peers(self, unused: list[str]) -> bool:
         """Return whether cluster peers may use a service that the question is about."""

@@ -5,7 +5,7 @@ A report needs `node:write`. Agents often share a token, so it also needs the se
 tags have no space for a digest, so only a server can send the report of a server.
 
 Each server with the feature keeps one call of `Callers.Changes` open at each other one. The reply comes at once after a report
-with new lookups, and otherwise after `record.IDLE_SECONDS`. It also has the records that the server has copied itself, so a new
+with new lookups, and otherwise after `record.COPY_SECONDS`. It also has the records that the server has copied itself, so a new
 server gets the records of all nodes from any other.
 """
 
@@ -194,7 +194,7 @@ class Collector:
         store = self._require_store()
         if request.store_id == store.id and request.min_query_index:
             with suppress(TimeoutError):
-                async with asyncio.timeout(r.IDLE_SECONDS), self._changed:
+                async with asyncio.timeout(r.COPY_SECONDS), self._changed:
                     await self._changed.wait_for(lambda: self._urgent > request.after)
         store_id = store.id
         urgent = self._urgent
@@ -251,10 +251,10 @@ class Collector:
 def _decode(report: Report, now: int) -> r.Record | None:
     """Return the record of a report, or None if the agent must correct its clock first. Raises `InvalidRequest`."""
     try:
-        record = r.decode(report.record)
+        record = replace(r.decode(report.record), node=report.node, run_tag=r.digest(report.secret))
     except r.DECODE_ERRORS as error:
         raise InvalidRequest(f"the report has no valid record: {error}") from None
-    return r.admit(replace(record, node=report.node), now) if abs(record.time - now) <= r.CLOCK_TOLERANCE_SECONDS else None
+    return r.admit(record, now) if abs(record.time - now) <= r.CLOCK_TOLERANCE_SECONDS else None
 
 
 def _is_lacking(member: Member, time: int | None, now: int) -> bool:
@@ -267,7 +267,7 @@ def _is_lacking(member: Member, time: int | None, now: int) -> bool:
 def _encode_notes(members: list[Member], now: int) -> list[bytes]:
     # An agent that counts may still report its real start, and an earlier time would look like a gap.
     start = now - 2 * int(_NOTE_SECONDS)
-    return [r.encode(r.Record(each.name, now, first=now if r.TAG in each.tags else start)) for each in members]
+    return [r.encode(r.Record(one.name, now, first=now if r.TAG in one.tags else start, unverified_until=now)) for one in members]
 
 
 def check_report(call: Call) -> None:

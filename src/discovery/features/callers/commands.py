@@ -92,6 +92,8 @@ def _describe_row(caller: Json, answer: Json) -> dict[str, str]:
 
 
 def _format_lacking(answer: Json) -> str:
+    if callers.has_only_gaps(answer):
+        return "-format=json lists the gaps."
     rows = [
         {
             "Lacking": callers.name_lack(lack),

@@ -3,6 +3,8 @@
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery.base.errors import DiscoveryError, InvalidRequest
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import COMMON, documented
@@ -35,8 +37,8 @@ async def read_callers(context: RequestContext) -> Reply:
             "Callers are not recorded, because some servers run Consul. Migrate them first.",
             status=_NOT_FOUND,
         ) from None
-    if reply.answer is not None:
-        return context.json_reply(reply.answer)
+    if (answer := reply.answer) is not None:
+        return context.json_reply(replace(answer, end=reply.reported_until or answer.end, time=answer.end))
     if reply.unreachable:
         names = ", ".join(reply.unreachable)
         raise DiscoveryError(

@@ -23,8 +23,9 @@ from msgspec.structs import replace
 RETENTION_SECONDS: Final = 35 * 86_400
 BUSY_SECONDS: Final = 60
 IDLE_SECONDS: Final = 180
-"""Time between the reports of an agent without lookups. Such a report may take as long again to reach the other servers."""
-SILENT_SECONDS: Final = 2 * IDLE_SECONDS + 60
+"""Time between the reports of an agent without lookups. Such a report may take `COPY_SECONDS` to reach the other servers."""
+COPY_SECONDS: Final = 30
+SILENT_SECONDS: Final = IDLE_SECONDS + COPY_SECONDS + 30
 """Age of a record at a server above which its agent has failed to report."""
 CLOCK_TOLERANCE_SECONDS: Final = 10
 """Difference between two clocks that needs no correction."""
@@ -111,6 +112,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Last use among the dropped entries, or 0. A name that was not known may still be that of a registered service."""
     kept_since: int = 0
     """Time at which a server first stored a report of the node, or 0."""
+    run_tag: str = ""
+    """Full value of `TAG` in the run that has reported the last period. A 0.5.0 server drops this field and the next."""
+    unverified_until: int = 0
+    """Time until which the agent may have run between its periods. After it, the servers would have noticed that."""
 
 
 _decoder: Final = msgspec.msgpack.Decoder(Record)
@@ -168,6 +173,8 @@ def merge(one: Record, other: Record) -> Record:
         first=find_earlier(one.first, other.first),
         dropped=max(one.dropped, other.dropped),
         kept_since=find_earlier(one.kept_since, other.kept_since),
+        run_tag=max((each.periods[-1].end if each.periods else 0, each.run_tag) for each in (one, other))[1],
+        unverified_until=max(one.unverified_until, other.unverified_until),
     )
 
 
@@ -213,14 +220,15 @@ def mark_known(record: Record, names: Container[str]) -> Record:
 
 def move_times(record: Record, move: Callable[[int], int]) -> Record:
     """Return a record in which `move` has replaced each time. It must keep their order, and 0."""
-    return Record(
-        node=record.node,
+    return replace(
+        record,
         time=move(record.time),
         entries=tuple(replace(entry, first=move(entry.first), last=move(entry.last)) for entry in record.entries),
         periods=_join(Period(move(each.start), move(each.end), each.is_stopped) for each in record.periods),
         first=move(record.first),
         dropped=move(record.dropped),
         kept_since=move(record.kept_since),
+        unverified_until=move(record.unverified_until),
     )
 
 

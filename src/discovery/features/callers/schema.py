@@ -59,7 +59,7 @@ class Lack(Record, frozen=True, kw_only=True):
 
     `node` is empty if the token may not read it, and for the last two of these values of `reason`:
 
-    - `down`: the agent has failed or left.
+    - `down`: the agent has failed, or has left without a final report.
     - `off`: the agent has the feature off.
     - `consul`: the agent is Consul's.
     - `dropped`: the agent had to drop entries.
@@ -79,7 +79,8 @@ class Lack(Record, frozen=True, kw_only=True):
 class Answer(Record, frozen=True, kw_only=True):
     """Callers, or the services without one, between the times `From` and `To`. That period may be shorter than the requested one.
 
-    - `complete`: nothing is lacking, hidden or cut off, and the period is as long as requested.
+    - `time`: when the answer was computed. Until `To`, every agent that is not lacking has reported its lookups.
+    - `complete`: nothing is lacking, hidden or cut off, and the period begins as early as requested.
     - `hidden`: the token may not read some of the callers or services.
     - `truncated`: there are more callers than fit into one answer. Those with the latest lookups are shown.
     """
@@ -92,6 +93,7 @@ class Answer(Record, frozen=True, kw_only=True):
     complete: bool = always(bool)
     hidden: bool = always(bool)
     truncated: bool = always(bool)
+    time: str = ""
 
 
 class ReadRequest(Request, frozen=True, kw_only=True):
@@ -120,6 +122,8 @@ class ReadReply(Record, frozen=True, kw_only=True):
     unreachable: list[str] = always(new_list)
     used: list[str] = always(new_list)
     is_short: bool = False
+    reported_until: str = ""
+    """`To` of the HTTP response; empty from a 0.5.0 server. `answer.end` is the current time, as 0.5.0 agents expect."""
 
 
 class Report(Request, frozen=True, kw_only=True):

@@ -138,6 +138,7 @@ class RecordStore(SqliteFile):
 
     def _put_report(self, record: r.Record, now: int, connection: sqlite3.Connection) -> int:
         old = _find(connection, record.node, now)
+        record = replace(record, unverified_until=0 if old.run_tag else now)
         # The report must be the newer version, even if the previous one came in the same second.
         new = self._merge(connection, old, replace(record, time=max(now, old.time + 1), kept_since=now), now)
         return self._sequence if _summarize(new) != _summarize(old) else 0

@@ -1,10 +1,10 @@
-/** @file Period of an answer, and what it lacks. `cli/callers.py` has the same for the commands. */
+/** @file Period of an answer, and what it lacks. `api_client/callers.py` has the same for the commands. */
 import { Shape } from "../../ui/static/components/page.js";
-import { duration, listNames, unique } from "../../ui/static/core/format.js";
+import { duration } from "../../ui/static/core/format.js";
 import { html } from "../../ui/static/core/html.js";
 import { route } from "../../ui/static/core/router.js";
 
-const MAX_NAMES = 10;
+const MAX_LISTED = 10;
 const REASONS = {
   down: "agent is down",
   off: "feature is off",
@@ -23,19 +23,28 @@ function nameLack({ Reason, Node, Datacenter }) {
   return Reason === "peers" ? "cluster peers" : (Node || "hidden nodes") + inDatacenter(Datacenter);
 }
 
+const formatTime = (time) => new Date(time).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "short" });
+const formatPeriod = (from, to) => `${duration(Date.parse(to) - Date.parse(from))}, starting ${formatTime(from)}`;
+
+function describeLack(lack) {
+  // One item stands for all gaps or drops of an agent, which may have data between them.
+  const start = ["gap", "dropped"].includes(lack.Reason) ? "Missing data" : "No data";
+  return `${start} from ${nameLack(lack)} for ${formatPeriod(lack.From, lack.To)} (${REASONS[lack.Reason] ?? lack.Reason}).`;
+}
+
 export function Coverage({ answer: { From, To, Lacking, Hidden, Truncated } }) {
-  const describeLacks = ([reason, lacks]) =>
-    `It lacks ${listNames(unique(lacks.map(nameLack)), MAX_NAMES)} (${REASONS[reason] ?? reason}).`;
+  const latest = Lacking.toSorted((a, b) => b.To.localeCompare(a.To)).slice(0, MAX_LISTED);
+  const hasOnlyGaps = latest.length > 0 && Lacking.every((lack) => lack.Reason === "gap") && !Hidden && !Truncated;
   const warnings = [
-    ...[...Map.groupBy(Lacking, (lack) => lack.Reason)].map(describeLacks),
+    ...latest.map(describeLack),
+    Lacking.length > MAX_LISTED && `Data from ${Lacking.length - MAX_LISTED} more sources is missing.`,
     Hidden && "It lacks the services and nodes that the token may not read.",
     Truncated && "It has only the latest lookups, because there are too many.",
   ].filter(Boolean);
-  const length = duration(Date.parse(To) - Date.parse(From));
-  const start = new Date(From).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "short" });
   return html`
     <div class="coverage scroll" tabindex="0">
-      <p>The list covers ${length}, since ${start}.${!warnings.length && " It lacks no agent."}</p>
+      <p>The list covers ${formatPeriod(From, To)}.${!warnings.length && " It lacks no agent."}</p>
+      ${hasOnlyGaps && html`<p>It is complete since ${formatTime(latest[0].To)}.</p>`}
       ${warnings.map((text) => html`<p class="warning"><${Shape} state="warning" /> ${text}</p>`)}
       <p class="quiet">
         Behind a forwarding resolver, the caller is that resolver's machine. A client that keeps an address never asks again.
