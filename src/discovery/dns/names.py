@@ -13,7 +13,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.validation.dns_names import Name
+from discovery.base.errors import InvalidRequest
+from discovery.validation.dns_names import Name, parse_name
 
 from .wire import Response, lowercase
 
@@ -142,6 +143,22 @@ def classify(name: Name, zones: Zones) -> Lookup:
     if name[-2:] in (_IPV4_REVERSE, _IPV6_REVERSE):
         return _parse_reverse_name(name)
     return OutOfZone()
+
+
+def classify_argument(text: str, zones: Zones, own_datacenter: str, *, requested_datacenter: str) -> Lookup:
+    """Return the lookup that an operator means by `text`, or `OutOfZone` if it can only be the literal name of a service.
+
+    Raises `InvalidRequest` if a DNS name contradicts `requested_datacenter`, which may be empty.
+    """
+    try:
+        # A single label is always a service, because `consul` is both a service and the usual domain.
+        lookup = classify(parse_name(text), zones) if "." in text else OutOfZone()
+    except ValueError:
+        return OutOfZone()
+    datacenter = getattr(lookup, "datacenter", "") or own_datacenter
+    if not isinstance(lookup, OutOfZone) and requested_datacenter not in ("", datacenter):
+        raise InvalidRequest(f"The name {text} is not in the datacenter {requested_datacenter}. Put the datacenter into the name")
+    return lookup
 
 
 def _classify_in_zone(labels: Name) -> Lookup:

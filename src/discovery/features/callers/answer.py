@@ -6,6 +6,7 @@ before them, with the oldest last report of a running agent. Times are whole sec
 """
 
 import heapq
+import re
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from functools import cache
 from itertools import count
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, NODE, QUERY, SERVICE, Access
+from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.model.mesh.config_entries import WILDCARD
 from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, LEFT, Member
@@ -215,12 +217,16 @@ class _Builder:
         """Return whether the question is about the service of `entry`."""
         request = self._request
         cluster = self._cluster
-        if self._service and entry.service != self._service:
+        is_same_query = request.query and entry.via != "upstream" and entry.detail == to_key(request.query)
+        if self._service and entry.service != self._service and not is_same_query:
             return False
         if not (request.service or request.unused or request.missing or request.origin):
             return True
-        if entry.peer or fold(entry.datacenter or cluster.datacenter) != fold(request.origin or cluster.datacenter):
-            return False
+        is_bare_name = bool(request.service) and request.peer is None
+        if fold(entry.datacenter or cluster.datacenter) != fold(request.origin or cluster.datacenter):
+            return is_bare_name and not request.origin and entry.service not in cluster.services
+        if fold(entry.peer) != (request.peer or ""):
+            return is_bare_name
         return not (request.missing and not request.origin and entry.service in cluster.services)
 
     def _sees_service(self, name: str) -> bool:
@@ -232,8 +238,11 @@ class _Builder:
         address_node = cluster.addresses.get(entry.address, "")
         if self._node and self._node not in (to_key(node), to_key(address_node)):
             return None
-        service = cluster.services.get(entry.service) or self._request.service or entry.service
-        if not (self._may_read(SERVICE, service) and self._may_read(NODE, node) and self._may_read(NODE, address_node or node)):
+        is_named = entry.service == self._service
+        service = cluster.services.get(entry.service, self._request.service if is_named else entry.service)
+        sees_nodes = self._may_read(NODE, node) and self._may_read(NODE, address_node or node)
+        reveals_query = self._request.query and not (is_named or self._sees_detail(entry))
+        if reveals_query or not (sees_nodes and self._may_read(SERVICE, service)):
             self._is_hidden = True
             return None
         accessor = entry.accessor if self._sees_tokens else ""
@@ -303,6 +312,9 @@ class _Builder:
     def finish(self) -> Generator[None, None, s.ReadReply]:
         request = self._request
         cluster = self._cluster
+        is_known = self._rows or self._service in cluster.services
+        if self.may_ask and not (is_known or request.origin) and re.search(r"[^\w-]", request.service):
+            raise InvalidRequest(f"Unknown name {request.service!r}: expected a service, or the DNS name of a service or query")
         if request.origin:
             names = self._used
         elif request.unused:

@@ -45,8 +45,11 @@ def _show_callers(args: Arguments) -> None:
 
 def _warn_if_unregistered(client: Client, kind: str, name: str) -> None:
     """Print a warning if the catalog lacks a service or node, because a mistyped name looks like an unused one."""
+    is_dns_name = kind == "service" and "." in name
+    path = "internal/ui/dns-status" if is_dns_name else f"catalog/{kind}"
     with suppress(RequestError):
-        if not client._replace(timeout_seconds=_CATALOG_SECONDS).get(f"/v1/catalog/{kind}/{name}", {"stale": True}).json():
+        found = client._replace(timeout_seconds=_CATALOG_SECONDS).get(f"/v1/{path}/{name}", {"stale": True}).json()
+        if not (found["Instances"] if is_dns_name else found):
             print(f"Warning: the catalog has no {kind} {escape_unprintable(name)} that your token may read.", file=sys.stderr)
 
 
@@ -137,5 +140,5 @@ CALLERS: Final = ArgumentFirstAction(
     "Without SERVICE or a question, it shows all lookups. Each answer ends with the period that it covers, and the agents that "
     "it lacks. Behind a forwarding resolver, the caller is that resolver's machine, and a client that keeps an address does not "
     "ask again. The agents need callers { enabled = true }.",
-    examples=("db", "-node=web1", "-unused", "-missing -since=1h"),
+    examples=("db", "api.service.west.peer.consul", "-node=web1", "-unused", "-missing -since=1h"),
 )

@@ -5,13 +5,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.base.errors import DiscoveryError, InvalidRequest
+from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound
+from discovery.daemon.control import Control
+from discovery.dns.names import PreparedQueryLookup, classify_argument
+from discovery.dns.uses import Uses
 from discovery.http.endpoints.access import server_decides
 from discovery.http.openapi.operation import COMMON, documented
 from discovery.http.request.context import RequestContext
 from discovery.http.response.reply import Reply
 from discovery.http.routes import CATALOG_READS, Route, without_namespaces
 from discovery.model.capabilities import is_unavailable
+from discovery.model.rpc.methods import PREPARED_QUERY_EXECUTE
+from discovery.model.rpc.requests import PreparedQueryExecuteRequest
 from discovery.syntax.duration import Duration
 from discovery.syntax.go_text import go_quote
 
@@ -27,7 +32,7 @@ _NOT_FOUND: Final = 404
     reply=Answer,
 )
 async def read_callers(context: RequestContext) -> Reply:
-    request = _parse_request(context)
+    request = await _resolve_name(context, _parse_request(context))
     try:
         reply = await context.call(CALLERS_READ, request)
     except DiscoveryError as error:
@@ -38,6 +43,8 @@ async def read_callers(context: RequestContext) -> Reply:
             status=_NOT_FOUND,
         ) from None
     if (answer := reply.answer) is not None:
+        if not reply.reported_until and (request.peer or request.query or ("." in request.service and not answer.callers)):
+            raise DiscoveryError("A 0.5.0 server cannot find the callers of this name. Upgrade the servers.", status=503)
         return context.json_reply(replace(answer, end=reply.reported_until or answer.end, time=answer.end))
     if reply.unreachable:
         names = ", ".join(reply.unreachable)
@@ -66,6 +73,25 @@ def _parse_request(context: RequestContext) -> ReadRequest:
         seconds=_parse_seconds(params.get("since")) if params.get("since") else default_seconds,
         **context.request_fields(),
     )
+
+
+async def _resolve_name(context: RequestContext, request: ReadRequest) -> ReadRequest:
+    """Replace a DNS name in `request` by the service under which DNS counts its lookups."""
+    agent = context.api.agent
+    assert isinstance(agent, Control)
+    own = agent.datacenter
+    lookup = classify_argument(request.service, agent.dns.zones, own, requested_datacenter=context.params.get("dc"))
+    uses = Uses(own)
+    uses.add(lookup)
+    if isinstance(lookup, PreparedQueryLookup):
+        query = PreparedQueryExecuteRequest(query_id_or_name=lookup.query, token=request.token, allow_stale=True)
+        # A query that does not exist counts under its own name.
+        with suppress(NotFound):
+            result = await context.call(PREPARED_QUERY_EXECUTE, replace(query, datacenter=lookup.datacenter or own))
+            uses.add_query_result(lookup, result)
+    if use := next(iter(uses.found), None):
+        return replace(request, service=use.service, datacenter=use.datacenter or own, peer=use.peer, query=use.detail)
+    return request
 
 
 def _parse_seconds(text: str) -> int:

@@ -109,6 +109,10 @@ class ReadRequest(Request, frozen=True, kw_only=True):
     """Whether another server has forwarded the request, so that the receiver must not forward it again."""
     origin: str = ""
     """Datacenter that asks for the lookups of its own services. The receiver then asks no further datacenter."""
+    peer: str | None = None
+    """Cluster peer that has `service`: empty for this datacenter, and None if the name does not say where the service is."""
+    query: str = ""
+    """Prepared query that leads to `service`. Its lookups are included even if they led to another service."""
 
 
 class ReadReply(Record, frozen=True, kw_only=True):

@@ -108,6 +108,7 @@ def _read_callers(client: Client, report: _Json) -> _Json:
     except RequestError as error:
         is_off = isinstance(error, StatusError) and error.status == 404
         return {} if is_off else {"Callers": {"Summary": f"unknown. {error}"}}
+    answer["Callers"] = [row for row in answer["Callers"] if row["Datacenter"] == report["Datacenter"] and not row["Peer"]]
     found = callers.describe_callers(answer) if answer["Callers"] else "none seen"
     return {"Callers": {"Summary": f"{found}. {callers.describe_coverage(answer)}", **answer}}
 

@@ -37,7 +37,7 @@ from discovery.dns.names import (
     ReverseLookup,
     ServiceLookup,
     VirtualLookup,
-    classify,
+    classify_argument,
 )
 from discovery.dns.server import DnsServer
 from discovery.dns.wire import AAAA, CNAME, NOERROR, PTR, RD, A, Query, format_name, get_target
@@ -170,17 +170,15 @@ async def examine(context: RequestContext, text: str) -> DnsStatus:
     """Examine a DNS name, or else the service with this name. Raise `DiscoveryError` if the catalog cannot be read."""
     agent = context.api.agent
     identity = await context.identify()
-    # A single label is always a service, because `consul` is both a service and the usual domain.
-    name = _parse(text) if "." in text else ()
-    lookup = classify(name, _get_dns(context).zones) if name else OutOfZone()
+    zones = _get_dns(context).zones
+    lookup = classify_argument(text, zones, agent.datacenter, requested_datacenter=context.params.get("dc"))
+    name = _parse(text)
     if isinstance(lookup, OutOfZone):
         identity.require(SERVICE, Access.READ, text)
         datacenter = "" if context.datacenter == agent.datacenter else context.datacenter
         lookup = ServiceLookup(text, datacenter=datacenter)
-        text = ".".join(filter(None, (text, "service", datacenter, format_name(_get_dns(context).zones.primary))))
+        text = ".".join(filter(None, (text, "service", datacenter, format_name(zones.primary))))
         name = () if "." in lookup.service else _parse(text)
-    elif context.params.get("dc") not in ("", _get_datacenter(lookup) or agent.datacenter):
-        raise InvalidRequest(f"The name {text} is not in the datacenter {context.datacenter}. Put the datacenter into the name")
     authorizer = authorize_imports(identity.authorizer) if getattr(lookup, "peer", "") else identity.authorizer
     return await _Examination(context, authorizer, name, lookup).run(text)
 

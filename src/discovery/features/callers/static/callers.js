@@ -28,10 +28,11 @@ function describeService({ Service, Datacenter, Peer }) {
   return { name: Service + inDatacenter(Datacenter), href };
 }
 
-function describeWay({ Via, Detail, Tag, Address, AddressNode, Node }, isOnNode) {
+function describeWay({ Via, Detail, Tag, Address, AddressNode, Node, Peer, Datacenter }, isOnNode) {
   const way = (WAYS[Via] ?? Via) + (Detail && `${Via === "upstream" ? " of" : ""} ${Detail}`);
   const source = Address && (isOnNode ? `from ${AddressNode || Address} at the agent ${Node}` : `at the agent ${Node}`);
-  return [way, Tag && `tag ${Tag}`, source].filter(Boolean).join(", ");
+  const place = Peer ? ` of the peer ${Peer}` : inDatacenter(Datacenter);
+  return [way, !isOnNode && place && `service${place}`, Tag && `tag ${Tag}`, source].filter(Boolean).join(", ");
 }
 
 /** Return the rows of the list: open watches and streams first, and then by the time of the last lookup. */
