@@ -3,9 +3,11 @@
 A text that says that a service has no callers must continue with `describe_coverage`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any, Final, TypeAlias
+
+from discovery.base.identifiers import fold
 
 from .wording import format_names, format_seconds
 
@@ -21,6 +23,12 @@ _REASONS: Final = {
     "datacenter": "does not answer, or has the feature off",
     "peers": "their lookups are not visible here",
 }
+
+
+def has_match(tag: str, instances: Iterable[Iterable[str]]) -> bool:
+    """Return whether one of `instances`, each given by its tags, has all the comma-separated tags of a lookup."""
+    wanted = set(fold(tag).split(",")) - {""}
+    return any(wanted.issubset(fold(",".join(tags)).split(",")) for tags in instances)
 
 
 def name_caller(caller: Json) -> str:

@@ -1,4 +1,4 @@
-"""Warning of `maint` and `services drain` when a service that is in use loses its last healthy instance."""
+"""Warning of `maint` and `services drain` when a service or tag that is in use loses its last healthy instance."""
 
 import shlex
 import sys
@@ -7,11 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from discovery.api_client.callers import (
-    PATH,
-    Json,
-    describe_callers,
-)
+from discovery.api_client.callers import PATH, Json, describe_callers, has_match
 from discovery.api_client.client import Client, Params, RequestError, Response
 from discovery.api_client.errors import EndpointError
 from discovery.base.identifiers import fold
@@ -50,15 +46,19 @@ class _LastInstances:
         names = names or self._read_names(node)
         node = node or self._read_own_node()
         for name in sorted({fold(name): name for name in names}.values()):
-            instances = self._get(f"/v1/health/service/{name}")
-            if not self._took_last(node, instances.json()):
+            response = self._get(f"/v1/health/service/{name}")
+            taken, left = self._list_healthy_tags(node, response.json())
+            if taken is not None and all(has_match(",".join(tags), left) for tags in taken):
                 continue
             answer = self._get(PATH, {"service": name, "since": f"{_IN_USE_DAYS}d"}).json()
-            if answer["Callers"]:
-                is_filtered = "x-consul-results-filtered-by-acls" in instances.headers
+            rows = [row for row in answer["Callers"] if not (row["Peer"] or has_match(row["Tag"], left))]
+            if rows := [row for row in rows if not left or taken is None or has_match(row["Tag"], taken)]:
+                tags = f" with the tag {' or '.join(sorted({row['Tag'] for row in rows}))}" if left else ""
+                is_filtered = "x-consul-results-filtered-by-acls" in response.headers
                 yield (
-                    f"{name} has no healthy instance left{' that your token may read' * is_filtered}, but it is in use by "
-                    f'{describe_callers(answer)}. Run "{program_name()} callers {shlex.quote(name)}" for details.'
+                    f"{name} has no healthy instance left{tags}{' that your token may read' * is_filtered}, but it is in use by "
+                    f"{describe_callers(answer | {'Callers': rows})}. "
+                    f'Run "{program_name()} callers {shlex.quote(name)}" for details.'
                 )
 
     def _get(self, path: str, params: Params | None = None) -> Response:
@@ -81,15 +81,17 @@ class _LastInstances:
     def _is_changed(self, service: Json) -> bool:
         return not self._ids or fold(service["ID"]) in self._ids
 
-    def _took_last(self, node: str, instances: Sequence[Json]) -> bool:
-        """Return whether only the changed instances were healthy. The catalog may or may not have the change yet."""
+    def _list_healthy_tags(self, node: str, instances: Sequence[Json]) -> tuple[list[list[str]] | None, list[list[str]]]:
+        """Return the tags of the changed and of the other healthy instances, whether or not the catalog has the change yet."""
         added = "_service_maintenance:" if self._ids else "_node_maintenance"
-        were_healthy = []
+        changed = []
+        left = []
         for instance in instances:
+            tags = instance["Service"].get("Tags") or []
             failed = [check["CheckID"] for check in instance["Checks"] or () if check["Status"] not in ("passing", "warning")]
             if fold(instance["Node"]["Node"]) == fold(node) and self._is_changed(instance["Service"]):
-                were_healthy.append(all(check_id.startswith(added) for check_id in failed))
+                changed.append((tags, all(check_id.startswith(added) for check_id in failed)))
             elif not failed:
-                return False
+                left.append(tags)
         # After a drain without a waiting time, the instances may be gone.
-        return any(were_healthy) or not were_healthy
+        return ([tags for tags, was_healthy in changed if was_healthy] if changed else None), left

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, NODE, QUERY, SERVICE, Access
+from discovery.api_client.callers import has_match
 from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.model.mesh.config_entries import WILDCARD
@@ -57,6 +58,7 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """The services that are neither proxies nor gateways, nor `consul`."""
     exported: Collection[str] = ()
     """The services that cluster peers may use. `*` stands for all."""
+    list_tags: Callable[[str], Iterable[Iterable[str]]] = lambda service: ()
     describe_token: Callable[[str], str] = lambda accessor: ""
 
 
@@ -149,6 +151,7 @@ class _Builder:
         self._may_read = cache(lambda resource, name: identity.authorizer.allows(resource, Access.READ, name))
         # The actual rules decide, or the ACLs' report mode would list `acl:read` as missing for every reader.
         self._sees_tokens = identity.authorizer.actual.allows(ACL, Access.READ, "")
+        self._has_match = cache(lambda service, tag: has_match(tag, cluster.list_tags(service)))
         self._format_time = cache(format_time)
         seconds = max(request.seconds, MIN_PERIOD_SECONDS) if request.seconds > 0 else r.RETENTION_SECONDS
         self._asked_start = max(cluster.now - seconds, 0)
@@ -192,8 +195,8 @@ class _Builder:
             self._add_lack(record.node, [_Period(reason, counted_until, cluster.now)])
         elif not is_gone:
             self._reported_until = min(self._reported_until, self._format_time(counted_until))
-        # A folded entry may have lookups from the address of the requested node.
-        folded = record.entries if self._node and self._node != to_key(record.node) else ()
+        # A folded entry may have lookups from the address of the requested node, or of a missing tag.
+        folded = record.entries if self._request.missing or self._node not in ("", to_key(record.node)) else ()
         if dropped := max([record.dropped, *(entry.last for entry in folded if entry.address == ANY)]):
             self._add_lack(record.node, [_Period(s.DROPPED, 0, dropped)])
 
@@ -227,7 +230,10 @@ class _Builder:
             return is_bare_name and not request.origin and entry.service not in cluster.services
         if fold(entry.peer) != (request.peer or ""):
             return is_bare_name
-        return not (request.missing and not request.origin and entry.service in cluster.services)
+        return not (request.missing and not request.origin and self._has_instance(entry.service, entry.tag))
+
+    def _has_instance(self, key: str, tag: str) -> bool:
+        return key in self._cluster.services and (tag in ("", ANY) or self._has_match(self._cluster.services[key], tag))
 
     def _sees_service(self, name: str) -> bool:
         return self._may_read(SERVICE, self._cluster.services.get(to_key(name), name))
@@ -301,7 +307,7 @@ class _Builder:
             self._others_start = max(self._others_start, Timestamp.parse(answer.start) // 10**9)
         for row in answer.callers:
             registered = self._cluster.services.get(to_key(row.service))
-            if self._request.missing and registered:
+            if self._request.missing and self._has_instance(to_key(row.service), row.tag):
                 continue
             if self._sees_service(row.service):
                 self._add_row(replace(row, service=registered or row.service))
