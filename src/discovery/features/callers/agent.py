@@ -1,11 +1,4 @@
-"""Start of the feature in an agent, and the task that saves and reports its record.
-
-| what has happened since the last report | next report                                                      |
-|-----------------------------------------|------------------------------------------------------------------|
-| news (`record.has_news`)                | within seconds; less often after many, and for a large record    |
-| only further lookups                    | after a minute                                                   |
-| nothing                                 | after `record.IDLE_SECONDS`, which shows that the agent counts   |
-"""
+"""Start of the feature in an agent, and the task that saves and reports its record."""
 
 import asyncio
 import logging
@@ -178,13 +171,12 @@ class Reporter:
         """Return the size of the report in bytes."""
         counter = self._counter
         try:
-            if self._sent is None and self._has_servers():
+            if not self._has_servers():
+                self._note_failure("no server has callers.enabled, or one runs Consul")
+            elif self._sent is None:
                 await self._resume()
         except DiscoveryError as error:
             self._note_failure(error.text)
-        else:
-            if not self._has_servers():
-                self._note_failure("no server has callers.enabled, or one runs Consul")
         record = counter.collect()
         data = await self._save(record)
         if self._sent is None or not self._has_servers():
@@ -216,11 +208,10 @@ class Reporter:
 
     async def _read_registered(self) -> None:
         """Protect the registered services from a flood. A lookup with a tag that matches nothing may not show that they exist."""
-        request = DCSpecificRequest(
-            datacenter=self._agent.options.datacenter, token=self._agent.tokens.node_token, allow_stale=True
-        )
+        agent = self._agent
+        request = DCSpecificRequest(datacenter=agent.options.datacenter, token=agent.tokens.node_token, allow_stale=True)
         try:
-            reply = await self._agent.delegate.call(CATALOG_LIST_SERVICES, request)
+            reply = await agent.delegate.call(CATALOG_LIST_SERVICES, request)
         except DiscoveryError as error:
             _log.debug("services not listed, will retry", extra=fields(error=error.text))
         else:

@@ -321,12 +321,8 @@ class _Builder:
         is_known = self._rows or self._service in cluster.services
         if self.may_ask and not (is_known or request.origin) and re.search(r"[^\w-]", request.service):
             raise InvalidRequest(f"Unknown name {request.service!r}: expected a service, or the DNS name of a service or query")
-        if request.origin:
-            names = self._used
-        elif request.unused:
-            names = set(cluster.applications) - self._used
-        else:
-            names = set()
+        unused = set(cluster.applications) - self._used if request.unused else set()
+        names = self._used if request.origin else unused
         visible = sorted(cluster.services.get(name, name) for name in names if self._sees_service(name))
         self._is_hidden |= len(visible) < len(names)
         if self._concerns_peers(visible):
@@ -365,13 +361,8 @@ class _Builder:
         exported = self._cluster.exported
         if request.origin or request.node:
             return False
-        names: Collection[str]
-        if request.unused:
-            names = unused
-        elif request.service:
-            names = [request.service]
-        else:
-            names = exported
+        named = [request.service] if request.service else exported
+        names = unused if request.unused else named
         return any((WILDCARD in exported or to_key(name) in exported) and self._sees_service(name) for name in names)
 
 

@@ -64,23 +64,13 @@ def _format_findings(args: Arguments, answer: Json) -> str:
         return f"{start} registered service is without a lookup."
     if args.flag("missing"):
         return f"{start} lookup of a name without an instance was seen."
-    if args.positional:
-        subject = f" of {args.positional[0]}"
-    elif args.text("node"):
-        subject = f" at {args.text('node')}"
-    else:
-        subject = ""
+    subject = f" at {args.text('node')}" if args.text("node") else "".join(f" of {name}" for name in args.positional)
     return escape_unprintable(f"{start} lookup{subject} was seen.")
 
 
 def _describe_row(caller: Json, answer: Json) -> dict[str, str]:
-    is_remote = caller["Datacenter"] != caller["NodeDatacenter"]
-    if caller["Peer"]:
-        place = f" of peer {caller['Peer']}"
-    elif is_remote:
-        place = f" in {caller['Datacenter']}"
-    else:
-        place = ""
+    datacenter = f" in {caller['Datacenter']}" if caller["Datacenter"] != caller["NodeDatacenter"] else ""
+    place = f" of peer {caller['Peer']}" if caller["Peer"] else datacenter
     description = f" ({caller['TokenDescription']})" if caller["TokenDescription"] else ""
     return {
         "Service": caller["Service"] + place,

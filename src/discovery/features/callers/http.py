@@ -23,7 +23,6 @@ from discovery.syntax.go_text import go_quote
 from .schema import CALLERS_READ, UNUSED_SECONDS, Answer, ReadRequest
 
 _QUESTIONS: Final = ("service", "node", "unused", "missing")
-_NOT_FOUND: Final = 404
 
 
 @documented(
@@ -38,10 +37,7 @@ async def read_callers(context: RequestContext) -> Reply:
     except DiscoveryError as error:
         if not is_unavailable(error):
             raise
-        raise DiscoveryError(
-            "Callers are not recorded, because some servers run Consul. Migrate them first.",
-            status=_NOT_FOUND,
-        ) from None
+        raise DiscoveryError("Callers are not recorded while servers run Consul. Migrate them first.", status=404) from None
     if (answer := reply.answer) is not None:
         if not reply.reported_until and (request.peer or request.query or ("." in request.service and not answer.callers)):
             raise DiscoveryError("A 0.5.0 server cannot find the callers of this name. Upgrade the servers.", status=503)
@@ -54,7 +50,7 @@ async def read_callers(context: RequestContext) -> Reply:
     raise DiscoveryError(
         f"No server of datacenter {go_quote(request.datacenter)} records callers. "
         "Add callers { enabled = true } to the configuration of all agents, and restart them.",
-        status=_NOT_FOUND,
+        status=404,
     )
 
 
