@@ -220,7 +220,7 @@ class _Builder:
         """Return whether the question is about the service of `entry`."""
         request = self._request
         cluster = self._cluster
-        is_same_query = request.query and entry.via != "upstream" and entry.detail == to_key(request.query)
+        is_same_query = bool(request.query) and entry.via != "upstream" and entry.detail == to_key(request.query)
         if self._service and entry.service != self._service and not is_same_query:
             return False
         if not (request.service or request.unused or request.missing or request.origin):
@@ -229,7 +229,7 @@ class _Builder:
         if fold(entry.datacenter or cluster.datacenter) != fold(request.origin or cluster.datacenter):
             return is_bare_name and not request.origin and entry.service not in cluster.services
         if fold(entry.peer) != (request.peer or ""):
-            return is_bare_name
+            return is_bare_name or is_same_query
         return not (request.missing and not request.origin and self._has_instance(entry.service, entry.tag))
 
     def _has_instance(self, key: str, tag: str) -> bool:
