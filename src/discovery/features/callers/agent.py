@@ -150,6 +150,9 @@ class Reporter:
 
     async def stop(self) -> None:
         """Save and report the record for the last time."""
+        if self._agent.is_leaving:
+            # No later start would report the lookups that arrive during the final report.
+            await self._agent.dns.stop()
         data = await self._save(self._counter.collect(is_stopped=True))
         if self._sent is not None and self._has_servers():
             await self._report_stop(data)
