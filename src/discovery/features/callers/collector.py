@@ -104,8 +104,11 @@ class Collector:
     async def receive(self, report: Report) -> ReportReply:
         """Check the sender of a report, and accept it. Raises `DiscoveryError`."""
         member = next((each for each in self._server.members() if each.name == report.node), None)
+        # A server that has left no longer counts as one, but its final report has the same secret as the previous one.
+        known = self.store.run_tags.get(fold(report.node), "") if self.store else ""
+        digest = r.digest(report.secret).encode()
         is_proven = member is not None and (
-            hmac.compare_digest(member.tags.get(r.TAG, "").encode(), r.digest(report.secret).encode())
+            any(hmac.compare_digest(tag.encode(), digest) for tag in (member.tags.get(r.TAG, ""), known))
             or (report.forwarded and parse_server(member) is not None and self._server.is_called_by_server())
         )
         if not is_proven:
@@ -174,9 +177,8 @@ class Collector:
             with suppress(StoreUnavailable):
                 times = await store.read_times()
                 now = int(runtime.time())
-                members = self._server.members()
                 noted = {name: time for name, time in noted.items() if now - time < r.IDLE_SECONDS}
-                lacking = {each.name: each for each in members if _is_lacking(each, times.get(fold(each.name)), now)}
+                lacking = {each.name: each for each in self._server.members() if _is_lacking(each, times, store.run_tags, now)}
                 # An agent may join before it sets its tag, and before its first report.
                 if due := sorted((lacking.keys() & earlier) - noted.keys()):
                     await store.put_copies(await asyncio.to_thread(_encode_notes, [lacking[name] for name in due], now), now)
@@ -257,11 +259,13 @@ def _decode(report: Report, now: int) -> r.Record | None:
     return r.admit(record, now) if abs(record.time - now) <= r.CLOCK_TOLERANCE_SECONDS else None
 
 
-def _is_lacking(member: Member, time: int | None, now: int) -> bool:
-    """Return whether a member does not count, or does not report. `time` is that of its record, if there is one."""
+def _is_lacking(member: Member, times: dict[str, int], run_tags: dict[str, str], now: int) -> bool:
+    """Return whether a member does not count, or does not report in its current run."""
     if r.TAG not in member.tags:
         return member.status == ALIVE
-    return time is None or (member.status == ALIVE and now - time > r.SILENT_SECONDS)
+    key = fold(member.name)
+    is_new_run = bool(run_tags.get(key)) and not run_tags[key].startswith(member.tags[r.TAG])
+    return key not in times or (member.status == ALIVE and (is_new_run or now - times[key] > r.SILENT_SECONDS))
 
 
 def _encode_notes(members: list[Member], now: int) -> list[bytes]:

@@ -59,6 +59,8 @@ class RecordStore(SqliteFile):
         self.id = runtime.create_uuid()
         """Changes whenever sequence numbers may repeat: with each start, and with a new file."""
         self._sequence = 0
+        self.run_tags: dict[str, str] = {}
+        """`run_tag` of each record that was merged since the start, by the folded name of its node."""
         self.is_behind = False
         """Whether the last write has failed, so that the file lacks lookups."""
         self._has_failed = False
@@ -71,7 +73,9 @@ class RecordStore(SqliteFile):
 
     async def read_times(self) -> dict[str, int]:
         """Return the time of each record, by the folded name of its node."""
-        return await self._access(lambda connection: dict(connection.execute("SELECT node, time FROM records").fetchall()))
+        times = await self._access(lambda connection: dict(connection.execute("SELECT node, time FROM records").fetchall()))
+        self.run_tags = {node: self.run_tags.get(node, "") for node in times}
+        return times
 
     async def read_changes(self, after: int) -> Page:
         """Return the first records that have changed after a sequence number."""
@@ -151,15 +155,15 @@ class RecordStore(SqliteFile):
                 _log.warning("another server has sent a damaged record of callers, check its disk", extra=fields(error=error))
                 continue
             # Most copies arrive a second time, through a third server.
-            if not connection.execute(
-                "SELECT 1 FROM records WHERE node = ? AND record = ?", [fold(record.node), data]
-            ).fetchone():
+            row = fold(record.node), data
+            if not connection.execute("SELECT 1 FROM records WHERE node = ? AND record = ?", row).fetchone():
                 self._merge(connection, _find(connection, record.node, now), r.admit(record, now), now)
 
     def _merge(self, connection: sqlite3.Connection, old: r.Record, record: r.Record, now: int) -> r.Record:
         pages = _read_pragma(connection, "page_count") - _read_pragma(connection, "freelist_count")
         is_tight = 2 * pages > _read_pragma(connection, "max_page_count")
         new = r.limit(r.merge(old, record), now, _FEW_SHARED_ENTRIES if is_tight else r.MAX_SHARED_ENTRIES)
+        self.run_tags[fold(new.node)] = new.run_tag
         if new != old:
             self._sequence += 1
             row = fold(new.node), new.time, self._sequence, r.encode(new)
