@@ -63,8 +63,7 @@ def name_lack(lack: Json) -> str:
 
 
 def explain_lack(lack: Json) -> str:
-    reason: str = lack["Reason"]
-    return _REASONS.get(reason, reason)
+    return _REASONS.get(lack["Reason"], str(lack["Reason"]))
 
 
 def has_only_gaps(answer: Json) -> bool:

@@ -333,10 +333,8 @@ class _Builder:
         for node, datacenter, periods in self._lacking:
             # A gap that ends with the start of the answer's period lies before it.
             if within := [each for each in periods if each.end > start or each.reason != s.GAP]:
-                times = (self._format_time(min(max(time, start), cluster.now)) for time in (within[0].start, within[-1].end))
-                lacking.append(
-                    s.Lack(node=node, datacenter=datacenter, reason=within[0].reason, start=next(times), end=next(times))
-                )
+                since, end = (self._format_time(min(max(time, start), cluster.now)) for time in (within[0].start, within[-1].end))
+                lacking.append(s.Lack(node=node, datacenter=datacenter, reason=within[0].reason, start=since, end=end))
             yield
         callers = sorted((row for _, _, row in self._rows), key=_IDENTITY)
         yield

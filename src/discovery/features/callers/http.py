@@ -43,10 +43,8 @@ async def read_callers(context: RequestContext) -> Reply:
             raise DiscoveryError("A 0.5.0 server cannot find the callers of this name. Upgrade the servers.", status=503)
         return context.json_reply(replace(answer, end=reply.reported_until or answer.end, time=answer.end))
     if reply.unreachable:
-        names = ", ".join(reply.unreachable)
-        raise DiscoveryError(
-            f"Callers are not available now. These servers do not respond, or cannot read their records: {names}", status=503
-        )
+        problem = "Callers are not available now. These servers do not respond, or cannot read their records"
+        raise DiscoveryError(f"{problem}: {', '.join(reply.unreachable)}", status=503)
     raise DiscoveryError(
         f"No server of datacenter {go_quote(request.datacenter)} records callers. "
         "Add callers { enabled = true } to the configuration of all agents, and restart them.",
