@@ -99,7 +99,7 @@ def list_uses(answer: s.Answer) -> list[tuple[str, str]]:
 
 def test_service_has_only_its_own_callers_in_any_spelling() -> None:
     entry = Entry("db", "http", tag="v2", address="10.0.0.2", accessor=TOKEN, count=7, first=START, last=NOW - 5)
-    answer = ask(record("a", entry, use("web"), use("db", datacenter="dc2"), use("db", peer="east")), service="dB")
+    answer = ask(record("a", entry, use("web"), use("db", datacenter="dc2"), use("db", peer="east")), service="dB", peer="")
     row = s.Caller(service="DB", datacenter="dc1", node="a", node_datacenter="dc1", address="10.0.0.2", address_node="b")
     row = replace(row, via="http", tag="v2", accessor_id=TOKEN, token_description="billing", count=7)
     row = replace(row, first=format_time(START), last=format_time(NOW - 5))
@@ -128,6 +128,13 @@ def test_unused_services_have_no_lookup_in_the_period() -> None:
 def test_missing_names_have_no_instance_now() -> None:
     uses = record("a", use("web"), use("old", is_known=True), use("typo"), use("far", datacenter="dc2"))
     assert list_uses(ask(uses, missing=True)) == [("old", "a"), ("typo", "a")]
+
+
+@pytest.mark.parametrize(("tag", "is_missing"), [("", False), ("V1", False), ("blue,v1", False), ("v3", True), ("v1,v2", True)])
+def test_tags_are_missing_unless_one_instance_has_them_all(tag: str, is_missing: bool) -> None:
+    cluster = replace(CLUSTER, list_tags=lambda name: [["v1", "Blue"], ["v2"]])
+    assert len(ask(record("a", use("web", tag=tag)), cluster=cluster, missing=True).callers) == is_missing
+    assert not ask(record("a", use("web", tag=ANY, address=ANY)), cluster=cluster, missing=True).complete
 
 
 def test_open_use_counts_as_use_now_while_its_agent_reports() -> None:
@@ -190,7 +197,7 @@ def test_agent_that_does_not_report_is_lacking_since_its_last_report(member: Mem
 
 def test_agent_that_this_server_has_not_seen_yet_is_down() -> None:
     assert ask(cluster=replace(CLUSTER, agents={"c": "C"})).lacking == [lack("C", s.DOWN)]
-    assert ask(record("c", periods=[Period(START, NOW - HOUR, True)])).lacking == [lack("c", s.DOWN, NOW - HOUR)]
+    assert ask(record("c", periods=[Period(START, NOW - HOUR)])).lacking == [lack("c", s.DOWN, NOW - HOUR)]
 
 
 def test_agent_that_is_gone_lacks_only_what_a_crash_has_lost() -> None:
@@ -216,6 +223,33 @@ def test_agent_that_joined_later_is_no_gap_unless_it_ran_without_counting() -> N
     assert ask(record("a", periods=[Period(NOW - HOUR, NOW)], first=NOW - DAY)).lacking == [
         lack("a", s.GAP, NOW - DAY, NOW - HOUR)
     ]
+
+
+def test_restart_that_enables_the_feature_is_no_gap() -> None:
+    assert ask(record("a", periods=[Period(START + RESTART_SECONDS, NOW)], first=START)).complete
+
+
+@pytest.mark.parametrize(
+    ("status", "age", "run_tag", "is_complete"),
+    [
+        (LEFT, HOUR, "1", True),
+        (LEFT, HOUR, "", True),
+        (LEFT, HOUR, "2", False),
+        (FAILED, RESTART_SECONDS, "1", True),
+        (FAILED, RESTART_SECONDS + 1, "1", False),
+    ],
+)
+def test_final_report_covers_a_leave_or_a_short_restart(status: int, age: int, run_tag: str, is_complete: bool) -> None:
+    stopped = replace(record("c", periods=[Period(START, NOW - age, True)]), run_tag=run_tag)
+    assert ask(stopped, cluster=with_member(Member("c", status))).complete == is_complete
+
+
+@pytest.mark.parametrize("seconds", [1, 300, 400, HOUR])
+def test_complete_answer_ends_with_a_report_inside_its_period(seconds: int) -> None:
+    for age in range(0, 600, 10):
+        reply = reply_to([record("a", periods=[Period(START, NOW - age)])], seconds=seconds)
+        assert reply.answer is not None
+        assert not reply.answer.complete or reply.answer.start < format_time(NOW - age) == reply.reported_until
 
 
 def test_time_before_any_agent_counted_is_no_gap() -> None:

@@ -126,6 +126,29 @@ def test_commands_are_no_callers(agents: tuple[Agent, Agent]) -> None:
     assert {count for _, count in list_callers(client)} == {1}
 
 
+def test_tag_that_loses_its_last_instance_is_reported(tmp_path: Path) -> None:
+    with run_agent(tmp_path, "n1", "-dev", ENABLED) as agent:
+        for tag in ("Primary", "replica"):
+            put(agent, "agent/service/register", {"ID": tag, "Name": "redis", "Tags": [tag, "v1"]})
+        for name in ("primary.redis.service", "v1.redis.service", "replica.redis.service.west.peer"):
+            agent.dns(f"{name}.consul")
+        until(lambda: len(list_callers(agent)) == 3, "the report")
+        assert run(agent, "maint -enable -service=replica").err == ""
+        assert run(agent, "maint -disable -service=replica").code == 0
+        assert "redis" not in run(agent, "callers -missing").out
+        for command in ("maint -enable -service=Primary", "services drain -wait=1s Primary"):
+            assert "redis has no healthy instance left with the tag primary, but" in run(agent, command).err
+        until(lambda: [row["Tag"] for row in agent.http("GET", "/v1/callers?missing")["Callers"]] == ["primary"], "the tag")
+
+
+def test_callers_accepts_dns_names_of_services_only(agents: tuple[Agent, Agent]) -> None:
+    _, client = agents
+    assert " c1 " in run(client, "callers ONLY.service.consul.").out
+    assert run(client, "callers idle.service.consul").err == ""
+    assert "the catalog has no service" in run(client, "callers onyl.service.consul").err
+    assert run(client, "callers c1.node.consul").code == 1
+
+
 def test_only_callers_mentions_the_feature_while_it_is_off(tmp_path: Path) -> None:
     with run_agent(tmp_path, "n1", "-dev") as agent:
         register(agent, "db")

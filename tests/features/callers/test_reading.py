@@ -8,6 +8,7 @@ from typing import Final
 
 import pytest
 
+from discovery.features.callers.answer import RESTART_SECONDS
 from tests.framework.agents import BackEnd, Cluster, run_agent, running
 from tests.framework.waiting import until
 
@@ -51,7 +52,7 @@ def test_agent_that_turns_the_feature_on_later_has_a_gap(tmp_path: Path, back_en
     server.flags += (ENABLED,)
     with running(cluster):
         assert list_lacking(server) == [("c1", "off")]
-        back_end.sleep(45)
+        back_end.sleep(RESTART_SECONDS + 15)
         client.signal(signal.SIGTERM)
         client.wait()
         client.flags += (ENABLED,)
@@ -102,8 +103,9 @@ def test_other_datacenter_adds_its_callers_or_is_lacking(tmp_path: Path, is_enab
         until(partial(far.http, "GET", "/v1/catalog/service/web?dc=dc1"), "a lookup in the other datacenter")
         if is_enabled:
             until(lambda: list_uses(near, "service=web") == [("web", "far")], "the caller in the other datacenter")
-            assert list_uses(far, "service=web&dc=dc1") == [("web", "far")]
-            assert (list_uses(far, "service=web"), list_uses(far, "missing")) == ([], [])
+            for name in ("web", "web&dc=dc1", "web.service.dc1.consul", "_web._tcp.dc1.dc.consul"):
+                assert list_uses(far, f"service={name}") == [("web", "far")]
+            assert (list_uses(far, "service=web.service.consul"), list_uses(far, "missing")) == ([], [])
             assert (ask(near, "unused")["Unused"], list_lacking(near)) == (["db"], [])
             far.signal(signal.SIGSTOP)
         else:

@@ -153,7 +153,7 @@ def test_idle_agents_send_every_few_minutes_and_stay_current(tmp_path: Path, bac
             assert len(ends) == 12
             assert time_of_day() - min(ends) < r.SILENT_SECONDS
         assert 3 <= calls.count("Callers.Report") <= 4
-        assert 2 * 6 <= calls.count("Callers.Changes") <= 3 * 6
+        assert 17 * 6 <= calls.count("Callers.Changes") <= 18 * 6
 
 
 @pytest.mark.long

@@ -79,6 +79,14 @@ def test_empty_answer_states_its_period_and_all_that_it_lacks(agent: FakeAgent, 
     assert not [text for text in texts if "lacks no agent" in text]
 
 
+def test_past_gaps_are_summed_up_and_ages_count_from_now(agent: FakeAgent) -> None:
+    gaps = [Lack(node=f"n{day}", reason="gap", start=START, end=f"2030-01-0{day}T08:00:00Z") for day in (3, 2)]
+    agent.set_response("GET /v1/callers?service=db", encode_answer(create_caller(), lacking=gaps, time="2030-01-31T08:00:40Z"))
+    lines = agent.run("callers", "db").out.splitlines()
+    assert lines[1].endswith(" 40 s ago")
+    assert lines[3].endswith(", until 40 s ago. It is complete since 2030-01-03T08:00:00Z, and has gaps before that.")
+
+
 def test_text_of_a_caller_cannot_add_a_line_or_reach_the_terminal(agent: FakeAgent) -> None:
     text = "x\nIt lacks no agent.\x1b[2J\u202e"
     row = create_caller(**dict.fromkeys(("service", "peer", "node", "tag", "detail", "token_description"), text))

@@ -24,7 +24,7 @@ def test_tabs_show_callers_and_uses_with_what_is_lacking(tab: Tab, agent: Agent,
 
         tab.open(server, "dc1/services/idle")
         tab.page.get_by_role("link", name="Callers").click()
-        tab.expect_text("No lookup was recorded in this period.", "uncounted", "forwarding resolver")
+        tab.expect_text("No lookup was recorded in this period.", "No data from uncounted for", "forwarding resolver")
         tab.open(server, "dc1/services/db/callers?filter=tag:primary")
         expect(tab.rows).to_contain_text(["DNS, tag primary"])
         expect(tab.names).to_have_text(["app1"])
