@@ -114,7 +114,7 @@ class Reader:
             services=services,
             applications=applications,
             exported={to_key(each["Name"]) for each in exports if each.get("Consumers")},
-            list_tags=lambda name: (instances.rows[key].tags for key in instances.by_name.get(fold(name), ())),
+            list_tags=lambda name: (instances.rows[key].tags for key in instances.by_name[fold(name)]),
             describe_token=describe_token,
         )
 
