@@ -44,7 +44,7 @@ def sort_by_last_use(callers: Sequence[Json]) -> list[Json]:
 
 def format_last_use(caller: Json, answer: Json) -> str:
     """Return a text such as `5 min ago`. The age is by the server's clock."""
-    return "now (open)" if caller["Open"] else f"{_format_span(caller['Last'], answer.get('Time', answer['To']))} ago"
+    return "now (open)" if caller["Open"] else f"{_format_span(caller['Last'], answer.get('Time') or answer['To'])} ago"
 
 
 def describe_callers(answer: Json) -> str:

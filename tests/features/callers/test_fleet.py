@@ -83,19 +83,19 @@ def fleet(tmp_path: Path, back_end: BackEnd, seed: int, monkeypatch: pytest.Monk
     call = Reporter._call
 
     async def send(reporter: Reporter, data: bytes) -> ReportReply:
-        if reporter._node in fleet.blocked:
+        if reporter._node in running.blocked:
             raise RequestFailed("connection refused")
-        if data and fleet.rng.random() < 0.5:
+        if data and running.rng.random() < 0.5:
             # The record of a 0.5.0 agent has only these fields.
             data = r.encode(r.Record(*msgspec.structs.astuple(r.decode(data))[:7]))
         return await call(reporter, data)
 
     with run_cluster(tmp_path, 3 if seed % 2 else 1) as cluster:
-        fleet = Fleet(cluster, back_end, seed)
+        running = Fleet(cluster, back_end, seed)
         wait_for_reports(cluster)
         monkeypatch.setattr(Reporter, "_call", send)
-        fleet.wait(10)
-        yield fleet
+        running.wait(10)
+        yield running
 
 
 def test_healthy_fleet_gets_complete_answers(fleet: Fleet) -> None:

@@ -238,4 +238,4 @@ def test_service_of_another_datacenter_shows_its_remote_callers_also_after_a_fai
         assert here.http("GET", "/v1/query/nearest/execute")["Datacenter"] == "dc2"
         query: Report = {Row("db", "here", "query", "", detail="nearest"): 2}
         expect(there, query | {Row("db", "here", "dns", ""): 1}, "service=db")
-        expect(here, query, "service=db")
+        expect(here, query, "service=db.service.consul")
