@@ -3,9 +3,11 @@
 A text that says that a service has no callers must continue with `describe_coverage`.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any, Final, TypeAlias
+
+from discovery.base.identifiers import fold
 
 from .wording import format_names, format_seconds
 
@@ -23,6 +25,12 @@ _REASONS: Final = {
 }
 
 
+def has_match(tag: str, instances: Iterable[Iterable[str]]) -> bool:
+    """Return whether one of `instances`, each given by its tags, has all the comma-separated tags of a lookup."""
+    wanted = set(fold(tag).split(",")) - {""}
+    return any(wanted.issubset(fold(",".join(tags)).split(",")) for tags in instances)
+
+
 def name_caller(caller: Json) -> str:
     """Return the machine that has asked: its node, or else its address."""
     name: str = (caller["AddressNode"] or caller["Address"]) if caller["Address"] else caller["Node"]
@@ -36,7 +44,7 @@ def sort_by_last_use(callers: Sequence[Json]) -> list[Json]:
 
 def format_last_use(caller: Json, answer: Json) -> str:
     """Return a text such as `5 min ago`. The age is by the server's clock."""
-    return "now (open)" if caller["Open"] else f"{_format_span(caller['Last'], answer['To'])} ago"
+    return "now (open)" if caller["Open"] else f"{_format_span(caller['Last'], answer.get('Time') or answer['To'])} ago"
 
 
 def describe_callers(answer: Json) -> str:
@@ -55,14 +63,21 @@ def name_lack(lack: Json) -> str:
 
 
 def explain_lack(lack: Json) -> str:
-    reason: str = lack["Reason"]
-    return _REASONS.get(reason, reason)
+    return _REASONS.get(lack["Reason"], str(lack["Reason"]))
+
+
+def has_only_gaps(answer: Json) -> bool:
+    """Return whether an answer is complete apart from gaps in the past."""
+    return {lack["Reason"] for lack in answer["Lacking"]} == {"gap"} and not (answer["Hidden"] or answer["Truncated"])
 
 
 def describe_coverage(answer: Json) -> str:
     """Return sentences with the period of an answer, and with all that it lacks."""
-    sentences = [f"The answer covers {_format_span(answer['From'], answer['To'])}, since {answer['From']}."]
-    if lacking := dict.fromkeys(f"{name_lack(lack)} ({explain_lack(lack)})" for lack in answer["Lacking"]):
+    until = f", until {_format_span(answer['To'], answer['Time'])} ago" if answer.get("Time", "") > answer["To"] else ""
+    sentences = [f"The answer covers {_format_span(answer['From'], answer['To'])}, since {answer['From']}{until}."]
+    if has_only_gaps(answer):
+        sentences.append(f"It is complete since {max(lack['To'] for lack in answer['Lacking'])}, and has gaps before that.")
+    elif lacking := dict.fromkeys(f"{name_lack(lack)} ({explain_lack(lack)})" for lack in answer["Lacking"]):
         sentences.append(f"It lacks {format_names(list(lacking))}.")
     if answer["Hidden"]:
         sentences.append("It lacks the services and nodes that your token may not read.")

@@ -1,10 +1,12 @@
 """Answers to questions about callers, computed from the records of one datacenter. The module is pure.
 
 An answer must never suggest that a service has no callers where it cannot know. So each time in which an agent may have had
-lookups that its record lacks becomes a `Lack`. Times are whole seconds since 1970 until they enter the answer.
+lookups that its record lacks becomes a `Lack`. Lookups that are not due for a report yet are no `Lack`: the answer's period ends
+before them, with the oldest last report of a running agent. Times are whole seconds since 1970 until they enter the answer.
 """
 
 import heapq
+import re
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from functools import cache
 from itertools import count
@@ -16,19 +18,22 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity
 from discovery.acl.permissions import ACL, NODE, QUERY, SERVICE, Access
+from discovery.api_client.callers import has_match
+from discovery.base.errors import InvalidRequest
 from discovery.base.identifiers import fold
 from discovery.model.mesh.config_entries import WILDCARD
-from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, Member
+from discovery.model.server_members import ALIVE, CAPABILITIES_TAG, LEFT, Member
 from discovery.state.lookup import is_uuid
 from discovery.syntax.timestamp import Timestamp
 
+from . import record as r
 from . import schema as s
-from .record import ANY, CLOCK_TOLERANCE_SECONDS, RETENTION_SECONDS, SILENT_SECONDS, TAG, Entry, Record, find_earlier, shorten
+from .record import ANY, Entry, Record
 
-MIN_PERIOD_SECONDS: Final = 300
-"""Shortest period of an answer. An agent reports a repeated lookup late, so a shorter period could miss a steady caller."""
+MIN_PERIOD_SECONDS: Final = r.SILENT_SECONDS + r.BUSY_SECONDS
+"""Shortest requested period. Each agent that is not silent has then reported at least the first minute of it."""
 RESTART_SECONDS: Final = 120
-"""Longest time between an orderly stop and the next start that is no gap. In a longer one, the feature may have been off."""
+"""Longest time before a start that counts as an orderly restart, including the restart that enables the feature."""
 GONE_SECONDS: Final = 24 * 3600
 """Time for which an agent counts as down after its last report, even if gossip and the catalog have forgotten it."""
 
@@ -53,6 +58,7 @@ class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """The services that are neither proxies nor gateways, nor `consul`."""
     exported: Collection[str] = ()
     """The services that cluster peers may use. `*` stands for all."""
+    list_tags: Callable[[str], Iterable[Iterable[str]]] = lambda service: ()
     describe_token: Callable[[str], str] = lambda accessor: ""
 
 
@@ -64,7 +70,7 @@ class _Period(NamedTuple):
 
 def to_key(name: str) -> str:
     """Return a name as the entries of a record spell it."""
-    return shorten(fold(name))
+    return r.shorten(fold(name))
 
 
 def format_time(seconds: int) -> str:
@@ -94,33 +100,44 @@ def compute(
     return (yield from builder.finish())
 
 
+def _has_final_report(record: Record) -> bool:
+    """Return whether an agent has reported its orderly stop, and no server has seen it run since."""
+    return any(last.is_stopped and record.time <= last.end + r.CLOCK_TOLERANCE_SECONDS for last in record.periods[-1:])
+
+
 def _find_reason(record: Record, cluster: Cluster) -> str:
-    """Return why the agent of a record does not report now. The text is empty if it does, or if it is gone for good."""
+    """Return why the agent of a record does not report now. The text is empty if it does, restarts, or is gone for good."""
     key = to_key(record.node)
     member = cluster.members.get(key)
+    age = cluster.now - record.time
     if member is None:
-        return s.DOWN if key in cluster.agents or cluster.now - record.time < GONE_SECONDS else ""
+        return s.DOWN if key in cluster.agents or (age < GONE_SECONDS and not _has_final_report(record)) else ""
     if member.status != ALIVE:
-        return s.DOWN
+        is_same_run = r.TAG in member.tags and (not record.run_tag or record.run_tag.startswith(member.tags[r.TAG]))
+        # An agent that has not left may have restarted behind a partition, where it serves stale answers.
+        is_expected = member.status == LEFT or age <= RESTART_SECONDS
+        return "" if _has_final_report(record) and is_same_run and is_expected else s.DOWN
     if CAPABILITIES_TAG not in member.tags:
         return s.CONSUL
-    if TAG not in member.tags:
+    if r.TAG not in member.tags:
         return s.OFF
-    return "" if record.periods and cluster.now - record.periods[-1].end <= SILENT_SECONDS else s.SILENT
+    return "" if record.periods and cluster.now - record.periods[-1].end <= r.SILENT_SECONDS else s.SILENT
 
 
 def _find_gaps(record: Record, *, is_gone: bool) -> Iterator[_Period]:
     """Yield the earlier times in which an agent ran without counting, or lost its counts, oldest first."""
     end = record.first
-    tolerance = CLOCK_TOLERANCE_SECONDS
+    tolerance = RESTART_SECONDS
+    stayed_stopped = False
     for period in record.periods:
-        if period.start - end > tolerance:
+        if period.start - end > tolerance and not stayed_stopped:
             yield _Period(s.GAP, end, period.start)
         end = period.end
         tolerance = RESTART_SECONDS if period.is_stopped else 0
-    if is_gone and (not record.periods or not record.periods[-1].is_stopped or record.time > end + CLOCK_TOLERANCE_SECONDS):
+        stayed_stopped = period.is_stopped and bool(record.run_tag) and end >= record.unverified_until
+    if is_gone and not _has_final_report(record):
         # It may have counted until its next report was due.
-        yield _Period(s.GAP, end, record.time + SILENT_SECONDS)
+        yield _Period(s.GAP, end, record.time + r.SILENT_SECONDS)
 
 
 class _Builder:
@@ -134,16 +151,18 @@ class _Builder:
         self._may_read = cache(lambda resource, name: identity.authorizer.allows(resource, Access.READ, name))
         # The actual rules decide, or the ACLs' report mode would list `acl:read` as missing for every reader.
         self._sees_tokens = identity.authorizer.actual.allows(ACL, Access.READ, "")
+        self._has_match = cache(lambda service, tag: has_match(tag, cluster.list_tags(service)))
         self._format_time = cache(format_time)
-        seconds = max(request.seconds, MIN_PERIOD_SECONDS) if request.seconds > 0 else RETENTION_SECONDS
+        seconds = max(request.seconds, MIN_PERIOD_SECONDS) if request.seconds > 0 else r.RETENTION_SECONDS
         self._asked_start = max(cluster.now - seconds, 0)
-        self._oldest = max(self._asked_start, cluster.now - RETENTION_SECONDS)
+        self._oldest = max(self._asked_start, cluster.now - r.RETENTION_SECONDS)
         self._first = cluster.now
         """Start of the first period of any agent."""
         self._kept_since = 0
         """Time of the first report. Before it, no server noted the agents that did not count, or kept those that are gone."""
         self._others_start = 0
         """Time since which all other datacenters have counted."""
+        self._reported_until = format_time(cluster.now)
         self._rows: list[tuple[str, int, s.Caller]] = []
         """Heap with the earliest last use at its top."""
         self._numbers = count()
@@ -165,16 +184,19 @@ class _Builder:
     def add_record(self, record: Record) -> None:
         cluster = self._cluster
         reason = _find_reason(record, self._cluster)
-        is_gone = not reason and to_key(record.node) not in cluster.members
+        member = cluster.members.get(to_key(record.node))
+        is_gone = not reason and (member is None or member.status == LEFT)
         if record.periods:
             self._first = min(self._first, record.periods[0].start)
-        self._kept_since = find_earlier(self._kept_since, record.kept_since)
+        self._kept_since = r.find_earlier(self._kept_since, record.kept_since)
         counted_until = record.periods[-1].end if record.periods else record.first
         self._add_lack(record.node, _find_gaps(record, is_gone=is_gone))
         if reason:
             self._add_lack(record.node, [_Period(reason, counted_until, cluster.now)])
-        # A folded entry may have lookups from the address of the requested node.
-        folded = record.entries if self._node and self._node != to_key(record.node) else ()
+        elif not is_gone:
+            self._reported_until = min(self._reported_until, self._format_time(counted_until))
+        # A folded entry may have lookups from the address of the requested node, or of a missing tag.
+        folded = record.entries if self._request.missing or self._node not in ("", to_key(record.node)) else ()
         if dropped := max([record.dropped, *(entry.last for entry in folded if entry.address == ANY)]):
             self._add_lack(record.node, [_Period(s.DROPPED, 0, dropped)])
 
@@ -198,13 +220,20 @@ class _Builder:
         """Return whether the question is about the service of `entry`."""
         request = self._request
         cluster = self._cluster
-        if self._service and entry.service != self._service:
+        is_same_query = bool(request.query) and entry.via != "upstream" and entry.detail == to_key(request.query)
+        if self._service and entry.service != self._service and not is_same_query:
             return False
         if not (request.service or request.unused or request.missing or request.origin):
             return True
-        if entry.peer or fold(entry.datacenter or cluster.datacenter) != fold(request.origin or cluster.datacenter):
-            return False
-        return not (request.missing and not request.origin and entry.service in cluster.services)
+        is_bare_name = bool(request.service) and request.peer is None
+        if fold(entry.datacenter or cluster.datacenter) != fold(request.origin or cluster.datacenter):
+            return is_bare_name and not request.origin and entry.service not in cluster.services
+        if fold(entry.peer) != (request.peer or ""):
+            return is_bare_name or is_same_query
+        return not (request.missing and not request.origin and self._has_instance(entry.service, entry.tag))
+
+    def _has_instance(self, key: str, tag: str) -> bool:
+        return key in self._cluster.services and (tag in ("", ANY) or self._has_match(self._cluster.services[key], tag))
 
     def _sees_service(self, name: str) -> bool:
         return self._may_read(SERVICE, self._cluster.services.get(to_key(name), name))
@@ -215,8 +244,11 @@ class _Builder:
         address_node = cluster.addresses.get(entry.address, "")
         if self._node and self._node not in (to_key(node), to_key(address_node)):
             return None
-        service = cluster.services.get(entry.service) or self._request.service or entry.service
-        if not (self._may_read(SERVICE, service) and self._may_read(NODE, node) and self._may_read(NODE, address_node or node)):
+        is_named = entry.service == self._service
+        service = cluster.services.get(entry.service, self._request.service if is_named else entry.service)
+        sees_nodes = self._may_read(NODE, node) and self._may_read(NODE, address_node or node)
+        reveals_query = self._request.query and not (is_named or self._sees_detail(entry))
+        if reveals_query or not (sees_nodes and self._may_read(SERVICE, service)):
             self._is_hidden = True
             return None
         accessor = entry.accessor if self._sees_tokens else ""
@@ -268,13 +300,14 @@ class _Builder:
             return
         self._is_hidden |= answer.hidden
         self._is_truncated |= answer.truncated
+        self._reported_until = min(self._reported_until, reply.reported_until or answer.end)
         self._used.update(reply.used)
         self._lacking_elsewhere += answer.lacking
         if reply.is_short:
             self._others_start = max(self._others_start, Timestamp.parse(answer.start) // 10**9)
         for row in answer.callers:
             registered = self._cluster.services.get(to_key(row.service))
-            if self._request.missing and registered:
+            if self._request.missing and self._has_instance(to_key(row.service), row.tag):
                 continue
             if self._sees_service(row.service):
                 self._add_row(replace(row, service=registered or row.service))
@@ -285,12 +318,11 @@ class _Builder:
     def finish(self) -> Generator[None, None, s.ReadReply]:
         request = self._request
         cluster = self._cluster
-        if request.origin:
-            names = self._used
-        elif request.unused:
-            names = set(cluster.applications) - self._used
-        else:
-            names = set()
+        is_known = self._rows or self._service in cluster.services
+        if self.may_ask and not (is_known or request.origin) and re.search(r"[^\w-]", request.service):
+            raise InvalidRequest(f"Unknown name {request.service!r}: expected a service, or the DNS name of a service or query")
+        unused = set(cluster.applications) - self._used if request.unused else set()
+        names = self._used if request.origin else unused
         visible = sorted(cluster.services.get(name, name) for name in names if self._sees_service(name))
         self._is_hidden |= len(visible) < len(names)
         if self._concerns_peers(visible):
@@ -301,10 +333,8 @@ class _Builder:
         for node, datacenter, periods in self._lacking:
             # A gap that ends with the start of the answer's period lies before it.
             if within := [each for each in periods if each.end > start or each.reason != s.GAP]:
-                times = (self._format_time(min(max(time, start), cluster.now)) for time in (within[0].start, within[-1].end))
-                lacking.append(
-                    s.Lack(node=node, datacenter=datacenter, reason=within[0].reason, start=next(times), end=next(times))
-                )
+                since, end = (self._format_time(min(max(time, start), cluster.now)) for time in (within[0].start, within[-1].end))
+                lacking.append(s.Lack(node=node, datacenter=datacenter, reason=within[0].reason, start=since, end=end))
             yield
         callers = sorted((row for _, _, row in self._rows), key=_IDENTITY)
         yield
@@ -320,7 +350,8 @@ class _Builder:
             hidden=self._is_hidden,
             truncated=self._is_truncated,
         )
-        return s.ReadReply(answer=answer, used=visible if request.origin else [], is_short=is_short and self.may_ask)
+        reply = s.ReadReply(answer=answer, used=visible if request.origin else [], is_short=is_short and self.may_ask)
+        return replace(reply, reported_until=max(start_text, self._reported_until))
 
     def _concerns_peers(self, unused: list[str]) -> bool:
         """Return whether cluster peers may use a service that the question is about."""
@@ -328,13 +359,8 @@ class _Builder:
         exported = self._cluster.exported
         if request.origin or request.node:
             return False
-        names: Collection[str]
-        if request.unused:
-            names = unused
-        elif request.service:
-            names = [request.service]
-        else:
-            names = exported
+        named = [request.service] if request.service else exported
+        names = unused if request.unused else named
         return any((WILDCARD in exported or to_key(name) in exported) and self._sees_service(name) for name in names)
 
 

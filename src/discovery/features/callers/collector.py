@@ -5,7 +5,7 @@ A report needs `node:write`. Agents often share a token, so it also needs the se
 tags have no space for a digest, so only a server can send the report of a server.
 
 Each server with the feature keeps one call of `Callers.Changes` open at each other one. The reply comes at once after a report
-with new lookups, and otherwise after `record.IDLE_SECONDS`. It also has the records that the server has copied itself, so a new
+with new lookups, and otherwise after `record.COPY_SECONDS`. It also has the records that the server has copied itself, so a new
 server gets the records of all nodes from any other.
 """
 
@@ -104,8 +104,11 @@ class Collector:
     async def receive(self, report: Report) -> ReportReply:
         """Check the sender of a report, and accept it. Raises `DiscoveryError`."""
         member = next((each for each in self._server.members() if each.name == report.node), None)
+        # A server that has left no longer counts as one, but its final report has the same secret as the previous one.
+        known = self.store.run_tags.get(fold(report.node), "") if self.store else ""
+        digest = r.digest(report.secret).encode()
         is_proven = member is not None and (
-            hmac.compare_digest(member.tags.get(r.TAG, "").encode(), r.digest(report.secret).encode())
+            any(hmac.compare_digest(tag.encode(), digest) for tag in (member.tags.get(r.TAG, ""), known))
             or (report.forwarded and parse_server(member) is not None and self._server.is_called_by_server())
         )
         if not is_proven:
@@ -174,9 +177,8 @@ class Collector:
             with suppress(StoreUnavailable):
                 times = await store.read_times()
                 now = int(runtime.time())
-                members = self._server.members()
                 noted = {name: time for name, time in noted.items() if now - time < r.IDLE_SECONDS}
-                lacking = {each.name: each for each in members if _is_lacking(each, times.get(fold(each.name)), now)}
+                lacking = {each.name: each for each in self._server.members() if _is_lacking(each, times, store.run_tags, now)}
                 # An agent may join before it sets its tag, and before its first report.
                 if due := sorted((lacking.keys() & earlier) - noted.keys()):
                     await store.put_copies(await asyncio.to_thread(_encode_notes, [lacking[name] for name in due], now), now)
@@ -194,7 +196,7 @@ class Collector:
         store = self._require_store()
         if request.store_id == store.id and request.min_query_index:
             with suppress(TimeoutError):
-                async with asyncio.timeout(r.IDLE_SECONDS), self._changed:
+                async with asyncio.timeout(r.COPY_SECONDS), self._changed:
                     await self._changed.wait_for(lambda: self._urgent > request.after)
         store_id = store.id
         urgent = self._urgent
@@ -251,23 +253,25 @@ class Collector:
 def _decode(report: Report, now: int) -> r.Record | None:
     """Return the record of a report, or None if the agent must correct its clock first. Raises `InvalidRequest`."""
     try:
-        record = r.decode(report.record)
+        record = replace(r.decode(report.record), node=report.node, run_tag=r.digest(report.secret))
     except r.DECODE_ERRORS as error:
         raise InvalidRequest(f"the report has no valid record: {error}") from None
-    return r.admit(replace(record, node=report.node), now) if abs(record.time - now) <= r.CLOCK_TOLERANCE_SECONDS else None
+    return r.admit(record, now) if abs(record.time - now) <= r.CLOCK_TOLERANCE_SECONDS else None
 
 
-def _is_lacking(member: Member, time: int | None, now: int) -> bool:
-    """Return whether a member does not count, or does not report. `time` is that of its record, if there is one."""
+def _is_lacking(member: Member, times: dict[str, int], run_tags: dict[str, str], now: int) -> bool:
+    """Return whether a member does not count, or does not report in its current run."""
     if r.TAG not in member.tags:
         return member.status == ALIVE
-    return time is None or (member.status == ALIVE and now - time > r.SILENT_SECONDS)
+    key = fold(member.name)
+    is_new_run = bool(run_tags.get(key)) and not run_tags[key].startswith(member.tags[r.TAG])
+    return key not in times or (member.status == ALIVE and (is_new_run or now - times[key] > r.SILENT_SECONDS))
 
 
 def _encode_notes(members: list[Member], now: int) -> list[bytes]:
     # An agent that counts may still report its real start, and an earlier time would look like a gap.
     start = now - 2 * int(_NOTE_SECONDS)
-    return [r.encode(r.Record(each.name, now, first=now if r.TAG in each.tags else start)) for each in members]
+    return [r.encode(r.Record(one.name, now, first=now if r.TAG in one.tags else start, unverified_until=now)) for one in members]
 
 
 def check_report(call: Call) -> None:

@@ -45,8 +45,11 @@ def _show_callers(args: Arguments) -> None:
 
 def _warn_if_unregistered(client: Client, kind: str, name: str) -> None:
     """Print a warning if the catalog lacks a service or node, because a mistyped name looks like an unused one."""
+    is_dns_name = kind == "service" and "." in name
+    path = "internal/ui/dns-status" if is_dns_name else f"catalog/{kind}"
     with suppress(RequestError):
-        if not client._replace(timeout_seconds=_CATALOG_SECONDS).get(f"/v1/catalog/{kind}/{name}", {"stale": True}).json():
+        found = client._replace(timeout_seconds=_CATALOG_SECONDS).get(f"/v1/{path}/{name}", {"stale": True}).json()
+        if not (found["Instances"] if is_dns_name else found):
             print(f"Warning: the catalog has no {kind} {escape_unprintable(name)} that your token may read.", file=sys.stderr)
 
 
@@ -61,23 +64,13 @@ def _format_findings(args: Arguments, answer: Json) -> str:
         return f"{start} registered service is without a lookup."
     if args.flag("missing"):
         return f"{start} lookup of a name without an instance was seen."
-    if args.positional:
-        subject = f" of {args.positional[0]}"
-    elif args.text("node"):
-        subject = f" at {args.text('node')}"
-    else:
-        subject = ""
+    subject = f" at {args.text('node')}" if args.text("node") else "".join(f" of {name}" for name in args.positional)
     return escape_unprintable(f"{start} lookup{subject} was seen.")
 
 
 def _describe_row(caller: Json, answer: Json) -> dict[str, str]:
-    is_remote = caller["Datacenter"] != caller["NodeDatacenter"]
-    if caller["Peer"]:
-        place = f" of peer {caller['Peer']}"
-    elif is_remote:
-        place = f" in {caller['Datacenter']}"
-    else:
-        place = ""
+    datacenter = f" in {caller['Datacenter']}" if caller["Datacenter"] != caller["NodeDatacenter"] else ""
+    place = f" of peer {caller['Peer']}" if caller["Peer"] else datacenter
     description = f" ({caller['TokenDescription']})" if caller["TokenDescription"] else ""
     return {
         "Service": caller["Service"] + place,
@@ -92,6 +85,8 @@ def _describe_row(caller: Json, answer: Json) -> dict[str, str]:
 
 
 def _format_lacking(answer: Json) -> str:
+    if callers.has_only_gaps(answer):
+        return "-format=json lists the gaps."
     rows = [
         {
             "Lacking": callers.name_lack(lack),
@@ -135,5 +130,5 @@ CALLERS: Final = ArgumentFirstAction(
     "Without SERVICE or a question, it shows all lookups. Each answer ends with the period that it covers, and the agents that "
     "it lacks. Behind a forwarding resolver, the caller is that resolver's machine, and a client that keeps an address does not "
     "ask again. The agents need callers { enabled = true }.",
-    examples=("db", "-node=web1", "-unused", "-missing -since=1h"),
+    examples=("db", "api.service.west.peer.consul", "-node=web1", "-unused", "-missing -since=1h"),
 )
