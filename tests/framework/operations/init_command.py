@@ -14,15 +14,20 @@ from tests.framework.command_line import run
 Start = Callable[[str, str], Agent]
 
 
+def create_agent(directory: Path, name: str, host: str) -> Agent:
+    """Return an agent that uses the files of `host`, after moving their paths into `directory`."""
+    for file in (directory / host).glob("*.hcl"):
+        text = file.read_text().replace("/etc/discovery", str(directory / host))
+        file.write_text(text.replace("/var/lib/discovery", str(directory / name)))
+    return Agent(directory, name, f"-config-dir={directory / host}", address=host)
+
+
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
     """Return a function that starts a node with the folder of a host."""
 
     def start_agent(name: str, host: str) -> Agent:
-        for file in (tmp_path / host).glob("*.hcl"):
-            text = file.read_text().replace("/etc/discovery", str(tmp_path / host))
-            file.write_text(text.replace("/var/lib/discovery", str(tmp_path / name)))
-        agent = Agent(tmp_path, name, f"-config-dir={tmp_path / host}", address=host)
+        agent = create_agent(tmp_path, name, host)
         stack.callback(agent.kill)
         return agent.start().ready()
 
