@@ -650,6 +650,91 @@ tests:
     exp_samples:
     - labels: '{alertname="DiscoveryDnsTokenDenied",instance="bad"}'
       value: 1
+- name: DiscoveryDnsFailing
+  interval: 1m
+  input_series:
+  - series: consul_dns_failed_queries{job="discovery",instance="bad"}
+    values: 0+5x30
+  - series: consul_dns_failed_queries{job="discovery",instance="good"}
+    values: 0x18 1x11
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryDnsFailing",instance="bad"}'
+      value: 1
+- name: DiscoveryDnsStale
+  interval: 1m
+  input_series:
+  - series: consul_dns_stale_queries{job="discovery",instance="bad"}
+    values: 0+5x30
+  - series: consul_dns_stale_queries{job="discovery",instance="good"}
+    values: 0x18 1x11
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryDnsStale",instance="bad"}'
+      value: 1
+- name: DiscoveryLogsDropped
+  interval: 1m
+  input_series:
+  - series: consul_log_dropped_lines{job="discovery",instance="bad"}
+    values: 0+5x30
+  - series: consul_log_dropped_lines{job="discovery",instance="good"}
+    values: 0x18 1x11
+  promql_expr_test:
+  - expr: count by (alertname, instance) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryLogsDropped",instance="bad"}'
+      value: 1
+- name: DiscoveryClientDiskFailing
+  interval: 1m
+  input_series:
+  - series: consul_members_problems{job="discovery",datacenter="bad",problem="disk"}
+    values: 1x30
+  - series: consul_members_problems{job="discovery",datacenter="good",problem="disk"}
+    values: 0x18 1x11
+  promql_expr_test:
+  - expr: count by (alertname, datacenter) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryClientDiskFailing",datacenter="bad"}'
+      value: 1
+- name: DiscoveryManyNodesFailed
+  interval: 1m
+  input_series:
+  - series: consul_members_failed_clients{job="discovery",instance="bad",datacenter="bad"}
+    values: 5x10 25x19
+  - series: consul_members_clients{job="discovery",instance="bad"}
+    values: 80x30
+  - series: consul_server_isLeader{job="discovery",instance="bad"}
+    values: 1x30
+  - series: consul_members_failed_clients{job="discovery",instance="old",datacenter="old"}
+    values: 50x30
+  - series: consul_members_clients{job="discovery",instance="old"}
+    values: 50x30
+  - series: consul_server_isLeader{job="discovery",instance="old"}
+    values: 1x30
+  - series: consul_members_failed_clients{job="discovery",instance="few",datacenter="few"}
+    values: 0x10 19x19
+  - series: consul_members_clients{job="discovery",instance="few"}
+    values: 81x30
+  - series: consul_server_isLeader{job="discovery",instance="few"}
+    values: 1x30
+  - series: consul_members_failed_clients{job="discovery",instance="follower",datacenter="follower"}
+    values: 0x10 100x19
+  - series: consul_members_clients{job="discovery",instance="follower"}
+    values: 0x30
+  - series: consul_server_isLeader{job="discovery",instance="follower"}
+    values: 0x30
+  promql_expr_test:
+  - expr: count by (alertname, datacenter) (ALERTS{alertstate="firing",severity!="none"})
+    eval_time: 20m
+    exp_samples:
+    - labels: '{alertname="DiscoveryManyNodesFailed",datacenter="bad"}'
+      value: 1
 # The token may read services only in dc2.
 - name: DiscoveryServicesHidden
   interval: 1m

@@ -78,6 +78,7 @@ from .gossip.user_events import UserEvents
 from .identity import DataDirectory, create_volatile_node_id, explain_other_owner
 from .mode import AgentMode
 from .monitors.certificate_files import CertificateMonitor
+from .monitors.client_problems import PROBLEMS_TAG, announce_problems
 from .monitors.garbage_collection import collect_when_grown
 from .monitors.loop_lag import LoopLagMonitor
 from .monitors.memory_limit import MemoryLimitMonitor, warn_of_low_memory
@@ -506,6 +507,11 @@ class Agent:
         self.tasks.spawn(keep_running(collect_when_grown, self.metrics))
         if self.options.server:
             self.tasks.spawn(keep_running(warn_of_low_memory))
+        else:
+            set_tag = partial(self.gossip.lan.set_tag, PROBLEMS_TAG)
+            self.tasks.spawn(
+                keep_running(announce_problems, self.metrics, self.local.can_write_files, self.gossip.members, set_tag)
+            )
         if not self.options.disable_coordinates:
             self.tasks.spawn(keep_running(self._send_coordinates))
 

@@ -11,6 +11,7 @@ import msgspec
 
 from discovery.acl.permissions import ACL, Access
 from discovery.acl.settings import AccessOptions
+from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError, NoServers, RateExceeded, is_unknown_method
 from discovery.base.rate_limit import TokenBucket
 from discovery.client import consul_permissions
@@ -52,6 +53,8 @@ from .dns_lookups import as_timely_reply, limit_silence, track_cluster
 _REBALANCE_SECONDS: Final = (120.0, 180.0)
 """Minimum and maximum time until the agent switches to another server, to spread the load. The time is random."""
 _LOOKUPS: Final = (methods.HEALTH_SERVICE_NODES, methods.PREPARED_QUERY_EXECUTE)
+_OUTAGE_KINDS: Final = (ErrorKind.NO_LEADER, ErrorKind.NO_SERVERS, ErrorKind.SERVER_UNREACHABLE)
+"""Errors that an application cannot cause with a wrong request."""
 
 
 class ClientMode:
@@ -234,7 +237,11 @@ class ClientMode:
 
     async def _read_health(self, request: Any) -> WatchedReply[Any]:
         watched = await self._use_views(self._forward, methods.HEALTH_SERVICE_NODES, request)
-        await self._lost_services.check(request, watched.reply)
+        try:
+            await self._lost_services.check(request, watched.reply)
+        except DiscoveryError:
+            self._metrics.client_rpc_unavailable.inc()
+            raise
         return watched
 
     async def _use_views(
@@ -317,8 +324,10 @@ class ClientMode:
             raise RateExceeded
         try:
             return await forward(method, request)
-        except DiscoveryError:
+        except DiscoveryError as error:
             self._metrics.client_rpc_failed.inc()
+            if error.kind in _OUTAGE_KINDS:
+                self._metrics.client_rpc_unavailable.inc()
             raise
 
     def _admit_one(self) -> bool:

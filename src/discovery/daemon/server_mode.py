@@ -22,6 +22,7 @@ from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
+from discovery.telemetry.instruments import Gauge
 from discovery.transport.tls import Tls
 
 from . import settings
@@ -29,6 +30,7 @@ from .consul_servers import ConsulServerDetector
 from .dns_lookups import track_cluster
 from .errors import opening
 from .gossip.agent_gossip import GossipPools
+from .monitors.client_problems import PROBLEMS, count_announcers
 from .monitors.service_health import list_health_series
 
 
@@ -105,6 +107,10 @@ class ServerMode:
         metrics.list_health_series = partial(list_health_series, store, self._options.datacenter)
         metrics.members_servers.read = lambda: gossip.count_alive(servers=True)
         metrics.members_clients.read = lambda: gossip.count_alive(servers=False)
+        datacenter = self._options.datacenter
+        metrics.members_failed_clients[(datacenter,)] = Gauge(gossip.count_failed_clients)
+        for problem in PROBLEMS:
+            metrics.members_problems[datacenter, problem] = Gauge(partial(count_announcers, gossip.members, problem))
 
     def _count_token_days_left(self) -> float:
         ends = self._server.store.acl.long_lived.values()

@@ -110,6 +110,7 @@ from .names import (
 )
 from .options import DnsOptions, parse_ttl, to_ttl
 from .recursor import NoResponse, Recursors
+from .stale_cache import StaleReply
 from .wire import (
     AAAA,
     ANY,
@@ -286,7 +287,7 @@ class Resolver:
         if self._options.allows_stale_reads and last_contact / 1e9 > self._options.max_stale:
             result = await self._catalog.call_watched(method, replace(request, allow_stale=False))
             last_contact = 0
-        elif last_contact > STALE_AFTER_NS:
+        elif last_contact > STALE_AFTER_NS or isinstance(result, StaleReply):
             self._metrics.dns_stale_queries.inc()
         return result.reply, result.watch, max(0, self._options.max_stale - last_contact / 1e9)
 

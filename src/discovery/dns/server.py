@@ -495,6 +495,9 @@ class DnsServer:
             response = encode_error(packet, SERVFAIL)
         send(response)
         metrics = self._metrics
+        # Recursors also return SERVFAIL for broken domains, which the operator cannot repair.
+        if not isinstance(lookup, (OutOfZone, ReverseLookup)) and response[3] & RCODE == SERVFAIL:
+            metrics.dns_failed_queries.inc()
         series = metrics.dns_ptr_query if isinstance(lookup, ReverseLookup) else metrics.dns_domain_query
         series.observe(self._clock.perf_counter() - started)
         if budget.uses is not None:

@@ -469,6 +469,10 @@ class LocalState:
             if check_id in self._registry.check_ids_of(spec.service_id):
                 self.remove_check(check_id)
 
+    async def can_write_files(self) -> bool:
+        """Return whether the data directory accepts writes. The regular heartbeat file serves as the probe."""
+        return await self._store.unsynced.flush() is None
+
     def prepare_restart(self) -> None:
         """Record that the agent stops for an announced restart, during which TTL checks must not expire."""
         self._states.is_restarting = True

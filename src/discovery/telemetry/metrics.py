@@ -345,6 +345,10 @@ class Metrics:
         )
         self.members_clients = self._gauge("members.clients", "Number of live client agents")
         self.members_servers = self._gauge("members.servers", "Number of live servers")
+        self.members_failed_clients = self._gauge_family("members.failed_clients", "Number of failed clients", "datacenter")
+        self.members_problems = self._gauge_family(
+            "members.problems", "Number of live clients that announce a lasting problem", "datacenter", "problem"
+        )
 
     def _declare_rpc(self) -> None:
         self.rpc_request = self._counter("rpc.request", "Requests served")
@@ -361,6 +365,7 @@ class Metrics:
         self.client_rpc = self._counter("client.rpc", "Requests from this agent to servers")
         self.client_rpc_exceeded = self._counter("client.rpc.exceeded", "Requests refused by the rate limit of this agent")
         self.client_rpc_failed = self._counter("client.rpc.failed", "Requests that failed")
+        self.client_rpc_unavailable = self._counter("client.rpc.unavailable", "Requests that no server could answer")
         self.client_views = self._gauge("client.views", "Number of services that this agent follows by a subscription")
         self.client_view_reads = self._counter("client.view.reads", "Reads answered from a view of this agent")
         self.client_view_snapshots = self._counter("client.view.snapshots", "Complete lists of instances received for views")
@@ -373,10 +378,13 @@ class Metrics:
         self.dns_recursor_exceeded = self._counter(
             "dns.recursor.exceeded", "Queries not sent to recursors because too many were waiting"
         )
+        self.dns_failed_queries = self._counter("dns.failed_queries", "Queries for the agent's domain that got SERVFAIL")
         self.dns_denied_queries = self._counter(
             "dns.denied_queries", "Lookups that failed because the DNS token may read nothing"
         )
-        self.dns_stale_queries = self._counter("dns.stale_queries", "Queries answered with data older than 5 s")
+        self.dns_stale_queries = self._counter(
+            "dns.stale_queries", "Queries answered from the stale cache or with data over 5 s old"
+        )
         self.client_api: dict[str, ClientApi] = {}
         """Counters by endpoint, such as `catalog_register`."""
         for verb in ("register", "deregister", "datacenters", "nodes", "services", "service_nodes", "node_services"):
@@ -500,6 +508,11 @@ class Metrics:
         family = Family(Counter, labels)
         self._series.append(_Series(name, "counter", text, labels, family.children))
         return family
+
+    def _gauge_family(self, name: str, text: str, *labels: str) -> dict[tuple[str, ...], Gauge]:
+        gauges: dict[tuple[str, ...], Gauge] = {}
+        self._series.append(_Series(name, "gauge", text, labels, gauges.items))
+        return gauges
 
     def _sample_family(self, name: str, text: str, *labels: str) -> Family[Sample]:
         family = Family(Sample, labels)

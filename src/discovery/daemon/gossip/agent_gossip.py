@@ -388,6 +388,9 @@ class GossipPools:
         """Return how many servers, or how many clients, of the LAN pool are alive."""
         return sum(1 for member in self.members() if member.status == ALIVE and (parse_server(member) is not None) is servers)
 
+    def count_failed_clients(self) -> int:
+        return sum(member.status == FAILED and parse_server(member) is None for member in self.members())
+
     def rejected_peers(self) -> Mapping[str, str]:
         """Return the reasons why the LAN pool has recently rejected messages. The key is the sender's IP address."""
         return self.lan.rejected_peers() if self.lan in self._started else {}

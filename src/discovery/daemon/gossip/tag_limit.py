@@ -4,6 +4,7 @@ from typing import Final
 
 from discovery.config.options import Options
 from discovery.daemon.errors import StartFailed
+from discovery.daemon.monitors.client_problems import PROBLEMS, PROBLEMS_TAG
 from discovery.gossip.serf import MAX_CLUSTER_BYTES, MEMBER_OF_TAG
 from discovery.gossip.serf_messages import MAX_META_BYTES, measure_tags
 from discovery.model.feature import Schema
@@ -30,6 +31,8 @@ def reserve_later_tags(schema: Schema, options: Options) -> dict[str, str]:
         lengths[MEMBER_OF_TAG] = MAX_CLUSTER_BYTES
     if options.server:
         lengths |= {feature.client_tag: 1 for feature in schema.features if feature.client_tag}
+    else:
+        lengths[PROBLEMS_TAG] = len(" ".join(PROBLEMS))
     if options.callers.enabled:
         lengths["callers"] = 2 if options.server else 24
     return {name: "0" * length for name, length in lengths.items()}

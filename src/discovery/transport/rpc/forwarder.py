@@ -329,7 +329,7 @@ class Forwarder(_Sender):
                 raise convert_error(error) from None
             except NoReply as error:
                 self._servers.demote(address)
-                raise RequestFailed(f"rpc error getting client: {error}") from None
+                raise RequestFailed(f"rpc error getting client: {error}", kind=ErrorKind.SERVER_UNREACHABLE) from None
         raise NoServers
 
     async def look_up(self, method: Method[Request, Reply], request: Request) -> Reply:
@@ -386,7 +386,7 @@ def _convert_failure(error: RpcError | NoReply, method: Method[Any, Any]) -> "Di
         return convert_error(error)
     if method.write and error.sent:
         return OutcomeUnknown(f"rpc error making call: {error}")
-    return _Retry(RequestFailed(f"rpc error getting client: {error}"), pause=False)
+    return _Retry(RequestFailed(f"rpc error getting client: {error}", kind=ErrorKind.SERVER_UNREACHABLE), pause=False)
 
 
 class LeaderForwarder(_Sender):
@@ -491,4 +491,4 @@ async def as_discovery_errors(call: Awaitable[T]) -> T:
     except RpcError as error:
         raise convert_error(error) from None
     except NoReply as error:
-        raise RequestFailed(f"rpc error getting client: {error}") from None
+        raise RequestFailed(f"rpc error getting client: {error}", kind=ErrorKind.SERVER_UNREACHABLE) from None

@@ -10,6 +10,7 @@ import discovery
 from discovery.config.options import Etcd, InternalRpcTls, Options, Ports, Tls
 from discovery.daemon.errors import StartFailed
 from discovery.daemon.gossip.tag_limit import fit_tags, reserve_later_tags
+from discovery.daemon.monitors.client_problems import PROBLEMS, PROBLEMS_TAG
 from discovery.daemon.settings import gossip_tags
 from discovery.features.callers.record import TAG, digest
 from discovery.features.etcd.validation import _derive
@@ -44,17 +45,18 @@ def fit(chosen: Options) -> dict[str, str]:
 @pytest.mark.parametrize("role", ["voter", "replica", "client"])
 @pytest.mark.parametrize(("longest", "callers"), [(64, False), (48, True)])
 def test_largest_tags_fit_and_announce_all_capabilities(role: str, longest: int, callers: bool) -> None:
-    later = {"synced": str(2**64 - 1)}
     if role == "client":
-        later |= {"member_of": "0" * 32, "restart": "1"}
+        later = {"member_of": "0" * 32, PROBLEMS_TAG: " ".join(PROBLEMS)}
     else:
-        later |= {"cluster": "0" * 16, "proof": sign("id", "address"), "ranges": "1"}
+        later = {"cluster": "0" * 16, "proof": sign("id", "address"), "ranges": "1"}
     if callers:
         later[TAG] = digest("secret")[: None if role == "client" else 2]
     for length in range(1, longest + 1):
         chosen = create_largest(role, length, callers=callers)
         tags = fit(chosen)
-        encode_tags(tags | later)
+        # An agent never has both of these tags.
+        encode_tags(tags | later | {"synced": str(2**64 - 1)})
+        encode_tags(tags | later | {"restart": "1"})
         encode_tags(fit_tags(gossip_tags(SCHEMA, chosen, NODE_ID, wan=True), {}))
         assert parse_capabilities(FakeMember(name="n", address="a", tags=tags)) - {GROUP_NAME} == SCHEMA.capabilities.keys()
 
@@ -66,9 +68,10 @@ def test_tags_that_cannot_fit_are_refused_at_the_start() -> None:
 
 def test_tags_that_are_set_later_are_known() -> None:
     root = Path(discovery.__file__).parent
-    call = re.compile(r"(?:lan|wan)\.(?:set_tag|update_tags|set_cluster)\(|\.set_gossip_tag\(")
+    call = re.compile(r"(?:lan|wan)\.(?:set_tag|update_tags|set_cluster)\b|\.set_gossip_tag\(")
     found = [path.relative_to(root).as_posix() for path in sorted(root.rglob("*.py")) for _ in call.findall(path.read_text())]
     assert found == [
+        "daemon/agent.py",
         "daemon/agent.py",
         "daemon/agent.py",
         "daemon/agent.py",

@@ -1,6 +1,7 @@
 # Prometheus alerts for the scrape job "discovery". Load raft-alerts.yml too. See docs/monitoring.md.
 # Every selector names that job, because a scraped service can export any metric.
 # Most gauges are selected by patterns, because their names contain the host unless telemetry.disable_hostname is set.
+# Prometheus need not scrape clients: they announce lasting problems in gossip, and the servers export members_problems.
 groups:
 - name: discovery.rules
   rules:
@@ -131,13 +132,15 @@ groups:
       summary: Requests wait for the agent most of the time
       description: The metric runtime_busy_client and the page Cluster name the client and the endpoint.
   - alert: DiscoveryRequestsFailing
-    expr: rate(consul_client_rpc_failed{job="discovery"}[5m]) / rate(consul_client_rpc{job="discovery"}[5m]) > 0.05
+    expr: |-
+      rate(consul_client_rpc_failed{job="discovery"}[5m]) / rate(consul_client_rpc{job="discovery"}[5m]) > 0.05
+      or max by (job, datacenter) ({job="discovery",__name__=~"consul_(.+_)?members_problems",problem="rpc"}) > 0
     for: 5m
     labels:
       severity: warning
     annotations:
-      summary: More than 5% of the calls of a client agent to servers fail
-      description: Read its log, and check its tokens and its connection to port 8300.
+      summary: A client agent's calls to the servers keep failing
+      description: Read its log, and check its tokens and its connection to port 8300. Affected clients have "rpc" in the tag "problems" of "discovery members -detailed".
   - alert: DiscoveryRequestsLimited
     expr: rate(consul_rpc_rate_limit_exceeded{job="discovery"}[5m]) + rate(consul_client_rpc_exceeded{job="discovery"}[5m]) + rate(consul_client_http_exceeded{job="discovery"}[5m])
       > 0
@@ -263,13 +266,70 @@ groups:
       summary: A range uses more than 90% of its size limit
       description: Delete keys, or raise the limit with "discovery range update".
   - alert: DiscoveryDnsTokenDenied
-    expr: increase(consul_dns_denied_queries{job="discovery"}[2m]) > 0
+    expr: |-
+      increase(consul_dns_denied_queries{job="discovery"}[2m]) > 0
+      or max by (job, datacenter) ({job="discovery",__name__=~"consul_(.+_)?members_problems",problem="denied"}) > 0
     for: 3m
     labels:
       severity: critical
     annotations:
       summary: DNS lookups fail because the DNS token may read no service or no node
       description: Give acl.tokens.dns read access to services and nodes. Verify it with "discovery doctor".
+  - alert: DiscoveryDnsFailing
+    expr: |-
+      increase(consul_dns_failed_queries{job="discovery"}[2m]) > 0
+      or max by (job, datacenter) ({job="discovery",__name__=~"consul_(.+_)?members_problems",problem="dns"}) > 0
+    for: 3m
+    labels:
+      severity: warning
+    annotations:
+      summary: DNS lookups keep getting SERVFAIL
+      description: Search the agent's log for "DNS lookup failed". Affected clients have "dns" in the tag "problems" of "discovery members -detailed".
+  - alert: DiscoveryDnsStale
+    expr: |-
+      increase(consul_dns_stale_queries{job="discovery"}[2m]) > 0
+      or max by (job, datacenter) ({job="discovery",__name__=~"consul_(.+_)?members_problems",problem="stale"}) > 0
+    for: 3m
+    labels:
+      severity: critical
+    annotations:
+      summary: DNS serves stale answers, which can include dead instances
+      description: Run "discovery doctor" on the agent's machine. Affected clients have "stale" in the tag "problems" of "discovery members -detailed".
+  - alert: DiscoveryLogsDropped
+    expr: |-
+      increase(consul_log_dropped_lines{job="discovery"}[2m]) > 0
+      or increase(consul_audit_lost_records{job="discovery"}[2m]) > 0
+      or max by (job, datacenter) ({job="discovery",__name__=~"consul_(.+_)?members_problems",problem="logs"}) > 0
+    for: 3m
+    labels:
+      severity: warning
+    annotations:
+      summary: An agent drops log lines or audit records
+      description: Check its log collector and the disk of its log files. Affected clients have "logs" in the tag "problems" of "discovery members -detailed".
+  - alert: DiscoveryClientDiskFailing
+    expr: max by (job, datacenter) ({job="discovery",__name__=~"consul_(.+_)?members_problems",problem="disk"}) > 0
+    for: 3m
+    labels:
+      severity: warning
+    annotations:
+      summary: A client cannot write to its data directory
+      description: Check whether the disk is full or hangs. Affected clients have "disk" in the tag "problems" of "discovery members -detailed".
+  # Failed members stay listed for days, so only recent failures count. The leader's view decides, because an isolated
+  # server sees all clients as failed. A quarter of the remaining clients is a fifth of all.
+  - alert: DiscoveryManyNodesFailed
+    expr: |-
+      max by (job, datacenter) (
+        ({job="discovery",__name__=~"consul_(.+_)?members_failed_clients"}
+          - min_over_time({job="discovery",__name__=~"consul_(.+_)?members_failed_clients"}[15m])) >= 2
+        >= on (job, instance) group_left () {job="discovery",__name__=~"consul_(.+_)?members_clients"} / 4
+        and on (job, instance) {job="discovery",__name__=~"consul_(.+_)?server_isLeader"} == 1
+      )
+    for: 2m
+    labels:
+      severity: critical
+    annotations:
+      summary: At least 20% of the clients in {{ $labels.datacenter }} have failed within 15 minutes
+      description: List them with "discovery members -status=failed", and look for a shared cause, such as a zone or a firewall rule.
   # Only the leader reports peers. The alert omits its labels, so that it continues with the next leader.
   - alert: DiscoveryPeerSilent
     expr: max by (job, datacenter, peer_name) (consul_peering_silence_seconds{job="discovery"}) > 60

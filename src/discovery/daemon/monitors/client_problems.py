@@ -1,0 +1,63 @@
+"""Announcement of a client agent's lasting problems in a gossip tag, which the servers count for Prometheus.
+
+Prometheus cannot scrape clients, because they listen only on loopback. A report over RPC would fail together with the lookups,
+and would need a valid token. A tag needs neither, and a healthy client sends nothing.
+
+Each change of a tag travels to all members, so changes must stay rare even if the whole fleet has a problem:
+
+1. A client checks once a minute. It announces or withdraws a problem only if two consecutive checks agree.
+2. It first waits for a random time that grows with the pool, so that it hears of the clients that were faster.
+3. It stays silent about a problem that `MAX_ANNOUNCERS` members already announce, because the alert fires anyway.
+
+Any member can forge a tag, so only metrics may depend on this one.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final
+
+from discovery.model.server_members import ALIVE, Member
+from discovery.tasks import runtime
+from discovery.telemetry import Metrics
+
+PROBLEMS_TAG: Final = "problems"
+"""Gossip tag with names from `PROBLEMS`, separated by spaces. Consul has no such tag."""
+MAX_ANNOUNCERS: Final = 10
+_CHECK_SECONDS: Final = 60.0
+_SPREAD_SECONDS_PER_MEMBER: Final = 0.1
+_COUNTERS: Final[dict[str, Callable[[Metrics], float]]] = {
+    "stale": lambda metrics: metrics.dns_stale_queries.total,
+    "dns": lambda metrics: metrics.dns_failed_queries.total,
+    "denied": lambda metrics: metrics.dns_denied_queries.total,
+    "rpc": lambda metrics: metrics.client_rpc_unavailable.total,
+    "logs": lambda metrics: metrics.count_dropped_log_lines() + metrics.count_lost_audit_records(),
+}
+"""Problems that a check finds if their counter has risen."""
+PROBLEMS: Final = (*_COUNTERS, "disk")
+
+
+def count_announcers(list_members: Callable[[], Iterable[Member]], problem: str) -> int:
+    return sum(each.status == ALIVE and problem in each.tags.get(PROBLEMS_TAG, "").split() for each in list_members())
+
+
+async def announce_problems(
+    metrics: Metrics,
+    can_write_files: Callable[[], Awaitable[bool]],
+    list_members: Callable[[], Sequence[Member]],
+    set_tag: Callable[[str], None],
+) -> None:
+    """Keep the value of `PROBLEMS_TAG` up to date until the task is cancelled."""
+    announced: set[str] = set()
+    previous: set[str] = set()
+    while True:
+        totals = {problem: read(metrics) for problem, read in _COUNTERS.items()}
+        await asyncio.sleep(_CHECK_SECONDS)
+        current = {problem for problem, read in _COUNTERS.items() if read(metrics) > totals[problem]}
+        if not await can_write_files():
+            current.add("disk")
+        announced &= current | previous
+        if new := (current & previous) - announced:
+            await asyncio.sleep(runtime.current().rng.uniform(0, len(list_members()) * _SPREAD_SECONDS_PER_MEMBER))
+            announced |= {problem for problem in new if count_announcers(list_members, problem) < MAX_ANNOUNCERS}
+        set_tag(" ".join(sorted(announced)))
+        previous = current
