@@ -180,6 +180,8 @@ OUTAGES: Final[dict[str, Callable[[Site], object]]] = {
     "DNS token denied": lambda site: site.call(site.leader, "PUT", _find_dns_token(site), {"Policies": []}),
     "DNS token deleted": lambda site: site.call(site.leader, "DELETE", _find_dns_token(site)),
     "client drops logs": _break_log_file,
+    "client disk hung": lambda site: _hang_disks(site.clients[0]),
+    "client disk full": lambda site: disk_of(site.clients[0]).fill(),
     "leader disk hung": lambda site: _hang_disks(site.leader),
     "follower disk hung": lambda site: _hang_disks(site.followers[0]),
     "all server disks hung": lambda site: _hang_disks(*site.servers),
