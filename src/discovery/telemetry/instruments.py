@@ -148,8 +148,9 @@ class Sample(Counter):
         return list(self._recent)[-count:]
 
     def recent_mean(self) -> float:
-        """Return the mean of the recent values; 0 if there are none."""
-        return sum(self._recent) / len(self._recent) if self._recent else 0.0
+        """Return the mean of the current and the previous window, so that one outlier cannot keep an alert firing."""
+        count = self.finished.count + self._count
+        return (self.finished.total + self._total) / count if count else 0.0
 
 
 class Histogram(Sample):
