@@ -172,6 +172,7 @@ class ServerMode:
         options = self._options
         with opening(f"RPC on {join_host_port(options.bind_addr, options.ports.server)}"):
             await self._server.start()
+        self._gossip.lan.describe_problem = self._server.replica.describe_problem
 
     async def stop(self) -> None:
         await self._consul_servers.stop()

@@ -41,7 +41,7 @@ UNPACK_ERRORS: Final = (ValueError, TypeError, OverflowError, RecursionError, ms
 
 _LZW: Final = 0
 _MAX_PARTS: Final = 255
-_OMIT_IF_EMPTY: Final = ("PrunedMembers", "SourceAddr", "SourceNode", "SourcePort")
+_OMIT_IF_EMPTY: Final = ("Problem", "PrunedMembers", "SourceAddr", "SourceNode", "SourcePort", "UnixSeconds")
 
 
 class MalformedMessage(ValueError):

@@ -61,8 +61,16 @@ class IndirectPing(WireStruct, frozen=True):
 
 
 class Ack(WireStruct, frozen=True):
+    """Response to a ping.
+
+    A ping without a node name also gets the sender's clock and `Replica.describe_problem`. `doctor` reads them here, because
+    gossip still works if TLS, tokens or the leader do not. Consul and 0.5.0 neither send nor read these two fields.
+    """
+
     seq_no: U32 = 0
     payload: bytes | None = None
+    unix_seconds: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)] = 0
+    problem: str = ""
 
 
 class Nack(WireStruct, frozen=True):

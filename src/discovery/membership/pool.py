@@ -215,6 +215,7 @@ class GossipPool:
         self._log = log
         self._metrics = metrics or Metrics()
         self._keyring = Keyring(options.keyring) if options.keyring else None
+        self.describe_problem: Callable[[], str] = lambda: ""
         self._core: Serf | None = None
         self._udp_socket: UdpSocket | None = None
         self._server: asyncio.Server | None = None
@@ -288,7 +289,9 @@ class GossipPool:
             tombstone_timeout=options.tombstone_timeout,
             leave_propagate_delay=options.leave_propagate_delay,
         )
-        return Serf(serf_options, protection, self._rng, runtime.monotonic())
+        serf = Serf(serf_options, protection, self._rng, runtime.monotonic())
+        serf.swim.diagnose = lambda: (int(runtime.time()), self.describe_problem())
+        return serf
 
     def _check_members(self, members: Sequence[Member]) -> None:
         self._options.merge_check(members)

@@ -120,6 +120,10 @@ class WriteTimes:
         return sorted(self._lower)[_OUTLIERS] if len(self._lower) == _PERIODS else 0.0
 
     @property
+    def is_slow(self) -> bool:
+        return self.at_least >= _SLOW_SECONDS
+
+    @property
     def at_most(self) -> float | None:
         """Upper estimate of the write time: the disk was at least this fast in almost all recent periods.
 

@@ -320,6 +320,16 @@ class Replica:
             return Condition.DISK_FULL if self.space.is_full else Condition.DISK_HANGS
         return Condition.CURRENT
 
+    def describe_problem(self) -> str:
+        """Return a fault of this replica that needs an operator, or an empty text. Unlike `condition`, this covers leaders."""
+        if self.condition.is_frozen:
+            return self.condition.reason
+        if self._writer.hanging_seconds:
+            return Condition.DISK_HANGS.reason
+        if self.space.is_low or self.space.is_full:
+            return "its disk is almost full"
+        return "its disk is very slow" if self.handover.write_times.is_slow else ""
+
     def _note_condition(self) -> None:
         """Record the time at which the condition changes.
 
