@@ -80,6 +80,8 @@ class Control:
             sections["acl_tokens"] = dict.fromkeys(slots, "set over the API")
         if problems := agent.dns.describe_problems():
             sections["dns"] = problems
+        if dropped := agent.logs.count_dropped_lines():
+            sections["logs"] = {"dropped_lines": str(dropped)}
         return sections
 
     async def set_token(self, slot: str, secret: str) -> None:

@@ -4,6 +4,7 @@ import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from discovery.config.addresses import UNIX_PREFIX
 from discovery.config.audit import read_audit_sinks
 from discovery.config.decode import format_errors
 from discovery.config.load import LoadedConfig
+from discovery.config.options import Options
 from discovery.config.sources.tree import ConfigError
 from discovery.local.checks.tls import TlsContexts
 from discovery.local.definitions import find_port
@@ -94,23 +96,34 @@ def check_data_dir(features: Sequence[Feature], loaded: LoadedConfig) -> None:
         raise ConfigError(f"{error}{loaded.describe_location('data_dir')}") from None
 
 
-def find_unusable_paths(loaded: LoadedConfig) -> Iterator[str]:
-    """Yield a text for each directory or file that the agent needs and the current user cannot use."""
-    options = loaded.options
+class WrittenDirectory(NamedTuple):
+    key: str
+    """Configuration key that names the directory."""
+    path: Path
+    is_created: bool
+    """Whether the agent creates the directory at its first start."""
+
+
+def list_written_directories(options: Options) -> list[WrittenDirectory]:
     created = [("audit.sink", Path(sink.path).parent) for sink in read_audit_sinks(options)]
     if not options.dev_mode:
         created.insert(0, ("data_dir", Path(options.data_dir)))
-        if file := DataDirectory(Path(options.data_dir)).find_unusable_file():
-            yield f"Cannot use {file}: Permission denied{loaded.describe_location('data_dir')}"
     files = [("log_file", options.log_file)]
     # An init script may have prepared the file in a directory of root.
     if not os.access(options.pid_file, os.W_OK):
         files.append(("pid_file", options.pid_file))
     files += [("addresses.http", host.removeprefix(UNIX_PREFIX)) for host in options.addresses.http if UNIX_PREFIX in host]
-    required = [(key, Path(os.path.dirname(file))) for key, file in files if file]
-    for key, directory in (*created, *required):
-        # The agent creates some directories at its first start.
-        candidates = (directory, *directory.parents) if (key, directory) in created else ()
+    required = [WrittenDirectory(key, Path(os.path.dirname(file)), is_created=False) for key, file in files if file]
+    return [*(WrittenDirectory(key, path, is_created=True) for key, path in created), *required]
+
+
+def find_unusable_paths(loaded: LoadedConfig) -> Iterator[str]:
+    """Yield a text for each directory or file that the agent needs and the current user cannot use."""
+    options = loaded.options
+    if not options.dev_mode and (file := DataDirectory(Path(options.data_dir)).find_unusable_file()):
+        yield f"Cannot use {file}: Permission denied{loaded.describe_location('data_dir')}"
+    for key, directory, is_created in list_written_directories(options):
+        candidates = (directory, *directory.parents) if is_created else ()
         try:
             tempfile.TemporaryFile(dir=next(filter(os.path.lexists, candidates), directory)).close()
         except OSError as error:

@@ -18,6 +18,7 @@ from tests.framework.faults.nemesis import KEEP_FAILED_SERVERS
 from tests.framework.faults.unapplied_entries import failing_to_apply
 from tests.framework.features.ranges import SETTLE_SECONDS, RangeCluster, run_ranges
 from tests.framework.virtual.agents import current_links, run_virtual_agents
+from tests.framework.virtual.doctor import on_machine_of
 from tests.framework.waiting import until
 
 ROOT: Final = "00000000-0000-4000-8000-000000000001"
@@ -40,14 +41,14 @@ def run(agent: Agent, *command: str) -> tuple[int, str]:
 
 
 def list_errors(agent: Agent) -> list[str]:
-    """Return the errors that `doctor` finds in Raft. The whole command uses threads, which virtual time does not allow."""
+    """Return the errors that `doctor` finds in Raft."""
     found: list[Finding] = []
 
     def examine(target: Target) -> list[object]:
         found.extend(check_raft(target))
         return []
 
-    with mock.patch.object(doctor, "examine", examine):
+    with mock.patch.object(doctor, "examine", examine), on_machine_of(agent):
         run(agent, "doctor")
     return [each.text for each in found if each.level is Level.ERROR]
 

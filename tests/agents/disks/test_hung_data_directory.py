@@ -87,6 +87,15 @@ def test_durable_changes_report_an_unknown_outcome_until_the_disk_returns(cluste
     assert key.encode() in subprocess.check_output([*client.prefix, "cat", client.data_dir / "serf/local.keyring"])
 
 
+def test_doctor_names_the_hung_disk_and_exits(cluster: Cluster) -> None:
+    [client] = cluster.clients
+    command = [*client.prefix, *client.program, "doctor", *client.command()[client.command().index("agent") + 1 :]]
+    with ExitStack() as stack, frozen_disk(client):
+        process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+        report, _ = process.communicate(timeout=90)
+    assert report.startswith(f"error    disk           A disk of this machine is hung: writes in {client.data_dir} ")
+
+
 def test_sigterm_does_not_wait_for_a_hung_disk(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1, clients=1)
     with ExitStack() as stack:

@@ -74,6 +74,11 @@ def test_invalid_configuration_is_reported_with_its_line(tmp_path: Path, fake_ag
     assert "a.hcl:2" in result.out
 
 
+def test_summary_names_the_topics_that_were_not_checked(server: Agent) -> None:
+    result = run_in_process("doctor", address=f"{server.address}:{HTTP_PORT}", variables={})
+    assert re.search(r"\nNot fully checked: .*configuration, gossip", result.out)
+
+
 def test_three_expected_servers_get_no_warning(tmp_path: Path) -> None:
     assert "warning configuration" not in examine(Agent(tmp_path, "new", "-server", "-bootstrap-expect=3"))
 
@@ -212,6 +217,7 @@ def test_refused_token_leaves_the_other_checks(tmp_path: Path, start: Start) -> 
         assert "agent:read" in report["error agent"]
         assert ("Pass a token" in "".join(report.values())) == (not token)
         assert "ok raft" in report
+        assert "servers' clocks were not compared" in report["skipped clocks"]
     assert list_errors(examine(agent, "-token=management-secret")) == []
 
 

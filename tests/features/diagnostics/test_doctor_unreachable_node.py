@@ -7,12 +7,14 @@ from unittest import mock
 import pytest
 
 from discovery.features.diagnostics.commands import doctor
+from discovery.features.diagnostics.doctor import findings
 from discovery.features.diagnostics.doctor.findings import Finding, Level
 from discovery.features.diagnostics.doctor.node import check_node
 from discovery.features.diagnostics.doctor.target import Target
 from tests.framework.agents import HTTP_PORT, SEEDS, Agent, BackEnd, Cluster, running
 from tests.framework.command_line import run_in_process
 from tests.framework.virtual.agents import current_links, run_virtual_agents
+from tests.framework.virtual.doctor import on_machine_of
 from tests.framework.waiting import until
 
 
@@ -24,14 +26,14 @@ def back_end(request: pytest.FixtureRequest) -> Iterator[BackEnd]:
 
 
 def examine_node(agent: Agent) -> Finding:
-    """Return what `doctor` finds about the node. The whole command uses threads, which virtual time does not allow."""
+    """Return what `doctor` finds about the node."""
     found: list[Finding] = []
 
     def examine(target: Target) -> list[object]:
         found.extend(check_node(target))
         return []
 
-    with mock.patch.object(doctor, "examine", examine), mock.patch("time.sleep"):
+    with mock.patch.object(doctor, "examine", examine), on_machine_of(agent), mock.patch.object(findings, "time"):
         run_in_process("doctor", address=f"{agent.address}:{HTTP_PORT}", variables={})
     return found[0]
 

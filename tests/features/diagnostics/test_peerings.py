@@ -5,7 +5,7 @@ from typing import Any, Final, cast
 
 import pytest
 
-from discovery.api_client.client import RequestError
+from discovery.api_client.client import StatusError
 from discovery.features.diagnostics.doctor import peerings
 from discovery.features.diagnostics.doctor.findings import SUBJECTS
 from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
@@ -26,7 +26,7 @@ def examine(peering: object, tags: tuple[dict[str, str], ...] = (OPEN,), **respo
 
     def get(path: str, _params: object) -> object:
         if (body := {"peerings": [peering], **responses}.get(path.rpartition("/")[2])) is None:
-            raise RequestError("not found")
+            raise StatusError(404, b"not found")
         return SimpleNamespace(json=lambda: body)
 
     servers = [{"Name": f"s{number}", "Addr": "192.0.2.1", "Tags": each} for number, each in enumerate(tags, 1)]

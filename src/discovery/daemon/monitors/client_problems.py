@@ -9,7 +9,7 @@ Each change of a tag travels to all members, so changes must stay rare even if t
 2. It first waits for a random time that grows with the pool, so that it hears of the clients that were faster.
 3. It stays silent about a problem that `MAX_ANNOUNCERS` members already announce, because the alert fires anyway.
 
-Any member can forge a tag, so only metrics may depend on this one.
+Any member can forge a tag, so only metrics and warnings may depend on this one.
 """
 
 import asyncio

@@ -23,6 +23,8 @@ def _diagnose(args: Arguments) -> int:
         findings = examine(Target(args))
     counts = Counter(finding["Level"] for finding in findings)
     summary = f"Errors: {counts[Level.ERROR]}. Warnings: {counts[Level.WARNING]}. Skipped: {counts[Level.SKIPPED]}."
+    if topics := sorted({finding["Topic"] for finding in findings if finding["Level"] == Level.SKIPPED}):
+        summary += f"\nNot fully checked: {', '.join(topics)}."
     print_result(args, "\n".join([*map(_format_finding, findings), "", summary]), findings)
     return _ERRORS_EXIT_CODE if counts[Level.ERROR] else 0
 
@@ -39,6 +41,7 @@ DOCTOR: Final = Action(
     _diagnose,
     (*TARGET_FLAGS, FORMAT),
     "Run it on the machine of the agent, with the options of the agent, such as -config-dir. It also works without a leader "
-    "or a running agent. The exit code is 2 if it finds an error.",
+    "or a running agent. It lists the root cause first, and finishes within -timeout plus 20 seconds. "
+    "The exit code is 2 if it finds an error.",
     examples=("-config-dir=/etc/discovery",),
 )

@@ -15,7 +15,7 @@ from discovery.daemon.monitors.certificate_files import WARNING_DAYS, Expiry, re
 from discovery.transport.tls_handshake import FAILED_HANDSHAKE
 
 from .findings import Finding, Findings, Level, format_names
-from .target import OtherNodeError, Target
+from .target import REPAIR_DISK, OtherNodeError, Target
 
 _ACTION: Final = (
     "Give both agents certificates of the same authority, and that authority in ca_file. "
@@ -24,7 +24,9 @@ _ACTION: Final = (
 
 
 def check_configuration(target: Target) -> Findings:
-    if target.config_error:
+    if target.is_config_hung:
+        yield Finding(Level.ERROR, "Reading the configuration files hangs, so their disk is probably hung.", REPAIR_DISK)
+    elif target.config_error:
         yield Finding(Level.ERROR, str(target.config_error), "Correct the configuration. The agent cannot start with it.")
     elif target.config:
         yield Finding(Level.OK, "The configuration is valid.")
@@ -89,7 +91,8 @@ def check_agent(target: Target) -> Findings:
             action = "Pass a token with agent:read in -token-file. Without a leader, use acl.tokens.agent_recovery."
         yield Finding(Level.ERROR, f"The agent refuses the request: {error.text}", action, is_symptom=True)
     else:
-        yield Finding(Level.ERROR, f"Cannot query the agent: {error.problem}", error.advice or _suggest_action(error.problem))
+        action = error.advice or _suggest_action(error.problem)
+        yield Finding(Level.ERROR, f"Cannot query the agent: {error.problem}", action, is_symptom=target.is_config_hung)
 
 
 def _suggest_action(error: str) -> str:

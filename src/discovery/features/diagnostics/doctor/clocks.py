@@ -3,17 +3,22 @@
 import ctypes
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from email.utils import parsedate_to_datetime
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError
 from discovery.api_client.endpoint import Endpoint
+from discovery.features.diagnostics.blocking_calls import map_in_parallel
 
 from .findings import Finding, Findings, Level, format_names
+from .gossip import read_ack
 from .target import Target
 
 _MAX_OFFSET_SECONDS: Final = 2.0
+_HARMFUL_OFFSET_SECONDS: Final = 3600.0
+"""Offset from which a clock is an error, because it can explain rejected certificates and tokens."""
 _SERVER_TIMEOUT_SECONDS: Final = 3.0
 _TIME_ERROR: Final = 5
 """Result of adjtimex(2) for a clock that is not synchronized."""
@@ -25,41 +30,55 @@ _SYNCHRONIZE: Final = "Run a time service such as chrony on all machines. The ex
 def check_clocks(target: Target) -> Findings:
     if sys.platform == "linux" and ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES)) == _TIME_ERROR:
         yield Finding(Level.WARNING, "The clock of this machine is not synchronized.", _SYNCHRONIZE)
-    clients = _create_clients(target) if target.is_responding else {}
-    with ThreadPoolExecutor() as threads:
-        offsets = dict(zip(clients, threads.map(_measure_offset_seconds, clients.values()), strict=True))
-    close = []
-    unknown = []
-    for name, offset in offsets.items():
-        if offset is None:
-            unknown.append(name)
-        elif abs(offset) <= _MAX_OFFSET_SECONDS:
-            close.append(name)
-        else:
-            text = f"The clock of {name} is {abs(offset):.0f} s {'ahead of' if offset > 0 else 'behind'} this machine."
-            yield Finding(Level.WARNING, text, _SYNCHRONIZE)
-    if close:
+    if not target.is_responding:
+        yield Finding(Level.SKIPPED, "The clocks cannot be compared without the running agent.")
+        return
+    own_name = target.description["Config"]["NodeName"] if target.description else "the agent"
+    readers = {server["Name"]: partial(_read_server_time, target, server) for server in target.list_servers()}
+    if not readers:
+        yield Finding(Level.SKIPPED, "No running server is known, so the servers' clocks were not compared.")
+    readers[own_name] = partial(_read_http_time, target.client)
+    results = zip(readers, map_in_parallel(_measure_offset_seconds, readers.values()), strict=True)
+    offsets = {name: offset for name, offset in results if offset is not None}
+    wrong = {name: offset for name, offset in offsets.items() if abs(offset) > _MAX_OFFSET_SECONDS}
+    is_outvoted = len(wrong) > len(offsets.keys() - wrong.keys() - {own_name}) + 1
+    if is_outvoted and max(wrong.values()) - min(wrong.values()) <= _MAX_OFFSET_SECONDS:
+        yield _describe_offset("this machine", -min(wrong.values()), format_names(wrong))
+    else:
+        yield from (_describe_offset(name, offset, "this machine") for name, offset in wrong.items())
+    if close := offsets.keys() - wrong.keys():
         yield Finding(Level.OK, f"This machine has the same time as {format_names(close)}.")
-    if unknown:
-        yield Finding(Level.SKIPPED, f"Cannot read the time of {format_names(unknown)} over HTTP.")
+    if unknown := readers.keys() - offsets.keys():
+        action = "" if target.options else "Pass the options of the agent, such as -config-dir."
+        yield Finding(Level.SKIPPED, f"Cannot read the time of {format_names(unknown)}.", action)
 
 
-def _create_clients(target: Target) -> dict[str, Client]:
-    """Return clients for the agent and the servers by name. Addresses from gossip get no token, because they can be forged."""
+def _describe_offset(name: str, seconds: float, reference: str) -> Finding:
+    level = Level.ERROR if abs(seconds) >= _HARMFUL_OFFSET_SECONDS else Level.WARNING
+    text = f"The clock of {name} is {abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} {reference}."
+    return Finding(level, text, _SYNCHRONIZE, is_failure=True)
+
+
+def _read_server_time(target: Target, server: dict[str, Any]) -> float | None:
+    """Ask over gossip, and then over HTTP. Addresses from gossip get no token, because they can be forged."""
+    if ack := read_ack(target, server):
+        return ack.unix_seconds
     own = target.client.endpoint
-    servers = {
-        server["Name"]: Client(Endpoint(server["Addr"], own.port, tls=own.tls), timeout_seconds=_SERVER_TIMEOUT_SECONDS)
-        for server in target.list_servers()
-    }
-    return {**servers, target.description["Config"]["NodeName"] if target.description else "the agent": target.client}
+    client = Client(Endpoint(server["Addr"], own.port, tls=own.tls), timeout_seconds=_SERVER_TIMEOUT_SECONDS)
+    return _read_http_time(client)
 
 
-def _measure_offset_seconds(client: Client) -> float | None:
-    """Return the smallest offset that explains the `Date` of a response, or None if there is no such response."""
-    before = time.time()
+def _read_http_time(client: Client) -> float | None:
     try:
-        remote = parsedate_to_datetime(client.get("/v1/agent/version", accept=range(200, 600)).date).timestamp()
+        return parsedate_to_datetime(client.get("/v1/agent/version", accept=range(200, 600)).date).timestamp()
     except (RequestError, ValueError):
         return None
-    # The header is rounded down to whole seconds.
+
+
+def _measure_offset_seconds(read_time: Callable[[], float | None]) -> float | None:
+    """Return the smallest offset that explains a remote time, or None if that time cannot be read."""
+    before = time.time()
+    if (remote := read_time()) is None:
+        return None
+    # The remote time is rounded down to whole seconds.
     return remote - min(max(remote, int(before)), time.time())

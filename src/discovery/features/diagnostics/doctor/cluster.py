@@ -1,16 +1,19 @@
 """Checks of the members and of Raft."""
 
+from functools import partial
 from typing import Any, Final
 
 from discovery.api_client.client import RequestError, StatusError
 from discovery.api_client.members import get_status
-from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
+from discovery.base.error_kinds import ErrorKind
 from discovery.base.error_texts import reports_closed_port, reports_unreachable_server
 from discovery.cli.commands.members import get_build
 from discovery.cli.commands.operator import describe_problems
 from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem
 from discovery.cli.commands.operator_state import advise_repair
 from discovery.config.options import Ports
+from discovery.daemon.monitors.client_problems import PROBLEMS_TAG
+from discovery.features.diagnostics.blocking_calls import map_in_parallel
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
 from discovery.model.records import COMMITS_STALLED
@@ -18,9 +21,10 @@ from discovery.model.rpc.state_comparison import AGREES, DIFFERS, UNKNOWN
 from discovery.model.server_members import is_read_replica
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
+from .gossip import read_ack
 from .ports import has_closed_port
 from .ranges import check_ranges
-from .target import Target
+from .target import Target, read_if_supported
 
 _CHECK_JOIN: Final = (
     "Start the servers. Check that retry_join names them, and that all agents have the same encrypt and datacenter."
@@ -37,7 +41,7 @@ def check_members(target: Target) -> Findings:
             'Start them or repair their network. Remove those that will not return with "discovery force-leave NAME"; '
             "that loses their services and sessions."
         )
-        yield Finding(Level.WARNING, f"Failed members: {format_names(failed)}.", action)
+        yield Finding(Level.WARNING, f"Failed members: {format_names(failed)}.", action, is_symptom=True, is_failure=True)
     yield from _check_releases(target)
     if is_filtered:
         yield Finding(Level.SKIPPED, f"The token may not read {hidden} of the members.", "It needs node:read.")
@@ -59,6 +63,31 @@ def _check_releases(target: Target) -> Findings:
         releases = "; ".join(f"{build} on {format_names(names[build])}" for build in sorted(names))
         action = "Finish the upgrade (docs/upgrading.md) or the migration. A number alone is a release of Consul."
         yield Finding(Level.WARNING, f"The members run different releases: {releases}.", action)
+
+
+def check_servers(target: Target) -> Findings:
+    """Ask each server itself, because the leader cannot know why a server is silent, and there may be no leader."""
+    servers = target.list_servers()
+    if target.description and not servers:
+        yield Finding(Level.SKIPPED, "No running server is known.")
+    for server, ack in zip(servers, map_in_parallel(partial(read_ack, target), servers), strict=True):
+        if ack is None:
+            action = "" if target.options else "Pass the options of the agent, such as -config-dir."
+            yield Finding(Level.SKIPPED, f"Cannot check the disk and the Raft log of {SUBJECTS}.", action, server["Name"])
+        elif ack.problem:
+            action = 'Check the disk and the log there, and see "A server is not current" in docs/troubleshooting.md.'
+            yield Finding(Level.ERROR, f"Server {SUBJECTS}: {ack.problem}.", action, server["Name"])
+        else:
+            yield Finding(Level.OK, f"No disk or Raft log problem is reported by {SUBJECTS}.", subject=server["Name"])
+
+
+def check_clients(target: Target) -> Findings:
+    announcers = [each for each in target.members if get_status(each) == "alive" and each["Tags"].get(PROBLEMS_TAG)]
+    for member in announcers:
+        text = f"These clients announce lasting problems ({member['Tags'][PROBLEMS_TAG]}): {SUBJECTS}."
+        yield Finding(Level.WARNING, text, "Run this command there.", member["Name"], is_symptom=True, is_failure=True)
+    if target.members and not announcers:
+        yield Finding(Level.OK, "No listed client announces a lasting problem.")
 
 
 def check_raft(target: Target) -> Findings:
@@ -108,9 +137,8 @@ def _check_health(health: dict[str, Any]) -> Findings:
             state = f"last contact {server['LastContact']}, log index {server['LastIndex']}"
             state = "no contact with the leader" if server["LastContact"].startswith("-") else state
             action = "Run this command on that server." if server["SerfStatus"] == "alive" else "Start it, or repair its network."
-            yield Finding(
-                Level.WARNING, f"Server {server['Name']} is unhealthy: {server['SerfStatus']} in gossip, {state}.", action
-            )
+            text = f"Server {server['Name']} is unhealthy: {server['SerfStatus']} in gossip, {state}."
+            yield Finding(Level.WARNING, text, action, is_symptom=True, is_failure=True)
     if health["FailureTolerance"] > 0:
         voters = sum(server["Voter"] for server in servers)
         kind = "servers" if voters == len(servers) else "voters"
@@ -120,18 +148,8 @@ def _check_health(health: dict[str, Any]) -> Findings:
         yield Finding(Level.WARNING, "The failure of one server stops the cluster.", f"Run three or five healthy servers.{note}")
 
 
-def _read_if_supported(target: Target, path: str) -> Any:
-    """Return a response, or None from Consul and from earlier releases."""
-    try:
-        return target.client.get(path).json()
-    except StatusError as error:
-        if error.status == 404 or error.kind in UNAVAILABLE_KINDS:
-            return None
-        raise
-
-
 def _check_replication(target: Target) -> Findings:
-    if not (report := _read_if_supported(target, REPLICATION_PATH)):
+    if not (report := read_if_supported(target.client, REPLICATION_PATH)):
         return
     primary = report["PrimaryDatacenter"]
     if report["IsPrimaryReplaced"]:
@@ -143,14 +161,14 @@ def _check_replication(target: Target) -> Findings:
         if has_problem(each):
             text = f"Replication from {primary} is up to {lag} s behind for {SUBJECTS}: {each['Error'] or 'no reply'}."
             action = f"Check the connection to the servers of {primary}, and acl.tokens.replication (docs/troubleshooting.md)."
-            yield Finding(Level.WARNING, text, action, each["Kind"])
+            yield Finding(Level.WARNING, text, action, each["Kind"], is_failure=True)
         else:
             yield Finding(Level.OK, f"Replication from {primary} works for {SUBJECTS}.", subject=each["Kind"])
 
 
 def _check_states(target: Target) -> Findings:
     """Report the leader's last comparison. A new one would need `operator:write`."""
-    if not (comparison := _read_if_supported(target, "/v1/operator/state/comparison")):
+    if not (comparison := read_if_supported(target.client, "/v1/operator/state/comparison")):
         return
     names = {
         status: [each["Node"] for each in comparison["Servers"] if each["Status"] == status]

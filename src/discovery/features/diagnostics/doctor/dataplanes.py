@@ -5,7 +5,6 @@ consul-dataplane learns only the addresses of the servers, and uses the same gRP
 
 from typing import Any, Final
 
-from discovery.api_client.client import RequestError
 from discovery.base.identifiers import join_host_port
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.agentless import SYNTHETIC_NODE_META
@@ -20,8 +19,8 @@ _SET_PORT: Final = "Set ports.grpc_tls to the same port on all servers, and rest
 
 
 def check_dataplanes(target: Target) -> Findings:
-    yield from _check_ports(target)
     yield from _check_streams(target)
+    yield from _check_ports(target)
 
 
 def _check_streams(target: Target) -> Findings:
@@ -59,11 +58,7 @@ def _list_proxies(target: Target) -> list[str]:
     """Return the names of the sidecars and gateways that use consul-dataplane, as far as the token may read them."""
     ((key, value),) = SYNTHETIC_NODE_META.items()
     params: dict[str, str | bool] = {"stale": True, "node-meta": f"{key}:{value}", "filter": 'ServiceKind != ""'}
-    try:
-        return list(target.client.get("/v1/catalog/services", params).json() or ())
-    except RequestError:
-        # Other checks report an unreachable cluster or an unusable token.
-        return []
+    return list(target.client.get("/v1/catalog/services", params).json() or ())
 
 
 def _list_ports(server: dict[str, Any]) -> set[tuple[str, int]]:

@@ -26,6 +26,10 @@ class Finding(NamedTuple):
     """Replaces `SUBJECTS` in `text`. Findings that differ only in their subject become one."""
     is_symptom: bool = False
     """Whether an earlier error may be the cause. If there is one, this finding counts as skipped."""
+    is_failure: bool = False
+    """Whether a warning is about something that has already failed, rather than about a risk."""
+    is_inconclusive: bool = False
+    """Whether the check itself has failed. Any other error may be the cause, even a later one."""
 
 
 Findings: TypeAlias = Iterator[Finding]

@@ -2,9 +2,9 @@
 
 import base64
 import random
+import secrets
 import socket
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from discovery.api_client.members import get_status
@@ -13,9 +13,10 @@ from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
 from discovery.daemon.gossip import keyring
 from discovery.daemon.gossip.pools import keyring_file
+from discovery.features.diagnostics.blocking_calls import map_in_parallel
 from discovery.features.diagnostics.connections import try_connection
-from discovery.gossip.codec import encode
-from discovery.gossip.messages import Ping
+from discovery.gossip.codec import encode, unpack
+from discovery.gossip.messages import Ack, Kind, Ping
 from discovery.gossip.packets import PacketCodec
 from discovery.gossip.security import Keyring, Protection
 from discovery.membership.pool import split_address
@@ -25,6 +26,9 @@ from .target import Target
 
 _PING_ATTEMPTS: Final = 3
 _PING_TIMEOUT_SECONDS: Final = 1.0
+_STREAM_TIMEOUT_SECONDS: Final = 4.0
+_LARGE_PING_BYTES: Final = 10_000
+"""More than a jumbo frame."""
 _MAX_FAILED_PEERS: Final = 5
 """Number of failed members of a pool that get a ping."""
 _REPAIR_KEYS: Final = 'See "The gossip keys differ" in docs/troubleshooting.md.'
@@ -88,8 +92,7 @@ def _check_lan_keys(target: Target, options: Options) -> Findings:
         except ValueError:
             yield Finding(Level.ERROR, f"The join address {host} is invalid.", "Write it as host or host:port.")
     peers = sorted(addresses - {(options.advertise_addr, options.ports.serf_lan)})
-    with ThreadPoolExecutor() as threads:
-        problems = list(threads.map(lambda peer: _find_problem(peer, options, keys), peers))
+    problems = map_in_parallel(lambda peer: _find_problem(peer, options, keys), peers)
     yield from filter(None, problems)
     if working := [join_host_port(*peer) for peer, problem in zip(peers, problems, strict=True) if not problem]:
         yield Finding(Level.OK, f"Gossip of this agent is accepted by {format_names(working)}.")
@@ -116,8 +119,7 @@ def _describe_unreadable(error: Exception) -> Finding:
 def _check_failed(members: Sequence[dict[str, Any]], options: Options, keys: Sequence[bytes]) -> Findings:
     """Report failed members that still run, but cannot exchange gossip with this agent."""
     peers = [(each["Addr"], each["Port"]) for each in members if get_status(each) == "failed"][:_MAX_FAILED_PEERS]
-    with ThreadPoolExecutor() as threads:
-        problems = threads.map(lambda peer: None if try_connection(peer) else _test_keys(peer, options, keys), peers)
+    problems = map_in_parallel(lambda peer: None if try_connection(peer) else _test_keys(peer, options, keys), peers)
     yield from filter(None, problems)
 
 
@@ -134,9 +136,15 @@ def _test_keys(peer: tuple[str, int], options: Options, keys: Sequence[bytes]) -
     codec = _create_codec(options, keys)
     if response := _ping(peer, codec):
         if codec.decode(response).messages:
-            return None
+            if not _is_silent(peer, options, keys, padding_bytes=_LARGE_PING_BYTES) or _is_silent(peer, options, keys):
+                return None
+            text = f"Large packets between this machine and {SUBJECTS} are lost, although small ones arrive."
+            return Finding(Level.ERROR, text, "Correct the MTU on that path, and allow ICMP for path MTU discovery.", address)
         text = f"The gossip keys differ: this agent lacks the primary key of {SUBJECTS}."
         return Finding(Level.ERROR, text, _REPAIR_KEYS, address)
+    if _is_silent(peer, options, keys):
+        text = f"The agent at {SUBJECTS} hangs: its machine accepts connections, but the process does not respond."
+        return Finding(Level.ERROR, text, "Check whether it is suspended, is overloaded or waits for a hung disk.", address)
     configured = _list_configured_keys(options)
     if configured and configured[0] not in keys[:1] and _ping(peer, _create_codec(options, configured)):
         text = f"The gossip keys differ: the key of encrypt works with {SUBJECTS}, but this agent's stored primary key does not."
@@ -150,8 +158,38 @@ def _test_keys(peer: tuple[str, int], options: Options, keys: Sequence[bytes]) -
 
 
 def _create_codec(options: Options, keys: Sequence[bytes]) -> PacketCodec:
+    return PacketCodec(_create_protection(options, keys))
+
+
+def _create_protection(options: Options, keys: Sequence[bytes]) -> Protection:
     ring = Keyring(keys) if keys else None
-    return PacketCodec(Protection(random.SystemRandom(), ring, options.encrypt_verify_incoming, options.encrypt_verify_outgoing))
+    return Protection(random.SystemRandom(), ring, options.encrypt_verify_incoming, options.encrypt_verify_outgoing)
+
+
+def _is_silent(peer: tuple[str, int], options: Options, keys: Sequence[bytes], *, padding_bytes: int = 0) -> bool:
+    """Return whether a ping over TCP times out. A working agent responds or closes the connection, whatever its keys are."""
+    ping = Ping(seq_no=1, source_node=secrets.token_urlsafe(padding_bytes))
+    try:
+        with socket.create_connection(peer, _STREAM_TIMEOUT_SECONDS) as connection:
+            connection.sendall(_create_protection(options, keys).encode_stream(encode(ping)))
+            connection.recv(1 << 16)
+    except OSError as error:
+        return isinstance(error, TimeoutError)
+    return False
+
+
+def read_ack(target: Target, member: dict[str, Any]) -> Ack | None:
+    """Return a member's clock and problem, or None if it does not report them or the gossip keys are unknown."""
+    if not target.options:
+        return None
+    try:
+        codec = _create_codec(target.options, _read_keys(target, target.options, wan=False))
+    except (keyring.KeyringError, OSError):
+        # `check_gossip` reports the file.
+        return None
+    messages = codec.decode(_ping((member["Addr"], member["Port"]), codec)).messages
+    acks = (unpack(each[1:], Ack) for each in messages if each[0] == Kind.ACK)
+    return next((ack for ack in acks if ack.unix_seconds), None)
 
 
 def _ping(peer: tuple[str, int], codec: PacketCodec) -> bytes:

@@ -41,7 +41,8 @@ def _read_node(target: Target) -> Finding:
     action = f"Open port {member['Port']} for incoming TCP and UDP in the firewall of this machine, and check advertise_addr."
     if SERF_CHECK_ID in critical:
         text = f"The servers list {name} as failed although it runs, so its services are not in DNS."
-        return Finding(Level.ERROR, f"{text} Probably the other agents cannot reach its gossip port, {address}.", action)
+        text += f" Probably the other agents cannot reach its gossip port, {address}."
+        return Finding(Level.ERROR, text, action, is_symptom=True)
     if _receives_no_udp(target):
         text = (
             f"No member's reply over UDP reaches the gossip port {address}, so the servers may repeatedly list {name} as failed."
@@ -49,7 +50,8 @@ def _read_node(target: Target) -> Finding:
         return Finding(Level.ERROR, text, action, is_symptom=True)
     if critical:
         text = f"The services of {name} are not in DNS, because checks of the node are critical: {format_names(critical)}."
-        return Finding(Level.WARNING, text, 'Repair what they check. "discovery maint -disable" ends a maintenance.')
+        action = 'Repair what they check. "discovery maint -disable" ends a maintenance.'
+        return Finding(Level.WARNING, text, action, is_failure=True)
     return Finding(Level.OK, f"The servers list {name} as healthy.")
 
 

@@ -5,13 +5,12 @@ The servers of the *acceptor* have created the token, and those of the *dialer* 
 
 from typing import Any, Final
 
-from discovery.api_client.client import RequestError
 from discovery.base.identifiers import fold, join_host_port
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
-from .target import Target
+from .target import Target, read_if_supported
 
 _PORT_TAG: Final = "grpc_tls_port"
 _ESTABLISH: Final = (
@@ -43,11 +42,7 @@ def check_peerings(target: Target) -> Findings:
 
 
 def _read(target: Target, path: str) -> Any:
-    try:
-        return target.client.get(path, {"stale": True}).json()
-    except RequestError:
-        # Peering may be off, and other checks report an unreachable cluster or an unusable token.
-        return None
+    return read_if_supported(target.client, path, stale=True)
 
 
 def _is_acceptor(peering: dict[str, Any]) -> bool:
@@ -79,7 +74,7 @@ def _check_state(peering: dict[str, Any]) -> Finding:
     since = f"since {contact.partition('.')[0].removesuffix('Z')}Z, so its instances may be out of date" if contact else "yet"
     text = f"There has been no contact with the peer {name} {since}{reason and f': {reason}'}."
     action = repair or (_ASK_DIALER if _is_acceptor(peering) else _REACH_ACCEPTOR)
-    return Finding(Level.ERROR if state == "FAILING" else Level.WARNING, text, action)
+    return Finding(Level.ERROR if state == "FAILING" else Level.WARNING, text, action, is_failure=True)
 
 
 def _check_ports(servers: list[dict[str, Any]]) -> Findings:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from discovery.api_client.members import get_status
 from discovery.base.error_texts import reports_closed_port
 from discovery.base.identifiers import join_host_port
 from discovery.config.addresses import UNIX_PREFIX
@@ -14,7 +15,7 @@ from discovery.config.options import Options
 from discovery.features.diagnostics.connections import try_connections
 from discovery.membership.pool import split_address
 
-from .findings import SUBJECTS, Finding, Findings, Level
+from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .target import Target
 
 _WITH_UDP: Final = ("dns", "serf_lan", "serf_wan")
@@ -27,6 +28,14 @@ class _Listener(NamedTuple):
     port: int
 
 
+class _Probe(NamedTuple):
+    """Errors of connections to a server's two ports. An empty text means that the port accepts connections."""
+
+    server: dict[str, Any]
+    rpc_error: str
+    gossip_error: str
+
+
 def check_ports(target: Target) -> Findings:
     if target.is_responding:
         yield from _check_server_ports(target)
@@ -36,35 +45,29 @@ def check_ports(target: Target) -> Findings:
         yield from _check_join_addresses(target.options)
 
 
-def _try_servers(servers: list[dict[str, Any]]) -> Iterator[tuple[dict[str, Any], str, bool]]:
-    """Yield each server whose server port is unreachable, with the error and whether its gossip port accepts connections."""
+def _try_servers(servers: list[dict[str, Any]]) -> list[_Probe]:
     errors = try_connections(
         (server["Addr"], int(port)) for server in servers for port in (server["Tags"]["port"], server["Port"])
     )
-    for server, error, gossip_error in zip(servers, errors[::2], errors[1::2], strict=True):
-        if error:
-            yield server, error, not gossip_error
+    return list(map(_Probe, servers, errors[::2], errors[1::2]))
 
 
 def has_closed_port(target: Target) -> bool:
     """Return whether a server runs, but this machine cannot reach its server port."""
-    return any(is_running for _, _, is_running in _try_servers(target.list_servers()))
+    return any(each.rpc_error and not each.gossip_error for each in _try_servers(target.list_servers()))
 
 
 def _check_server_ports(target: Target) -> Findings:
     servers = target.list_servers()
-    unreachable = list(_try_servers(servers))
-    for server, error, is_running in unreachable:
-        port = int(server["Tags"]["port"])
-        if is_running:
-            text = f"Port {port} of {SUBJECTS} does not answer, although the gossip port does: {error}."
-            action = f"Open TCP port {port} in the firewall for all agents. If it is open, check bind_addr of that server."
-            yield Finding(Level.ERROR, text, action, f"{server['Name']} ({server['Addr']})")
-        else:
-            action = "Check that the server runs, and that firewalls allow this TCP port for all agents."
-            subject = f"server {server['Name']} at {join_host_port(server['Addr'], port)}"
-            yield Finding(Level.ERROR, f"This machine cannot reach {SUBJECTS}: {error}.", action, subject)
-    if not unreachable and _lacks_incoming_connections(target):
+    # A server with a closed gossip port counts as failed, although it runs.
+    probes = _try_servers(servers + target.list_failed_servers())
+    unreachable = [each for each in probes if each.rpc_error or each.gossip_error]
+    remote = [each for each in probes if each.server["Name"] != target.description["Config"]["NodeName"]]
+    if finding := _find_common_fault(target, remote):
+        yield finding
+    else:
+        yield from map(_describe_unreachable, unreachable)
+    if not any(each.rpc_error for each in unreachable if each.server in servers) and _lacks_incoming_connections(target):
         port = int(target.description["Member"]["Tags"]["port"])
         text = f"This server reaches the other servers, but none of them connects to its port {port}."
         yield Finding(Level.ERROR, text, f"Open TCP port {port} in the firewall of this machine for all agents.")
@@ -72,6 +75,40 @@ def _check_server_ports(target: Target) -> Findings:
         yield Finding(Level.SKIPPED, "No running server is known.")
     elif not unreachable:
         yield Finding(Level.OK, "The server port of each running server is reachable.")
+
+
+def _find_common_fault(target: Target, probes: list[_Probe]) -> Finding | None:
+    """Return one finding if several remote servers all fail in the same way, because this machine may then be the cause."""
+    faults = {(bool(each.rpc_error), bool(each.gossip_error)) for each in probes}
+    if len(probes) < 2 or len(faults) > 1 or faults == {(False, False)}:
+        return None
+    server, rpc_error, gossip_error = probes[0]
+    names = format_names(f"{each.server['Name']} ({each.server['Addr']})" for each in probes)
+    servers = f"any {'other ' if target.is_server else ''}server: {names}: {rpc_error or gossip_error}"
+    if rpc_error and gossip_error:
+        action = "Start these servers. If they run, repair the network or the firewall between this machine and them."
+        return Finding(Level.ERROR, f"This machine cannot reach {servers}.", action)
+    port = f"server port {server['Tags']['port']}" if rpc_error else f"gossip port {server['Port']}"
+    action = "The servers run. If other machines reach that port, open it in the firewall of this machine, otherwise in theirs."
+    return Finding(Level.ERROR, f"This machine cannot reach the {port} of {servers}.", action)
+
+
+def _describe_unreachable(probe: _Probe) -> Finding:
+    server, rpc_error, gossip_error = probe
+    port = int(server["Tags"]["port"])
+    subject = f"{server['Name']} ({server['Addr']})"
+    if not rpc_error:
+        text = f"The gossip port {server['Port']} of {SUBJECTS} does not answer, although the server port does: {gossip_error}."
+        return Finding(Level.ERROR, text, f"Open port {server['Port']} for TCP and UDP in the firewall of that server.", subject)
+    if not gossip_error:
+        text = f"Port {port} of {SUBJECTS} does not answer, although the gossip port does: {rpc_error}."
+        action = f"Open TCP port {port} in the firewall for all agents. If it is open, check bind_addr of that server."
+        return Finding(Level.ERROR, text, action, subject)
+    action = "Check that the server runs, and that firewalls allow this TCP port for all agents."
+    subject = f"server {server['Name']} at {join_host_port(server['Addr'], port)}"
+    # Agents avoid a server that they know as failed. The check of Raft reports a lost quorum.
+    level = Level.WARNING if get_status(server) == "failed" else Level.ERROR
+    return Finding(level, f"This machine cannot reach {SUBJECTS}: {rpc_error}.", action, subject, is_failure=True)
 
 
 def _lacks_incoming_connections(target: Target) -> bool:
@@ -89,8 +126,8 @@ def _check_join_addresses(options: Options) -> Findings:
             if not is_cloud_join(address):
                 host, gossip_port = split_address(address, options.ports.serf_lan)
                 servers.append({"Addr": host, "Port": gossip_port, "Tags": {"port": port}})
-    for server, error, is_running in _try_servers(servers):
-        if is_running:
+    for server, error, gossip_error in _try_servers(servers):
+        if error and not gossip_error:
             text = f"Port {port} of {SUBJECTS} does not answer, although the gossip port does: {error}."
             yield Finding(Level.WARNING, text, f"If that is a server, open TCP port {port} in its firewall.", server["Addr"])
 

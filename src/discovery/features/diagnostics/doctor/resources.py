@@ -1,9 +1,11 @@
-"""Checks of the disk, the memory and the limit for open files."""
+"""Checks of the disk, the logs, the memory and the limit for open files."""
 
 import os
 import resource
 import shutil
 import statistics
+import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -11,12 +13,13 @@ from typing import Final
 
 from discovery.config.sources.tree import ConfigError
 from discovery.daemon.open_files import RECOMMENDED_LIMIT
-from discovery.daemon.preflight import check_data_dir, find_unusable_paths
+from discovery.daemon.preflight import check_data_dir, find_unusable_paths, list_written_directories
+from discovery.features.diagnostics.blocking_calls import has_finished, map_in_parallel, start_call
 from discovery.replication.disk_space import SpaceReserve
 from discovery.telemetry.process_memory import HIGH_MEMORY_USAGE
 
-from .findings import Finding, Findings, Level
-from .target import Target
+from .findings import Finding, Findings, Level, format_names
+from .target import DISK_SECONDS, REPAIR_DISK, Target
 
 _WRITES: Final = 20
 _WRITE_BYTES: Final = 4096
@@ -27,11 +30,24 @@ _LOW_SPACE_RESERVES: Final = 4
 _HIGH_USAGE: Final = 0.8
 _MEMORY_GAUGES: Final = ("runtime.sys_bytes", "runtime.memory_limit_bytes")
 _FREE_SPACE: Final = "Free disk space or enlarge the disk."
+_WRITE_SCRIPT: Final = """
+import os, pathlib, sys, tempfile
+path = pathlib.Path(sys.argv[1])
+with tempfile.TemporaryFile(dir=next(filter(os.path.exists, (path, *path.parents))), buffering=0) as file:
+    file.write(b"x")
+    os.fsync(file.fileno())
+"""
 
 
 def check_disk(target: Target) -> Findings:
-    directory = target.find_data_dir()
-    if problems := list(_check_paths(target)):
+    search = start_call(target.find_data_dir)
+    if not has_finished(search, DISK_SECONDS):
+        yield Finding(Level.ERROR, "A disk of this machine is hung: a read in the data directory does not finish.", REPAIR_DISK)
+        return
+    directory = search.result()
+    if hung := _find_hung_directories(target, directory):
+        yield Finding(Level.ERROR, f"A disk of this machine is hung: writes in {format_names(hung)} do not finish.", REPAIR_DISK)
+    elif problems := list(_check_paths(target)):
         yield from problems
     elif directory is None:
         yield Finding(Level.SKIPPED, "No data directory of the agent is known on this machine.")
@@ -45,6 +61,26 @@ def check_disk(target: Target) -> Findings:
             )
     if any(gauge["Value"] for gauge in target.read_gauges("raft.disk_low")):
         yield Finding(Level.ERROR, "The server refuses writes because its disk is almost full.", _FREE_SPACE)
+
+
+def _find_hung_directories(target: Target, data_dir: Path | None) -> list[str]:
+    paths = {each.path for each in list_written_directories(target.options)} if target.options else set()
+    if data_dir:
+        # The Raft directory may be on a separate disk.
+        paths |= {data_dir, data_dir / "raft"} if target.is_server else {data_dir}
+    return [str(path) for path, is_hung in zip(paths, map_in_parallel(_is_hung, paths), strict=True) if is_hung]
+
+
+def _is_hung(directory: Path) -> bool:
+    """Try a write in a child process, because a process cannot exit while one of its threads writes to a frozen disk.
+
+    The child gets none of our streams, or a reader of the report would wait for the child. Later steps report failed writes.
+    """
+    command = [sys.executable, "-I", "-S", "-B", "-c", _WRITE_SCRIPT, str(directory)]
+    child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    is_hung = not has_finished(start_call(child.wait), DISK_SECONDS)
+    child.kill()
+    return is_hung
 
 
 def _check_paths(target: Target) -> Findings:
@@ -87,6 +123,14 @@ def _measure_fsync_ms(directory: Path) -> float:
             os.fsync(file.fileno())
             seconds.append(time.monotonic() - start)
     return statistics.median(seconds) * 1000
+
+
+def check_logs(target: Target) -> Findings:
+    if dropped := target.description.get("Stats", {}).get("logs", {}).get("dropped_lines"):
+        action = "If the number grows, check the disk of log_file, syslog, and the process that reads the agent's output."
+        yield Finding(Level.WARNING, f"The agent has dropped {dropped} log lines since its start.", action, is_failure=True)
+    elif target.description:
+        yield Finding(Level.OK, "The agent reports no dropped log lines.")
 
 
 def check_memory(target: Target) -> Findings:

@@ -10,7 +10,7 @@ from discovery.model.records import PASSING
 from .dataplanes import check_dataplanes
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
 from .peerings import check_peerings
-from .target import Target
+from .target import Target, read_if_supported
 
 _SYNC_SECONDS: Final = 1.0
 """Time that a new service or result gets to reach the catalog."""
@@ -20,17 +20,16 @@ def check_services(target: Target) -> Findings:
     if not target.description:
         return
     yield from _check_registrations(target)
-    yield from _check_proxies(target)
-    yield from check_dataplanes(target)
-    yield from check_peerings(target)
+    for subject, check in (("proxies", _check_proxies), ("gRPC ports", check_dataplanes), ("peerings", check_peerings)):
+        try:
+            yield from check(target)
+        except RequestError as error:
+            # Other checks report an unreachable cluster or an unusable token as an error.
+            yield Finding(Level.SKIPPED, f"Cannot check the {SUBJECTS}: {error.problem}", subject=subject)
 
 
 def _check_proxies(target: Target) -> Findings:
-    try:
-        proxies = target.client.get("/v1/internal/ui/closed-proxies", {"stale": True}).json()
-    except RequestError:
-        # Other checks report an unreachable cluster or an unusable token, and Consul does not have the endpoint.
-        return
+    proxies = read_if_supported(target.client, "/v1/internal/ui/closed-proxies", stale=True) or ()
     for each in proxies:
         text = f"Proxies refuse all traffic, although their checks may pass: {SUBJECTS}."
         yield Finding(Level.ERROR, text, f"{each['Reason']}.", subject=each["Name"])

@@ -1,12 +1,15 @@
 """The examined agent: its configuration and its own description. Each of them may be unavailable."""
 
 import os
+import time
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.errors import EndpointError
 from discovery.api_client.members import get_status, get_type
+from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.base.identifiers import join_host_port
 from discovery.base.redaction import Redactor
 from discovery.cli.client import CommandAdvisor
@@ -19,6 +22,7 @@ from discovery.config.load import LoadedConfig, load
 from discovery.config.options import Options
 from discovery.config.sources.tree import ConfigError
 from discovery.daemon.preflight import check_definitions
+from discovery.features.diagnostics.blocking_calls import has_finished, start_call
 from discovery.syntax.duration import Duration
 
 TARGET_FLAGS: Final = (
@@ -27,6 +31,11 @@ TARGET_FLAGS: Final = (
     Flag("timeout", FlagType.DURATION, "Time to wait for each response of the agent.", Duration.from_seconds(10)),
     *(flag._replace(group="Options of the Agent") for flag in agent.FLAGS),
 )
+DISK_SECONDS: Final = 8.0
+"""Time after which a disk counts as hung."""
+REPAIR_DISK: Final = 'Check "dmesg" for a failed device, an unreachable network mount or a frozen file system.'
+_CHECK_SECONDS: Final = 12.0
+"""Minimum time for the checks. The files and the agent's description may use up `DISK_SECONDS` plus `-timeout` before."""
 
 
 class Target:
@@ -35,13 +44,21 @@ class Target:
     def __init__(self, args: Arguments) -> None:
         if args.positional:
             raise CommandError(f'Unexpected argument "{args.positional[0]}". Pass files with -config-file or -config-dir.')
+        timeout = args.duration("timeout")
+        if timeout.seconds <= 0:
+            raise CommandError(f"-timeout is {timeout}, expected a positive duration such as 10s")
+        self._deadline = time.monotonic() + DISK_SECONDS + timeout.seconds + _CHECK_SECONDS
+        self.is_config_hung = False
         self.config: LoadedConfig | None = None
         self.config_error: ConfigError | None = None
         self.features = args.load_schema().features
         if args.explicit & {flag.name for flag in agent.FLAGS}:
             self._load_config(args)
         self.options = self.config.options if self.config else None
-        self.client = _create_client(args, self.options)
+        creation = start_call(lambda: _create_client(args, self.options))
+        if not self._is_ready_for_checks(creation):
+            raise CommandError(f"Reading the token file hangs. {REPAIR_DISK}")
+        self.client = creation.result()
         self.redact = Redactor([self.client.endpoint.token, *(self.config.secrets if self.config else ())])
         self.description: dict[str, Any] = {}
         """Response of `/v1/agent/self`. Empty if the request failed."""
@@ -58,22 +75,43 @@ class Target:
             # The TLS files are unusable, which the check of the certificates explains.
             self.agent_error = RequestError(f"tls: {error}")
 
+    @property
+    def remaining_seconds(self) -> float:
+        """Time until the deadline of the whole examination."""
+        return self._deadline - time.monotonic()
+
+    def _is_ready_for_checks(self, call: Future[Any]) -> bool:
+        return has_finished(call, self.remaining_seconds - _CHECK_SECONDS)
+
+    def _fetch(self, path: str) -> Any:
+        """Return a response of the agent. The client's own timeout covers neither files, name lookups nor a slow body."""
+        request = start_call(lambda: self._agent_client.get(path).json())
+        if not self._is_ready_for_checks(request):
+            advice = "Check that the agent is not overloaded, that its host name resolves, and that the TLS files can be read."
+            raise RequestError(f"no complete response from {self.client.endpoint.url} in time", advice)
+        return request.result()
+
     def _load_config(self, args: Arguments) -> None:
+        loading = start_call(lambda: load(self.features, agent.create_sources(args)))
+        validation = start_call(lambda: check_definitions(self.features, loading.result()))
+        if not has_finished(validation, DISK_SECONDS):
+            self.is_config_hung = True
+            return
         try:
-            self.config = load(self.features, agent.create_sources(args))
-            check_definitions(self.features, self.config)
+            self.config = loading.result()
+            validation.result()
         except ConfigError as error:
             self.config_error = error
 
     def _read_agent(self) -> None:
         try:
-            description = self.client.get("/v1/agent/self").json()
+            description = self._fetch("/v1/agent/self")
         except StatusError as error:
             if error.status not in (403, 500) or not (token := self._find_recovery_token()):
                 raise
             self._agent_client = self.client.with_token(token)
             try:
-                description = self._agent_client.get("/v1/agent/self").json()
+                description = self._fetch("/v1/agent/self")
             except StatusError:
                 raise error from None
             self.token_error = error
@@ -83,7 +121,7 @@ class Target:
         if self.options and name != self.options.node_name:
             raise OtherNodeError(f"The agent at {self.client.endpoint.url} is {name}, expected {self.options.node_name}.")
         self.description = description
-        self.members = self._agent_client.get("/v1/agent/members").json() or []
+        self.members = self._fetch("/v1/agent/members") or []
 
     def _find_recovery_token(self) -> str:
         """Return the recovery token of the configuration. Empty if the client has the address of a different agent."""
@@ -140,6 +178,9 @@ class Target:
         """Return the members that are alive and are servers."""
         return [member for member in self.members if get_type(member) == "server" and get_status(member) == "alive"]
 
+    def list_failed_servers(self) -> list[dict[str, Any]]:
+        return [member for member in self.members if get_type(member) == "server" and get_status(member) == "failed"]
+
     def read_wan_members(self) -> list[dict[str, Any]]:
         """Return the members of the WAN pool, or none if the agent is not in it. Raise `RequestError`."""
         has_pool = self.description and "serf_wan" in self.description["Stats"]
@@ -175,10 +216,17 @@ class OtherNodeError(RequestError):
     """Response from an agent with a different name than the configuration has."""
 
 
+def read_if_supported(client: Client, path: str, *, stale: bool = False) -> Any:
+    """Return a response, or None if the object or the feature does not exist. Raises `RequestError`."""
+    try:
+        return client.get(path, {"stale": stale}).json()
+    except StatusError as error:
+        if error.status == 404 or error.kind in (*UNAVAILABLE_KINDS, ErrorKind.PEERING_DISABLED):
+            return None
+        raise
+
+
 def _create_client(args: Arguments, options: Options | None) -> Client:
-    timeout = args.duration("timeout")
-    if timeout.seconds <= 0:
-        raise CommandError(f"-timeout is {timeout}, expected a positive duration such as 10s")
     if options and not args.text("http-addr") and not os.environ.get("CONSUL_HTTP_ADDR"):
         args = args._replace(values={**args.values, "http-addr": _find_http_address(options)})
     endpoint = resolve_endpoint(args)
@@ -188,7 +236,7 @@ def _create_client(args: Arguments, options: Options | None) -> Client:
     if options and endpoint.tls and not (endpoint.tls.ca_file or endpoint.tls.ca_path):
         https = options.tls.https
         endpoint = endpoint._replace(tls=endpoint.tls._replace(ca_file=https.ca_file, ca_path=https.ca_path))
-    return Client(endpoint, timeout_seconds=timeout.seconds, advisor=CommandAdvisor())
+    return Client(endpoint, timeout_seconds=args.duration("timeout").seconds, advisor=CommandAdvisor())
 
 
 def _find_http_address(options: Options) -> str:
