@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from discovery.cli import write_probe
 from discovery.config.sources.tree import ConfigError
 from discovery.daemon.open_files import RECOMMENDED_LIMIT
 from discovery.daemon.preflight import check_data_dir, find_unusable_paths, list_written_directories
@@ -30,13 +31,6 @@ _LOW_SPACE_RESERVES: Final = 4
 _HIGH_USAGE: Final = 0.8
 _MEMORY_GAUGES: Final = ("runtime.sys_bytes", "runtime.memory_limit_bytes")
 _FREE_SPACE: Final = "Free disk space or enlarge the disk."
-_WRITE_SCRIPT: Final = """
-import os, pathlib, sys, tempfile
-path = pathlib.Path(sys.argv[1])
-with tempfile.TemporaryFile(dir=next(filter(os.path.exists, (path, *path.parents))), buffering=0) as file:
-    file.write(b"x")
-    os.fsync(file.fileno())
-"""
 
 
 def check_disk(target: Target) -> Findings:
@@ -76,7 +70,8 @@ def _is_hung(directory: Path) -> bool:
 
     The child gets none of our streams, or a reader of the report would wait for the child. Later steps report failed writes.
     """
-    command = [sys.executable, "-I", "-S", "-B", "-c", _WRITE_SCRIPT, str(directory)]
+    # The single binary supports no other interpreter options.
+    command = [sys.executable, "-P", "-m", write_probe.__name__, str(directory)]
     child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     is_hung = not has_finished(start_call(child.wait), DISK_SECONDS)
     child.kill()
