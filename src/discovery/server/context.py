@@ -254,6 +254,8 @@ class ServerContext(GroupContext):
     """Type and key of each ACL object whose deletion is proposed, but not applied yet."""
     on_reload: list[Callable[[Options], None]] = field(default_factory=list)
     """Functions to call with the agent's new configuration."""
+    on_member_changed: list[Callable[[Member], None]] = field(default_factory=list)
+    """Functions to call when a member of the LAN pool joins, fails, leaves or changes its tags."""
     before_leave: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Functions to await before this server leaves the cluster, while it is still fully working. Each needs its own timeout."""
     get_comparison: Callable[[], StateComparison] = StateComparison

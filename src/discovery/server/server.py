@@ -726,6 +726,8 @@ class Server:
     def member_changed(self, member: Member) -> None:
         """Report that a member of the LAN pool joined, failed, left or changed its tags."""
         self.duties.liveness.on_member_changed(member)
+        for notify in self.context.on_member_changed:
+            notify(member)
         self.raft_node.addresses.update_from_gossip([member])
         server = parse_server(member) if self._servers.check(member) else None
         if server is not None and server.status == FAILED and not self.raft_node.has_contact(server.id):

@@ -142,3 +142,17 @@ def test_lost_lookup_is_never_within_a_complete_answer(fleet: Fleet, fault: str)
         client.start().ready()
     fleet.look_up(fleet.server)
     assert not fleet.wait(40)[-1]
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_short_run_without_a_report_is_lacking_after_a_prune(fleet: Fleet, is_new: bool) -> None:
+    fleet.stop(fleet.client)
+    fleet.blocked |= {"c1", "c2"}
+    if is_new:
+        fleet.add_client()
+    else:
+        fleet.client.start().ready()
+    fleet.stop(fleet.client)
+    fleet.server.http("PUT", f"/v1/agent/force-leave/{fleet.client.name}?prune")
+    fleet.look_up(fleet.server)
+    assert not fleet.wait(60)[-1]

@@ -12,6 +12,7 @@ server gets the records of all nodes from any other.
 import asyncio
 import hmac
 import logging
+from collections import deque
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -69,6 +70,9 @@ class Collector:
         self._changed = asyncio.Condition()
         self._copied: set[_Source] = set()
         """Servers for which reads no longer wait, because their records have been copied once, or that fails repeatedly."""
+        self.recent_runs: deque[Member] = deque()
+        """Agents that have just begun to count. They stay here for two searches, even if gossip forgets them earlier."""
+        server.on_member_changed.append(self._remember_run)
 
     async def load(self) -> list[bytes]:
         """Return the encoded records of all nodes.
@@ -164,6 +168,11 @@ class Collector:
             await self._notify()
         return ReportReply(time=runtime.time(), is_stored=True)
 
+    def _remember_run(self, member: Member) -> None:
+        if member.status == ALIVE and r.TAG in member.tags:
+            self.recent_runs.append(member)
+            asyncio.get_running_loop().call_later(3 * _NOTE_SECONDS, self.recent_runs.popleft)
+
     async def note_other_agents(self) -> None:
         """Keep a record without periods for each agent that runs without counting, or without reporting.
 
@@ -177,8 +186,9 @@ class Collector:
             with suppress(StoreUnavailable):
                 times = await store.read_times()
                 now = int(runtime.time())
-                noted = {name: time for name, time in noted.items() if now - time < r.IDLE_SECONDS}
-                lacking = {each.name: each for each in self._server.members() if _is_lacking(each, times, store.run_tags, now)}
+                members = [*{each.name: each for each in self.recent_runs}.values(), *self._server.members()]
+                lacking = {each.name: each for each in members if _is_lacking(each, times, store.run_tags, now)}
+                noted = {name: time for name, time in noted.items() if now - time < r.IDLE_SECONDS and name in lacking}
                 # An agent may join before it sets its tag, and before its first report.
                 if due := sorted((lacking.keys() & earlier) - noted.keys()):
                     await store.put_copies(await asyncio.to_thread(_encode_notes, [lacking[name] for name in due], now), now)

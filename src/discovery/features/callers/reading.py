@@ -104,11 +104,12 @@ class Reader:
             token = store.acl.tokens.rows.get(fold(accessor))
             return "" if token is None else token.description
 
+        # Names can differ only in case, and the member that runs must win.
+        members = sorted(server.members(), key=lambda each: each.status == ALIVE)
         return Cluster(
             datacenter=server.dispatcher.datacenter,
             now=runtime.time_ns() // 10**9,
-            # Names can differ only in case, and the member that runs must win.
-            members={to_key(each.name): each for each in sorted(server.members(), key=lambda each: each.status == ALIVE)},
+            members={to_key(each.name): each for each in (*self._collector.recent_runs, *members)},
             agents=agents,
             addresses=addresses,
             services=services,
