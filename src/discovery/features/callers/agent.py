@@ -50,9 +50,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
     record, confirmed = await DATA_THREADS.run(_load, path, agent.options.node_name)
     own = {agent.gossip.lan.local_member().address, *await asyncio.to_thread(_list_own_addresses)}
     counter = Counter(record, confirmed, own)
-    collector: Collector | None = None
-    if agent.server is not None:
-        collector = await agent.server.load_feature(FEATURE.name)
+    collector: Collector | None = None if agent.server is None else await agent.server.load_feature(FEATURE.name)
     reporter = Reporter(agent, counter, path, collector)
     agent.lookups = agent.http.lookups = agent.dns.lookups = counter
     agent.start_task(reporter.run)
@@ -155,20 +153,17 @@ class Reporter:
             await self._agent.dns.stop()
         data = await self._save(self._counter.collect(is_stopped=True))
         if self._sent is not None and self._has_servers():
-            await self._report_stop(data)
+            try:
+                async with asyncio.timeout(_STOP_SECONDS):
+                    await self._call(data)
+                    if self._collector is not None:
+                        # The other servers may not ask for changes before this one has stopped.
+                        await self._collector.forward(self._create_report(data))
+            except (DiscoveryError, TimeoutError) as error:
+                _log.debug("last lookups not reported, the next start will do so", extra=fields(error=error))
         # DNS still answers.
         if self._counter.has_pending.is_set():
             await self._save(self._counter.collect(is_stopped=True))
-
-    async def _report_stop(self, data: bytes) -> None:
-        try:
-            async with asyncio.timeout(_STOP_SECONDS):
-                await self._call(data)
-                if self._collector is not None:
-                    # The other servers may not ask for changes before this one has stopped.
-                    await self._collector.forward(self._create_report(data))
-        except (DiscoveryError, TimeoutError) as error:
-            _log.debug("last lookups not reported, the next start will do so", extra=fields(error=error))
 
     async def _save_and_report(self) -> int:
         """Return the size of the report in bytes."""

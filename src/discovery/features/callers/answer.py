@@ -212,7 +212,10 @@ class _Builder:
             elif row := self._show(record.node, entry, last, is_open=is_open):
                 # Entries may differ only in what the token may not see.
                 key = _IDENTITY(row)
-                rows[key] = _combine(rows[key], row) if key in rows else row
+                if same := rows.get(key):
+                    row = replace(row, first=min(row.first, same.first), last=max(row.last, same.last))
+                    row = replace(row, count=row.count + same.count, open=row.open or same.open)
+                rows[key] = row
         for row in rows.values():
             self._add_row(row)
 
@@ -362,9 +365,3 @@ class _Builder:
         named = [request.service] if request.service else exported
         names = unused if request.unused else named
         return any((WILDCARD in exported or to_key(name) in exported) and self._sees_service(name) for name in names)
-
-
-def _combine(one: s.Caller, other: s.Caller) -> s.Caller:
-    first = min(one.first, other.first)
-    last = max(one.last, other.last)
-    return replace(one, count=one.count + other.count, first=first, last=last, open=one.open or other.open)

@@ -229,8 +229,6 @@ class Collector:
 
     async def _copy(self, source: _Source) -> None:
         store = self._require_store()
-        link = self._server.leader_link
-        address = source.address
         last = Changes()
         pause = _PAUSE_SECONDS
         while True:
@@ -241,11 +239,11 @@ class Collector:
                 max_query_time=r.IDLE_SECONDS * 10**9,
             )
             try:
-                reply = await link.call(address, CALLERS_CHANGES, request)
+                reply = await self._server.leader_link.call(source.address, CALLERS_CHANGES, request)
                 if reply.records:
                     await store.put_copies(reply.records, int(runtime.time()))
             except DiscoveryError as error:
-                _log.debug("records of callers not copied, will retry", extra=fields(server=address, error=error.text))
+                _log.debug("records of callers not copied, will retry", extra=fields(server=source.address, error=error.text))
                 is_settled = pause > _PAUSE_SECONDS
                 pause = min(2 * pause, _MAX_PAUSE_SECONDS)
             else:

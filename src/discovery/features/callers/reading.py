@@ -79,9 +79,8 @@ class Reader:
 
     async def _describe_cluster(self) -> Cluster:
         server = self._server
-        store = self._server.store
-        catalog = store.catalog
-        instances = store.catalog.services
+        catalog = server.store.catalog
+        instances = catalog.services
         agents: dict[str, str] = {}
         addresses: dict[str, str] = {}
         async for nodes in in_batches(list(catalog.nodes.rows.values())):
@@ -98,10 +97,10 @@ class Reader:
                     services[to_key(name)] = instance.service
                 if name != CONSUL_SERVICE and any(not instances.rows[key].kind for key in instances.by_name[name]):
                     applications.add(to_key(name))
-        exports = (store.config_entries.find(EXPORTED_SERVICES, "default") or {}).get("Services") or ()
+        exports = (server.store.config_entries.find(EXPORTED_SERVICES, "default") or {}).get("Services") or ()
 
         def describe_token(accessor: str) -> str:
-            token = store.acl.tokens.rows.get(fold(accessor))
+            token = server.store.acl.tokens.rows.get(fold(accessor))
             return "" if token is None else token.description
 
         # Names can differ only in case, and the member that runs must win.
