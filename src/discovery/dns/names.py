@@ -218,8 +218,11 @@ def _parse_locality(locality: Name) -> tuple[str, str] | None:
     return (datacenter.decode(), peer.decode()) if is_valid else None
 
 
-def _build_service_lookup(labels: Sequence[str], datacenter: str, peer: str) -> ServiceLookup:
+def _build_service_lookup(labels: Sequence[str], datacenter: str, peer: str) -> Lookup:
     if len(labels) == 2 and labels[0].startswith("_") and labels[1].startswith("_"):
+        if labels[0] == "_":
+            # The servers reject an empty service name, and SERVFAIL would raise an alert.
+            return NoData(datacenter)
         tag = labels[1][1:]
         return ServiceLookup(labels[0][1:], "" if tag == _NO_TAG_FILTER else tag, datacenter, peer=peer)
     if len(labels) > 2 and labels[-2] == "port":

@@ -36,6 +36,7 @@ ZONES = Zones(parse_name("consul."), parse_name("sub.consul."))
         ("_web._tcp.service.consul", ServiceLookup("web")),
         ("_web._udp.service.dc2.consul", ServiceLookup("web", "udp", "dc2")),
         ("x._web._udp.service.consul", ServiceLookup("_udp", "x._web")),
+        *((f"{labels}.consul", NoData()) for labels in ("_._tcp", "_._tcp.service", "_._v1.service")),
         ("web.service.a.b.consul", NxDomain()),
         ("web.service.dc2.DC.consul", ServiceLookup("web", datacenter="dc2")),
         ("web.service.dc.consul", ServiceLookup("web", datacenter="dc")),
