@@ -379,6 +379,7 @@ class DnsServer:
             if self.lookups is not None:
                 with suppress(MalformedMessage):
                     self._count_dropped(parse_query(packet), client, token)
+            self._metrics.dns_failed_queries.inc()
             send(encode_error(packet, SERVFAIL))
         else:
             try:
@@ -482,6 +483,7 @@ class DnsServer:
         if not get_scheduler().has_time() and not await self._wait_for_turn(client):
             if self.lookups is not None:
                 self._count_dropped(query, client, token)
+            self._metrics.dns_failed_queries.inc()
             send(encode_error(packet, SERVFAIL))
             return
         config = await self._prepare_lookup(token)

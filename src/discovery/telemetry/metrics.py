@@ -385,7 +385,9 @@ class Metrics:
         self.dns_recursor_exceeded = self._counter(
             "dns.recursor.exceeded", "Queries not sent to recursors because too many were waiting"
         )
-        self.dns_failed_queries = self._counter("dns.failed_queries", "Queries for the agent's domain that got SERVFAIL")
+        self.dns_failed_queries = self._counter(
+            "dns.failed_queries", "SERVFAIL responses for the agent's domain or from overload"
+        )
         self.dns_denied_queries = self._counter(
             "dns.denied_queries", "Lookups that failed because the DNS token may read nothing"
         )

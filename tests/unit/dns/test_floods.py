@@ -35,6 +35,7 @@ async def test_flood_waits_for_other_clients_and_leaves_them_time(monkeypatch: p
         for number, network in enumerate([FLOODER] * 100 + [OTHER]):
             await send(network, number)
         assert codes == {FLOODER: [dns.rcode.SERVFAIL] * 80, OTHER: []}
+        assert client.server._metrics.dns_failed_queries.total == 80
         has_turn.set()
         await wait_until(
             lambda: len(codes[FLOODER]) == 100 and bool(codes[OTHER]), "the responses to both clients", pause_seconds=0

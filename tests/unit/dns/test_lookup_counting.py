@@ -111,6 +111,7 @@ async def test_lookup_without_capacity_is_counted(monkeypatch: pytest.MonkeyPatc
         client.server.handle_query(dns.message.make_query("web.service.consul", "A").to_wire(), HOST, responses.append, tcp=False)
         assert counts.calls == {(WEB, HOST, "", False): 1}
         assert [dns.message.from_wire(each).rcode() for each in responses] == [dns.rcode.SERVFAIL]
+        assert client.server._metrics.dns_failed_queries.total == 1
 
 
 async def test_lookup_has_the_token_in_effect_and_an_unknown_token_is_not_counted() -> None:
