@@ -87,6 +87,29 @@ def test_first_finding_is_the_root_cause(tmp_path: Path, outage: str) -> None:
             assert re.match(pattern.format(**machines), report), report
 
 
+@pytest.mark.long
+def test_server_names_a_client_that_announces_a_problem(tmp_path: Path) -> None:
+    with run_site(tmp_path) as site:
+        OUTAGES["client disk full"](site)
+        site.run_applications(150)
+        assert read_report(site, site.leader).startswith("warning clients: These clients announce lasting problems (disk): c1.")
+        site.clients[0].kill()
+        site.run_applications(30)
+        assert "ok clients: " in read_report(site, site.leader)
+
+
+def test_hung_client_does_not_hide_a_lost_quorum(tmp_path: Path) -> None:
+    with run_site(tmp_path) as site:
+        paused = site.clients[1]
+        paused.signal(signal.SIGSTOP)
+        OUTAGES["quorum lost"](site)
+        site.run_applications(45)
+        report = read_report(site, site.clients[0])
+        paused.signal(signal.SIGCONT)
+        assert re.match(NO_QUORUM, report), report
+        assert f"The agent at {paused.address}:8301 hangs" in report
+
+
 def test_client_names_a_paused_server_and_a_wrong_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with run_site(tmp_path) as site:
         client = site.clients[0]

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Sequence
 from typing import Any, Final
 
-from discovery.api_client.members import get_status
+from discovery.api_client.members import get_status, get_type
 from discovery.base.identifiers import join_host_port
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
@@ -96,7 +96,8 @@ def _check_lan_keys(target: Target, options: Options) -> Findings:
     yield from filter(None, problems)
     if working := [join_host_port(*peer) for peer, problem in zip(peers, problems, strict=True) if not problem]:
         yield Finding(Level.OK, f"Gossip of this agent is accepted by {format_names(working)}.")
-    yield from _check_failed([each for each in target.members if (each["Addr"], each["Port"]) not in peers], options, keys)
+    untested = [each for each in target.members if (each["Addr"], each["Port"]) not in peers]
+    yield from _check_failed(target, untested, options, keys)
 
 
 def _check_wan_keys(target: Target, options: Options) -> Findings:
@@ -109,18 +110,25 @@ def _check_wan_keys(target: Target, options: Options) -> Findings:
         return
     if any(key not in keys for key in _list_configured_keys(options)):
         yield Finding(Level.WARNING, "The stored keys of the WAN pool do not include that of encrypt.", _UPDATE_OR_REPAIR)
-    yield from _check_failed(members, options, keys)
+    yield from _check_failed(target, members, options, keys)
 
 
 def _describe_unreadable(error: Exception) -> Finding:
     return Finding(Level.ERROR, str(error), "Correct the permissions of the file, or copy it from a working agent.")
 
 
-def _check_failed(members: Sequence[dict[str, Any]], options: Options, keys: Sequence[bytes]) -> Findings:
+def _check_failed(target: Target, members: Sequence[dict[str, Any]], options: Options, keys: Sequence[bytes]) -> Findings:
     """Report failed members that still run, but cannot exchange gossip with this agent."""
-    peers = [(each["Addr"], each["Port"]) for each in members if get_status(each) == "failed"][:_MAX_FAILED_PEERS]
+    failed = [each for each in members if get_status(each) == "failed"][:_MAX_FAILED_PEERS]
+    peers = [(each["Addr"], each["Port"]) for each in failed]
     problems = map_in_parallel(lambda peer: None if try_connection(peer) else _test_keys(peer, options, keys), peers)
-    yield from filter(None, problems)
+    has_live_peer = sum(get_status(each) == "alive" for each in target.members) > 1
+    for member, problem in zip(failed, problems, strict=True):
+        if problem and has_live_peer and get_type(member) != "server":
+            # The fault is on that client, so it cannot be the root cause of any error here.
+            yield problem._replace(level=Level.WARNING, is_failure=True)
+        elif problem:
+            yield problem
 
 
 def _find_problem(peer: tuple[str, int], options: Options, keys: Sequence[bytes]) -> Finding | None:
