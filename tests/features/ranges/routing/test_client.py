@@ -22,8 +22,8 @@ from discovery.model.rpc.requests import IndexedDirEntries, KeyRequest
 from discovery.model.server_members import Member
 from discovery.tasks import BackgroundTasks
 from discovery.transport.dialer import Dialer
-from tests.agents.python_client.servers import until
 from tests.features.ranges.rig import RANGE, WRITE, Rig, rig
+from tests.framework.waiting import wait_until
 
 __all__ = ["rig"]
 
@@ -53,7 +53,7 @@ class Agent:
         return True if method.write else await asyncio.Future()
 
     async def wait_for_direct_route(self) -> None:
-        await until(lambda: self.key_router and self.key_router.takes(methods.KVS_APPLY, WRITE), "the route to the range")
+        await wait_until(lambda: self.key_router and self.key_router.takes(methods.KVS_APPLY, WRITE), "the route to the range")
 
 
 async def test_requests_pass_through_a_server_while_the_leader_is_unreachable(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
