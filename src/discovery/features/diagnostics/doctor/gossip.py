@@ -160,7 +160,8 @@ def _test_keys(peer: tuple[str, int], options: Options, keys: Sequence[bytes]) -
     return Finding(
         Level.ERROR,
         f"The gossip keys differ, or UDP is blocked: connections to {SUBJECTS} work, but a gossip ping is ignored.",
-        f"Run doctor on that agent too. {_REPAIR_KEYS} If the keys match, check firewalls and serf_lan_allowed_cidrs.",
+        "If all servers are listed, the cause is probably on this machine. Otherwise, run doctor on the listed agent too. "
+        f"{_REPAIR_KEYS} If the keys match, check firewalls and serf_lan_allowed_cidrs.",
         address,
     )
 
