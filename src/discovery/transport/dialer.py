@@ -20,6 +20,8 @@ from .tls_handshake import connect_tls, describe_tls_error
 
 ConnectionT = TypeVar("ConnectionT", bound=Connection)
 
+_KEEPALIVE_IDLE_SECONDS: Final = 45
+"""Longer than the interval of yamux pings, so that RPC connections need no further packets."""
 DIAL_TIMEOUT_SECONDS: Final = 10.0
 _MAX_MEASURED_SERVERS: Final = 16
 _FIRST_PAUSE_SECONDS: Final = 2.0
@@ -199,6 +201,10 @@ def configure_socket(sock: socket.socket) -> None:
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if hasattr(socket, "TCP_KEEPIDLE"):
+        # By default, an idle connection survives a new firewall rule for two hours, and makes the port look reachable.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_SECONDS)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, int(WRITE_TIMEOUT_SECONDS))
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         # Without this option, the kernel retransmits to an unreachable host for about 15 minutes before the connection fails.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(WRITE_TIMEOUT_SECONDS * 1000))
