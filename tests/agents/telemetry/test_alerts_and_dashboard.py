@@ -24,9 +24,7 @@ pytestmark = pytest.mark.processes("other programs")
 FOLDER = ROOT / "monitoring"
 RULES = [rule for path in FOLDER.glob("*-alerts.yml") for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]]
 SELECTOR = re.compile(r"\w*\{[^}]*\}|\b(?:consul|raft|process)_\w+")
-OF_LEADER = re.compile(
-    "autopilot_|ranges_|commit_stalled|differing_servers|health_service|root_ca_expiry|members_(problems|failed)"
-)
+OF_LEADER = re.compile("autopilot_|ranges_|commit_stalled|differing_servers|health_service|root_ca_expiry|members_")
 OF_OTHER_CLUSTERS = re.compile("replication_(lag|primary)|peering_")
 """Series that need a secondary datacenter or a peer.
 
