@@ -171,14 +171,15 @@ async def examine(context: RequestContext, text: str) -> DnsStatus:
     """Examine a DNS name, or else the service with this name. Raise `DiscoveryError` if the catalog cannot be read."""
     agent = context.api.agent
     identity = await context.identify()
-    zones = _get_dns(context).zones
-    lookup = classify_argument(text, zones, agent.datacenter, requested_datacenter=context.params.get("dc"))
+    lookup: Lookup = OutOfZone()
+    if "." in text:
+        lookup = classify_argument(text, _get_dns(context).zones, agent.datacenter, requested_datacenter=context.params.get("dc"))
     name = _parse(text)
     if isinstance(lookup, OutOfZone):
         identity.require(SERVICE, Access.READ, text)
         datacenter = "" if context.datacenter == agent.datacenter else context.datacenter
         lookup = ServiceLookup(text, datacenter=datacenter)
-        text = ".".join(filter(None, (text, "service", datacenter, format_name(zones.primary))))
+        text = ".".join(filter(None, (text, "service", datacenter, format_name(_get_dns(context).zones.primary))))
         name = () if "." in lookup.service else _parse(text)
     authorizer = authorize_imports(identity.authorizer) if getattr(lookup, "peer", "") else identity.authorizer
     return await _Examination(context, authorizer, name, lookup).run(text)
