@@ -330,8 +330,9 @@ class Views:
         return view, identity
 
     def _find_service(self, request: ServiceSpecificRequest) -> _Service:
+        is_local = is_decided_locally(HEALTH_SERVICE_NODES, request, self._options.datacenter)
         # The index of a view of another datacenter depends on the token.
-        origin = (request.datacenter, request.token) if self._is_remote(request) else ()
+        origin = () if is_local else (request.datacenter, request.token)
         topic = ("connect" if request.connect else "service", fold(request.service_name), *origin)
         service = self._services.get(topic)
         if service is None:
