@@ -1,6 +1,6 @@
 """Agent that records the long pauses of its event loop, in processor time, which other programs do not lengthen.
 
-    python -m benchmarks.support.timed_agent agent ... -data-dir=FOLDER
+    python -m benchmarks.support.timed_agent agent ... -data-dir=DIRECTORY
 
 A timer is due every `_INTERVAL_SECONDS`. If the process has worked for more than two intervals between two runs of the timer,
 `FOLDER.pauses` gets a line with the seconds of all its threads, and with the part of them that garbage collection took. The first
