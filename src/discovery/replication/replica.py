@@ -77,6 +77,7 @@ from .metrics import ReplicationMetrics
 from .proposals import IsCommitted, Proposals, encode_proposal, fail_future, nothing_committed
 from .read_barriers import ReadBarriers
 from .received_blocks import ReceivedBlocks
+from .store_reader import StoreReader
 
 APPLY_BUDGET: Final = 0.005
 """Seconds after which a pass of apply ends, so that heartbeats and requests are not delayed. The next iteration continues."""
@@ -228,6 +229,7 @@ class Replica:
         writer.on_hang = self._on_disk_hang
         self.space = space
         self._store = store
+        self.reader = StoreReader(store, self)
         self._restore_reader = ReadAhead(RAFT_THREADS)
         store.keep_chunk = self._locate_chunk
         store.read_ahead = self._restore_reader.read
@@ -829,6 +831,8 @@ class Replica:
         self._end_application()
         self._failure = None
         self._raft.set_electable(True)
+        for notify in self.reader.on_applied:
+            notify(self._store)
         self._schedule()
 
     def describe_snapshot(self) -> SnapshotMeta:
@@ -1010,7 +1014,6 @@ class Replica:
             self._metrics.raft_fsm_apply.observe(seconds)
             self._metrics.raft_observer.record_apply(seconds, has_completed_entry=last is not None)
             if last is not None:
-                self._raft.applied(last)
                 self._resolve_change(last)
                 self.hooks.applied()
             if self._proposals.waiting or self._has_unapplied():
@@ -1044,6 +1047,9 @@ class Replica:
             self._to_apply.popleft()
             count = count + 1
             last = entry.index
+            self._raft.applied(last)
+            for notify in self.reader.on_applied:
+                notify(self._store)
             if is_continued or last in (self.recovered_index, self.pause_index) or runtime.monotonic() >= deadline:
                 break
         self._metrics.raft_commit_num_logs.set(count)

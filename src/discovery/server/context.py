@@ -24,6 +24,7 @@ from discovery.model.rpc.requests import Empty, QueryOptions
 from discovery.model.rpc.state_comparison import StateComparison
 from discovery.model.server_members import ALIVE, Member, ServerMember
 from discovery.replication.replica import Replica
+from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, authors, runtime
 from discovery.telemetry import Metrics
@@ -105,6 +106,7 @@ class GroupContext:
 
     replica: Replica
     store: StateStore
+    reader: StoreReader
     blocking_queries: BlockingQueries
     dispatcher: Dispatcher
     lock_delays: LockDelays

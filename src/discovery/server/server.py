@@ -422,6 +422,7 @@ class Server:
             agent_options=agent_options,
             replica=self.replica,
             store=self.store,
+            reader=self.replica.reader,
             blocking_queries=self.blocking_queries,
             identities=self.identities,
             access=options.access,

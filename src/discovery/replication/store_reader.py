@@ -1,0 +1,91 @@
+"""Access to the state store that never shows a half-applied state.
+
+A large log entry or a snapshot is applied in steps, and other tasks run between them. A task that read the store then could see
+a write that a failing transaction is about to undo, or a node without its services.
+
+So endpoints, leader tasks and features do not get the store. They pass a function to a `StoreReader`, which calls it between two
+entries. The function is synchronous, so no entry can begin while it runs:
+
+    session = await server.reader.read(lambda store: store.sessions.get(session_id))
+
+Return rows or values computed from them. Rows are immutable, but the store and its tables are not, so they must stay inside the
+function.
+
+A read lock would let readers await, but one slow reader could then stop the log. Here, the log never waits for a reader.
+"""
+
+from collections.abc import Callable
+from types import CoroutineType, GeneratorType
+from typing import Final, Protocol, TypeVar, TypeVarTuple
+
+from discovery.state.containers.tables import Steps
+from discovery.state.store import StateStore
+from discovery.tasks import STEP_SECONDS, Pauses, runtime
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
+
+_LIVE_RESULTS: Final = frozenset({CoroutineType, GeneratorType, StateStore})
+"""Types of results through which the caller would read the store later."""
+
+
+class ApplyProgress(Protocol):
+    @property
+    def is_applying(self) -> bool:
+        """Whether an entry or a snapshot is half applied."""
+
+    async def finish_entry(self) -> None:
+        """Wait until `is_applying` is false."""
+
+
+class StoreReader:
+    """Reader of one replica's store. Methods that wait raise `DiscoveryError` if the replica stops in the middle of an entry."""
+
+    def __init__(self, store: StateStore, progress: ApplyProgress) -> None:
+        self._store = store
+        self._progress = progress
+        self.schema = store.schema
+        self.watches = store.watches
+        self.on_applied: list[Callable[[StateStore], None]] = []
+        """Functions to call after each log entry and each installed snapshot, before any other task runs. They must be fast."""
+
+    async def read(self, function: Callable[[StateStore, *Arguments], T], *arguments: *Arguments) -> T:
+        """Return `function(store, *arguments)`. The result is current until the caller's next `await`."""
+        if self._progress.is_applying:
+            await self._progress.finish_entry()
+        result = function(self._store, *arguments)
+        if type(result) in _LIVE_RESULTS:
+            raise TypeError(f"a read must return data, not a {type(result).__name__}; use read_in_steps for a long read")
+        return result
+
+    def try_read(self, function: Callable[[StateStore, *Arguments], T], *arguments: *Arguments) -> T | None:
+        """Read without waiting, for code that cannot await. Return None if an entry is half applied.
+
+        None means "unknown", so never treat it as an empty result.
+        """
+        return None if self._progress.is_applying else function(self._store, *arguments)
+
+    async def read_in_steps(self, function: Callable[[StateStore, *Arguments], Steps[T]], *arguments: *Arguments) -> T:
+        """Run the generator `function(store, *arguments)` with pauses, and return its result.
+
+        Whole entries may be applied at each `yield`, so iterate over a view or a copy of a table. The read starts again if a
+        snapshot replaces the state.
+        """
+        store = self._store
+        pauses = Pauses()
+        steps = None
+        restored_at = 0
+        while True:
+            await self._progress.finish_entry()
+            if steps is None or restored_at != store.feed.started_at:
+                steps = function(store, *arguments)
+                restored_at = store.feed.started_at
+            deadline = runtime.monotonic() + STEP_SECONDS
+            try:
+                next(steps)
+                while runtime.monotonic() < deadline:
+                    next(steps)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            await pauses.pause_if_due()
