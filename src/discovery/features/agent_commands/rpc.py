@@ -112,7 +112,7 @@ class _Commands:
 
     async def wait(self, request: NodeSpecificRequest) -> QueryMeta:
         result = await self._blocking_queries.run_request(
-            request, lambda: self._store.feature(CommandState).list_for_node(request.node)
+            request, lambda store: store.feature(CommandState).list_for_node(request.node)
         )
         return self._build_reply(QueryMeta, request, result.index)
 

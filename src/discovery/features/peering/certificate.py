@@ -98,7 +98,7 @@ class ServerCertificate:
         renew_at = max(choose_renewal_time(issued, server.rng) / 1e9, received_at + ROTATION_SECONDS)
         while received_at <= (now := runtime.time()) < renew_at:
             seconds = min(renew_at - now, _MAX_WAIT_SECONDS)
-            roots = await server.blocking_queries.run(self._read_roots, max(roots.index, 1), seconds)
+            roots = await server.blocking_queries.run(lambda _store: self._read_roots(), max(roots.index, 1), seconds)
             if roots.value and not (used and used[0] in roots.value):
                 return
 

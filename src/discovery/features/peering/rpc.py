@@ -117,7 +117,7 @@ class Peerings:
         deadline = runtime.monotonic() + _ADDRESS_WAIT_SECONDS
         index = 0
         while (remaining := deadline - runtime.monotonic()) > 0:
-            found = await self._server.blocking_queries.run(lambda: self._state.list_server_addresses(), index, remaining)
+            found = await self._server.blocking_queries.run(lambda store: self._state.list_server_addresses(), index, remaining)
             if found.value:
                 return found.value
             index = found.index
@@ -176,7 +176,7 @@ class Peerings:
         return Empty()
 
     async def read(self, request: s.PeeringQuery) -> s.IndexedPeerings:
-        found = await self._server.blocking_queries.run_request(request, lambda: self._state.list_peerings())
+        found = await self._server.blocking_queries.run_request(request, lambda store: self._state.list_peerings())
         await self._server.replica.finish_entry()
         shown = [self._show(peering) for peering in found.value if request.name.lower() in ("", peering.name)]
         return self._server.build_reply(s.IndexedPeerings, request, found.index, peerings=shown)
@@ -200,7 +200,7 @@ class Peerings:
         return self._state.list_exports(peering.name).value.names if peering.state in (s.ACTIVE, s.FAILING) else []
 
     async def read_exports(self, request: s.PeeringQuery) -> s.IndexedExports:
-        found = await self._server.blocking_queries.run_request(request, lambda: self._state.list_exports(request.name))
+        found = await self._server.blocking_queries.run_request(request, lambda store: self._state.list_exports(request.name))
         return self._server.build_reply(s.IndexedExports, request, found.index, services=found.value.services)
 
     def measure(self, compute: Callable[[s.Peering], float]) -> Iterator[tuple[tuple[str, ...], float]]:

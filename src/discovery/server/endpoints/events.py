@@ -103,7 +103,7 @@ def _check_keyring(call: Call) -> None:
 
 
 async def _get_changes(server: GroupContext, request: ChangesRequest) -> ChangesReply:
-    result = (await server.blocking_queries.run_request(request, lambda: server.store.changes(request))).value
+    result = (await server.blocking_queries.run_request(request, lambda store: store.changes(request))).value
     index = result.index or 1
     former = server.store.feed.list_former_names(request.min_query_index, result.changes) if server.identities.enabled else None
     excluded = server.store.kv.find_excluded(request.key_prefix) if r.selects_keys(request) else None

@@ -132,7 +132,7 @@ async def _get_autopilot_configuration(server: ServerContext, _request: r.DCSpec
     if result.value is None:
         # A new cluster has no configuration until its first leader writes one.
         result = await server.blocking_queries.run(
-            lambda: server.store.autopilot.get(), result.index or 1, server.options.rpc_hold_time
+            lambda store: store.autopilot.get(), result.index or 1, server.options.rpc_hold_time
         )
     if result.value is None:
         raise RequestFailed("autopilot config not initialized yet")

@@ -288,7 +288,7 @@ def install(server: ServerContext, guard: Guard | None) -> None:
 
 async def _get(server: ServerContext, request: r.PreparedQuerySpecificRequest) -> r.IndexedPreparedQueries:
     require_uuid(request.query_id, "prepared query")
-    result = await server.blocking_queries.run_request(request, lambda: server.store.queries.get(request.query_id))
+    result = await server.blocking_queries.run_request(request, lambda store: store.queries.get(request.query_id))
     if result.value is None:
         raise NotFound("Query not found", kind=ErrorKind.QUERY_NOT_FOUND)
     return server.build_reply(r.IndexedPreparedQueries, request, result.index or 1, queries=[result.value])

@@ -69,13 +69,13 @@ class BlockingQueries:
         self.waiting = 0
         """Number of queries that are waiting."""
 
-    async def run_request(self, request: QueryOptions, query: Callable[[], QueryResult[T]]) -> QueryResult[T]:
+    async def run_request(self, request: QueryOptions, query: Callable[[StateStore], QueryResult[T]]) -> QueryResult[T]:
         """Run a blocking query with the index and the wait time of a request."""
         return await self.run(query, request.min_query_index, request.max_query_time / 1e9)
 
     async def run(
         self,
-        query: Callable[[], QueryResult[T]],
+        query: Callable[[StateStore], QueryResult[T]],
         min_index: int,
         wait: float,
         confirm: Callable[[], Awaitable[None]] | None = None,
@@ -87,7 +87,7 @@ class BlockingQueries:
 
         async def run_query() -> QueryResult[T]:
             await self._finish_entry()
-            return query()
+            return query(self._store)
 
         return await self.run_long(run_query, min_index, wait, confirm)
 

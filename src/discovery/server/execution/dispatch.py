@@ -558,7 +558,11 @@ class Dispatcher:
                 reading = shared.add(result, self._store.watches.watch(result.topics), self._shared.count())
             return QueryResult(reading.result.index, reading, reading.result.topics)
 
-        return (await self._blocking_queries.run(query, request.min_query_index, request.max_query_time / 1e9, confirm)).value
+        return (
+            await self._blocking_queries.run(
+                lambda _store: query(), request.min_query_index, request.max_query_time / 1e9, confirm
+            )
+        ).value
 
     def _read_store(
         self, read: StoreRead, method: Method[Any, Reply], request: Any, consistency_level: Consistency, *, watched: bool = True

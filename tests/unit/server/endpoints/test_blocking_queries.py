@@ -49,7 +49,7 @@ async def start_waiting(query: Awaitable[Any]) -> "asyncio.Task[Any]":
 async def test_older_index_returns_at_once(store: StateStore) -> None:
     blocking_queries = queries(store)
     for index in (0, store.index - 1):
-        assert (await asyncio.wait_for(blocking_queries.run(lambda: store.kv.get("b"), index, 60), 30)).index == 2
+        assert (await asyncio.wait_for(blocking_queries.run(lambda store: store.kv.get("b"), index, 60), 30)).index == 2
 
 
 async def test_only_changes_of_the_result_repeat_the_query(store: StateStore) -> None:
@@ -59,7 +59,7 @@ async def test_only_changes_of_the_result_repeat_the_query(store: StateStore) ->
         runs.append(1)
         return store.kv.get("a")
 
-    task = await start_waiting(blocking_queries.run(query, 1, 60))
+    task = await start_waiting(blocking_queries.run(lambda _store: query(), 1, 60))
     assert (len(runs), blocking_queries.waiting) == (1, 1)
     put(store, "b", "c", "aa")
     await asyncio.sleep(0)
@@ -73,11 +73,11 @@ async def test_only_changes_of_the_result_repeat_the_query(store: StateStore) ->
 
 async def test_deletion_and_creation_end_the_query(store: StateStore) -> None:
     blocking_queries = queries(store)
-    task = await start_waiting(blocking_queries.run(lambda: store.kv.get("a"), store.kv.get("a").index, 60))
+    task = await start_waiting(blocking_queries.run(lambda store: store.kv.get("a"), store.kv.get("a").index, 60))
     store.apply([c.KV("delete", "a")])
     read = await asyncio.wait_for(task, 30)
     assert read.value is None
-    task = await start_waiting(blocking_queries.run(lambda: store.kv.get("a"), read.index, 60))
+    task = await start_waiting(blocking_queries.run(lambda store: store.kv.get("a"), read.index, 60))
     put(store, "a")
     assert (await asyncio.wait_for(task, 30)).value is not None
 
@@ -89,7 +89,7 @@ async def test_block_with_several_changes_repeats_the_query_once(store: StateSto
         runs.append(1)
         return store.kv.list_under("")
 
-    task = await start_waiting(blocking_queries.run(query, store.kv.list_under("").index, 60))
+    task = await start_waiting(blocking_queries.run(lambda _store: query(), store.kv.list_under("").index, 60))
     put(store, "x", "y", "z")
     read = await asyncio.wait_for(task, 30)
     assert read.index == store.index
@@ -138,7 +138,7 @@ async def test_cancelled_query_is_not_repeated(store: StateStore) -> None:
         runs.append(1)
         return store.kv.get("a")
 
-    task = await start_waiting(blocking_queries.run(query, 5, 60))
+    task = await start_waiting(blocking_queries.run(lambda _store: query(), 5, 60))
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     put(store, "a")

@@ -362,7 +362,7 @@ class CertificateAuthority:
                     seconds = _VAULT_RETRY_SECONDS
                     self._warn("token of Vault not renewed, will retry: if it has expired, set a new one with set-config", error)
             await self._blocking_queries.run(
-                lambda: self._store.feature(MeshState).connect_ca.authority(), max(found.index, 1), seconds
+                lambda store: store.feature(MeshState).connect_ca.authority(), max(found.index, 1), seconds
             )
 
     async def _check_vault(self) -> None:

@@ -74,7 +74,7 @@ class ConnectCaEndpoints:
     async def read_roots(self, request: DCSpecificRequest) -> schema.CaRoots:
         """Return the roots. Right after the first election, wait until there is one."""
         authority = await self._read_authority()
-        result = await self._blocking_queries.run_request(request, lambda: self._store.feature(MeshState).connect_ca.roots())
+        result = await self._blocking_queries.run_request(request, lambda store: store.feature(MeshState).connect_ca.roots())
         # The trust domain may have changed while the query waited.
         authority = self._read_settings().value or authority
         roots = to_public(result.value)
@@ -94,7 +94,7 @@ class ConnectCaEndpoints:
         Without `needs_vault`, do not wait for a root from Vault, so that an operator can correct the settings.
         """
         assert self._authority is not None
-        found = await self._blocking_queries.run(self._read_settings, 0, 0.0)
+        found = await self._blocking_queries.run(lambda _store: self._read_settings(), 0, 0.0)
         deadline = asyncio.get_running_loop().time() + _CREATION_TIMEOUT
         while found.value is None or not self._store.feature(MeshState).connect_ca.roots().value:
             if found.value is not None and found.value.provider == VAULT and not needs_vault:
@@ -111,7 +111,7 @@ class ConnectCaEndpoints:
                 if found.value is not None and found.value.provider == VAULT:
                     reason = reason or ": Vault has not returned a root, see the log of the leader"
                 raise RequestFailed(f"cluster has no CA bootstrapped yet{reason}")
-            found = await self._blocking_queries.run(self._read_settings, found.index, min(remaining, 1.0))
+            found = await self._blocking_queries.run(lambda _store: self._read_settings(), found.index, min(remaining, 1.0))
         return found.value
 
     def _read_settings(self) -> QueryResult[schema.CaAuthority | None]:

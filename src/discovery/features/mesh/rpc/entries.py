@@ -247,7 +247,7 @@ def _overrides(q: schema.DiscoveryChainRequest) -> ChainOverrides:
 async def _get(server: ServerContext, request: schema.IntentionQueryRequest) -> schema.IndexedIntentions:
     require_uuid(request.intention_id, "intention")
     result = await server.blocking_queries.run_request(
-        request, lambda: server.store.feature(MeshState).intentions.get(request.intention_id)
+        request, lambda store: store.feature(MeshState).intentions.get(request.intention_id)
     )
     if result.value is None:
         raise NotFound("Intention not found", kind=ErrorKind.INTENTION_NOT_FOUND)
@@ -269,7 +269,7 @@ async def _match(server: ServerContext, request: schema.IntentionQueryRequest) -
         callers = peers.read_callers(server.store, request.peers_for, server.options.datacenter)
         return peers.join_results((matches.value, callers.value), matches, callers)
 
-    result = await server.blocking_queries.run_request(request, read)
+    result = await server.blocking_queries.run_request(request, lambda _store: read())
     (found, callers) = result.value
     denies = not server.options.access.connects_by_default(ALLOW_ALL)
     return server.build_reply(
@@ -297,5 +297,5 @@ async def _read_all(
     """Return all entries and intentions, which secondary datacenters copy."""
     if primary is not None:
         raise NotPrimary(primary.name)
-    result = await server.blocking_queries.run_request(request, lambda: server.store.feature(MeshState).read_configuration())
+    result = await server.blocking_queries.run_request(request, lambda store: store.feature(MeshState).read_configuration())
     return replace(result.value, index=result.index or 1)

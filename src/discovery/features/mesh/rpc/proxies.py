@@ -56,7 +56,7 @@ def install(server: ServerContext) -> None:
 
 
 async def _resolve(server: ServerContext, request: schema.ServiceConfigRequest) -> schema.ServiceConfig:
-    result = await server.blocking_queries.run_request(request, lambda: _merge_entries(server.store, request))
+    result = await server.blocking_queries.run_request(request, lambda store: _merge_entries(store, request))
     proxy, meta = result.value
     configs = []
     for name, upstream in zip(request.upstream_service_names, proxy.upstreams or (), strict=True):
@@ -104,7 +104,7 @@ async def _list_gateway_services(server: ServerContext, request: r.ServiceSpecif
         await server.replica.finish_entry()
 
     result = await server.blocking_queries.run_request(
-        request, lambda: server.store.catalog_reads.gateway_entry(request.service_name)
+        request, lambda store: store.catalog_reads.gateway_entry(request.service_name)
     )
     entry = dict(result.value or {})
     pauses = Pauses()

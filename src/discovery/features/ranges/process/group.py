@@ -188,7 +188,7 @@ class RunningReplica:
         group = self.group = RangeGroup(
             replica=replica,
             store=store,
-            reader=parts.replica.reader,
+            reader=replica.reader,
             blocking_queries=parts.blocking_queries,
             dispatcher=parts.dispatcher,
             identities=host.identities,

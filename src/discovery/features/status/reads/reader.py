@@ -198,7 +198,7 @@ class StatusReader:
     async def _wait_for_change(self, request: QueryOptions, *, with_keys: bool) -> None:
         # A higher index than the own one belongs to a different state, so the client must not wait for it.
         if request.min_query_index <= self._store.index:
-            await self._blocking_queries.run_request(request, lambda: self._store.read_last_change(with_keys=with_keys))
+            await self._blocking_queries.run_request(request, lambda store: store.read_last_change(with_keys=with_keys))
 
     async def _find_authorizer(self, request: QueryOptions) -> Authorizer | None:
         """Return the permissions of the token, or None if ACLs are disabled. Raises `TokenUnknown`."""
