@@ -1,4 +1,4 @@
-"""Count the work of everyday operations, and fail if a figure exceeds its budget by more than 10 % or is below half of it."""
+"""Count the work of everyday operations, and fail if a figure exceeds its budget or is below half of it."""
 
 import argparse
 import sys

@@ -7,7 +7,9 @@ from typing import Final
 from .counting import Figures
 
 FILE: Final = Path(__file__).with_suffix(".txt")
-_MAX_GROWTH_PERCENT: Final = 10
+_MAX_GROWTH_PERCENT: Final = Figures(calls=2, messages=0, bytes=10, syncs=0)
+_MAX_IDLE_GROWTH_PERCENT: Final = Figures(calls=10, messages=10, bytes=10, syncs=0)
+"""Limits for `idle_minute`, whose counts depend on timers with random periods."""
 _HEADING: Final = (
     "# Work of all agents for one operation. `scripts/dev/budget --write` writes this file (docs/testing.md#budget)."
 )
@@ -24,15 +26,16 @@ def read_figures() -> dict[str, Figures]:
 
 
 def list_deviations(name: str, figures: Figures) -> list[str]:
-    """Describe each figure of an operation that exceeds the one in the file by more than a tenth, or is less than half of it.
+    """Describe each figure of an operation that exceeds the one in the file by too much, or is less than half of it.
 
     After such a fall, either the work is no longer counted, or the budget would let it double unnoticed.
     """
     budget = read_figures().get(name)
     if budget is None:
         return [f"{name} has no budget"]
+    limits = _MAX_IDLE_GROWTH_PERCENT if name == "idle_minute" else _MAX_GROWTH_PERCENT
     return [
         f"{name}: {found} {unit} instead of {allowed}"
-        for unit, found, allowed in zip(Figures._fields, figures, budget, strict=True)
-        if 100 * found > (100 + _MAX_GROWTH_PERCENT) * allowed or 2 * found < allowed
+        for unit, found, allowed, percent in zip(Figures._fields, figures, budget, limits, strict=True)
+        if 100 * found > (100 + percent) * allowed or 2 * found < allowed
     ]

@@ -126,23 +126,23 @@ def deregister(cluster: CountedCluster) -> None:
         assert not cluster.call(cluster.client, "GET", "/v1/health/service/old")
 
 
-def _resolve(cluster: CountedCluster, name: str) -> None:
+def _resolve(cluster: CountedCluster, machine: Machine, name: str) -> None:
     with cluster.counting():
-        response = cluster.fleet.run(cluster.client.resolve(f"{name}.service.consul", "SRV"))
+        response = cluster.fleet.run(machine.resolve(f"{name}.service.consul", "SRV"))
     assert response is not None
     assert len(response.rr) == _INSTANCES
 
 
-def resolve_first(cluster: CountedCluster) -> None:
+def resolve_first(cluster: CountedCluster, *, at_leader: bool = False) -> None:
     for _ in _REPETITIONS:
         with _registered(cluster, name := f"first{cluster.fleet.tick():04}"):
-            _resolve(cluster, name)
+            _resolve(cluster, cluster.leader if at_leader else cluster.client, name)
 
 
 def resolve_again(cluster: CountedCluster) -> None:
     with _registered(cluster, "resolved"):
         for _ in _REPETITIONS:
-            _resolve(cluster, "resolved")
+            _resolve(cluster, cluster.client, "resolved")
 
 
 def read_health(cluster: CountedCluster, *, at_leader: bool = False, after_change: bool = True) -> None:
@@ -185,6 +185,7 @@ OPERATIONS: Final[dict[str, Callable[[CountedCluster], None]]] = {
     "unchanged_registration": partial(register, is_new=False),
     "deregistration": deregister,
     "first_dns_lookup": resolve_first,
+    "first_dns_lookup_at_leader": partial(resolve_first, at_leader=True),
     "repeated_dns_lookup": resolve_again,
     "health_after_change": read_health,
     "health_after_change_at_leader": partial(read_health, at_leader=True),

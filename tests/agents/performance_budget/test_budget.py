@@ -53,11 +53,18 @@ def test_write_counts_one_sync_on_each_server(cluster: CountedCluster) -> None:
 
 
 @pytest.mark.parametrize("unit", Figures._fields)
-def test_figure_may_grow_by_a_tenth_and_no_more(unit: str) -> None:
-    budget = read_figures()["idle_minute"]
-    limit = getattr(budget, unit) * 11 // 10
-    assert not list_deviations("idle_minute", budget._replace(**{unit: limit}))
-    assert len(list_deviations("idle_minute", budget._replace(**{unit: limit + 1}))) == 1
+@pytest.mark.parametrize(
+    ("name", "percent"),
+    [
+        ("change_with_100_watchers", Figures(calls=2, messages=0, bytes=10, syncs=0)),
+        ("idle_minute", Figures(calls=10, messages=10, bytes=10, syncs=0)),
+    ],
+)
+def test_figure_may_grow_to_its_limit_and_no_further(name: str, percent: Figures, unit: str) -> None:
+    budget = read_figures()[name]
+    limit = getattr(budget, unit) * (100 + getattr(percent, unit)) // 100
+    assert not list_deviations(name, budget._replace(**{unit: limit}))
+    assert len(list_deviations(name, budget._replace(**{unit: limit + 1}))) == 1
 
 
 @pytest.mark.parametrize("unit", Figures._fields)
