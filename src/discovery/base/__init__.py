@@ -1,1 +1,1 @@
-"""Primitives that every layer uses: errors, identifiers and limits. This package imports no other package of the project."""
+"""Primitives that every layer uses: errors, identifiers, limits and backoff. This package imports no other project package."""

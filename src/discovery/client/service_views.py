@@ -59,6 +59,7 @@ from discovery.acl.instances import may_hide_instances
 from discovery.acl.permissions import SERVICE, Access
 from discovery.acl.resolver import Identities
 from discovery.acl.sharing import is_decided_locally
+from discovery.base.backoff import Backoff
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError, ViewInvalid, is_unknown_method
 from discovery.base.identifiers import fold
@@ -522,7 +523,7 @@ class Views:
     async def _follow(self, view: _View) -> None:
         stop_listening = self._identities.on_change(view.request.token, lambda: self._end(view))
         try:
-            failures = 0
+            backoff = Backoff(first_seconds=SPREAD_SECONDS, max_seconds=8 * SPREAD_SECONDS)
             while True:
                 started = runtime.monotonic()
                 try:
@@ -532,9 +533,12 @@ class Views:
                         return
                 if view.is_ended or view.count_unused_seconds() >= UNUSED_SECONDS:
                     return
-                failures = 0 if view.received_at > started else min(failures + 1, 3)
+                if view.received_at > started:
+                    backoff.reset()
+                else:
+                    backoff.advance()
                 self._suspend(view)
-                await asyncio.sleep(self._rng.uniform(0, SPREAD_SECONDS * 2**failures))
+                await asyncio.sleep(self._rng.uniform(0, backoff.seconds))
         finally:
             stop_listening()
             self._end(view)

@@ -40,6 +40,7 @@ import msgspec
 
 from discovery.acl.identity import is_lasting_refusal
 from discovery.acl.settings import REGISTRATION_TOKEN, TokenSlots
+from discovery.base.backoff import Backoff
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import FoldedDict
@@ -162,7 +163,7 @@ class Syncer:
         self._failed_at = 0
         """Raft index at which the servers last marked this node as failed (`serfHealth` critical), as seen by a full sync."""
         self._pauses = 0
-        self._failures = 0
+        self._backoff = Backoff(first_seconds=_FIRST_RETRY_SECONDS, max_seconds=_MAX_RETRY_SECONDS)
         self._synced_once = asyncio.Event()
         self._has_logged_node = False
         self._first_sync_deadline = 0.0
@@ -290,19 +291,19 @@ class Syncer:
                 await (self._full_sync() if is_full_sync else self._push())
             except DiscoveryError as error:
                 # One failure is normal while the cluster starts or elects a leader.
-                level = logging.WARNING if self._failures else logging.INFO
+                level = logging.WARNING if self._backoff.count else logging.INFO
                 # Only reads raise a refusal, and they use the token of the node.
                 setting = self._tokens.name_setting(self._tokens.node_token, "agent")
                 values = {"setting": setting} if is_lasting_refusal(error) else {}
                 _log.log(level, "failed to sync changes", extra=fields(error=error, **values))
-                self._schedule_retry()
+                self._schedule_full_sync(self._backoff.advance())
                 if self._has_waited_for_first_leader(error, started):
                     self.request_full_sync(stagger=False)
             except Exception as error:
                 report_failure("failed to sync changes, will retry", error)
-                self._schedule_retry()
+                self._schedule_full_sync(self._backoff.advance())
             else:
-                self._failures = 0
+                self._backoff.reset()
                 self._is_stalled = False
                 if is_full_sync:
                     self._log_node_in_sync()
@@ -325,10 +326,6 @@ class Syncer:
         """
         waited_seconds = asyncio.get_running_loop().time() - started
         return not self._synced_once.is_set() and error.kind is ErrorKind.NO_LEADER and waited_seconds >= _FIRST_RETRY_SECONDS
-
-    def _schedule_retry(self) -> None:
-        self._schedule_full_sync(min(_MAX_RETRY_SECONDS, _FIRST_RETRY_SECONDS * 2 ** min(self._failures, 16)))
-        self._failures += 1
 
     def _schedule_full_sync(self, interval: float) -> None:
         """Schedule a full sync in `interval` seconds plus a random part, unless one is scheduled earlier."""

@@ -28,6 +28,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import Address, ServerId
 from discovery.model.rpc.requests import OwnMember
@@ -39,8 +40,6 @@ from discovery.transport.rpc.client import NoReply, RpcError
 
 _MAX_CALLS: Final = 64
 """Maximum number of concurrent calls that check whether members are really servers."""
-_MIN_BACK_OFF_SECONDS: Final = 1.0
-_MAX_BACK_OFF_SECONDS: Final = 30.0
 _WARNING_BACK_OFF_SECONDS: Final = 4.0
 """Failed confirmations are logged once the pause between retries has grown to this length.
 
@@ -148,17 +147,16 @@ class KnownServers:
 
     async def _confirm(self, claim: ServerMember) -> None:
         """Call a member that claims to be a server until its reply confirms the claim, then accept the member."""
-        back_off = _MIN_BACK_OFF_SECONDS
+        backoff = Backoff(first_seconds=1.0, max_seconds=30.0)
         while reason := await self._find_doubt(claim):
-            if back_off >= _WARNING_BACK_OFF_SECONDS:
+            if backoff.seconds >= _WARNING_BACK_OFF_SECONDS:
                 self._log.warning(
                     "ignoring member that claims to be a server, will retry. Check its certificate and its server port",
                     member=claim.name,
                     address=claim.rpc_address,
                     reason=reason,
                 )
-            await asyncio.sleep(back_off)
-            back_off = min(2 * back_off, _MAX_BACK_OFF_SECONDS)
+            await asyncio.sleep(backoff.advance())
         self._end_calls(claim.name)
         self._accepted[claim.id] = claim
         self._joining.add(claim.id)

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.base.backoff import Backoff
 from discovery.base.errors import NoLeader, RequestFailed
 from discovery.base.identifiers import ServerId
 from discovery.raft.core import Raft
@@ -58,7 +59,6 @@ _BUSY_SECONDS: Final = 0.1
 """Lag of the event loop from which a leader's load may explain why its pings time out. The load would follow the leadership."""
 _CALM_CHECKS: Final = 3
 """Number of consecutive checks without such a lag, after which the network is blamed."""
-_MIN_REST_SECONDS: Final = 60.0
 _MAX_REST_SECONDS: Final = 3600.0
 
 
@@ -211,7 +211,7 @@ class Handover:
         behind.
         """
         self._failed_at: dict[ServerId, float] = {}
-        self._rest_seconds = 0.0
+        self._rest = Backoff(first_seconds=60.0, max_seconds=_MAX_REST_SECONDS)
         self._rest_end = -math.inf
         raft.disk = DiskReport()
 
@@ -312,6 +312,6 @@ class Handover:
             self._log.warning("failed to transfer leadership, will retry", extra=values)
             return
         # A fault may follow the leadership. Then each round through the servers takes twice as long as the last.
-        is_repeated = runtime.monotonic() < self._rest_end + _MAX_REST_SECONDS
-        self._rest_seconds = min(2 * self._rest_seconds, _MAX_REST_SECONDS) if is_repeated else _MIN_REST_SECONDS
-        self._rest_end = runtime.monotonic() + self._rest_seconds
+        if runtime.monotonic() >= self._rest_end + _MAX_REST_SECONDS:
+            self._rest.reset()
+        self._rest_end = runtime.monotonic() + self._rest.advance()

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError
 
 from . import runtime
@@ -50,7 +51,7 @@ async def follow(
     Raises the `DiscoveryError` instead if `is_fatal(error)` is true or `on_error` is None. Other exceptions always propagate.
     """
     clock = asyncio.get_running_loop().time
-    retry_seconds = pacing.first_retry_seconds
+    backoff = Backoff(first_seconds=pacing.first_retry_seconds, max_seconds=pacing.max_retry_seconds)
     was_early = False
     while True:
         started = clock()
@@ -59,13 +60,12 @@ async def follow(
         except DiscoveryError as error:
             if on_error is None or is_fatal(error):
                 raise
-            retry_seconds = min(retry_seconds, pacing.max_retry_seconds)
+            retry_seconds = backoff.advance()
             longest = pacing.refusal_seconds if is_refusal(error) else retry_seconds
             # All agents lose a server at the same moment, and must not return together.
             pause = runtime.current().rng.uniform(longest / 2, longest)
             on_error(error, round(pause, 2))
             index = index if pacing.keeps_index else 0
-            retry_seconds = 2 * retry_seconds
             was_early = False
         else:
             if reached is None:
@@ -77,7 +77,7 @@ async def follow(
             # One early reply is normal, for example after a change of permissions, and must not delay the next change.
             must_pause = is_early and was_early
             index = reached
-            retry_seconds = pacing.first_retry_seconds
+            backoff.reset()
             was_early = is_early
             if not must_pause:
                 continue

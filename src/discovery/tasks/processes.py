@@ -22,6 +22,8 @@ from subprocess import DEVNULL, PIPE, STDOUT, Popen
 from typing import Final
 from weakref import WeakValueDictionary
 
+from discovery.base.backoff import Backoff
+
 from .threads import ThreadPool
 
 # Linux kills a child that uses `PR_SET_PDEATHSIG` as soon as the thread that started it exits.
@@ -29,8 +31,6 @@ _THREADS: Final = ThreadPool("start-process", 128, keeps_threads=True)
 _THREADS_PER_DIRECTORY: Final = 32
 _THREADS_PER_EXECUTABLE: Final = 4
 _KILL_TIMEOUT_SECONDS: Final = 1.0
-_MIN_POLL_SECONDS: Final = 0.001
-_FIRST_POLL_SECONDS: Final = 0.05
 _MAX_POLL_SECONDS: Final = 1.0
 _READ_BYTES: Final = 64 * 1024
 _shares: Final[WeakValueDictionary[object, asyncio.Semaphore]] = WeakValueDictionary()
@@ -63,7 +63,8 @@ class Process(asyncio.ReadTransport):
         if popen.stdin is not None:
             os.set_blocking(popen.stdin.fileno(), False)
             self._loop.add_writer(popen.stdin.fileno(), self._write, popen.stdin.fileno())
-        self._poll_timer = self._loop.call_later(_FIRST_POLL_SECONDS, self.poll, _FIRST_POLL_SECONDS)
+        backoff = Backoff(first_seconds=0.05, max_seconds=_MAX_POLL_SECONDS)
+        self._poll_timer = self._loop.call_later(backoff.seconds, self.poll, backoff)
 
     @property
     def returncode(self) -> int | None:
@@ -126,11 +127,12 @@ class Process(asyncio.ReadTransport):
             self._loop.remove_writer(self._popen.stdin.fileno())
             self._popen.stdin.close()
 
-    def poll(self, pause_seconds: float = _MIN_POLL_SECONDS) -> None:
+    def poll(self, backoff: Backoff | None = None) -> None:
         """Update `exited` now, and again after growing pauses."""
         self._poll_timer.cancel()
         if self._popen.poll() is None:
-            self._poll_timer = self._loop.call_later(pause_seconds, self.poll, min(2 * pause_seconds, _MAX_POLL_SECONDS))
+            backoff = backoff or Backoff(first_seconds=0.001, max_seconds=_MAX_POLL_SECONDS)
+            self._poll_timer = self._loop.call_later(backoff.advance(), self.poll, backoff)
         else:
             self._close_input()
             self.exited.set()

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from discovery.base.backoff import Backoff
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.identifiers import Address, join_host_port, split_child_address
 from discovery.tasks import runtime
@@ -24,12 +25,6 @@ _KEEPALIVE_IDLE_SECONDS: Final = 45
 """Longer than the interval of yamux pings, so that RPC connections need no further packets."""
 DIAL_TIMEOUT_SECONDS: Final = 10.0
 _MAX_MEASURED_SERVERS: Final = 16
-_FIRST_PAUSE_SECONDS: Final = 2.0
-_MAX_PAUSE_SECONDS: Final = 8.0
-"""Maximum pause before the next connection to a busy server.
-
-The pause doubles with each failure in a row, and is shortened at random by up to half.
-"""
 
 
 class TlsHandshakeFailed(OSError):
@@ -66,8 +61,8 @@ class Dialer:
         self.connection_count = 0
         """Number of connections that were opened so far."""
         self._back_off = back_off
-        self._busy: BoundedMap[str, tuple[float, float]] = BoundedMap(_MAX_MEASURED_SERVERS)
-        """For each busy server, by address: the time at which the latest pause ends, and that pause's maximum length."""
+        self._busy: BoundedMap[str, tuple[float, Backoff]] = BoundedMap(_MAX_MEASURED_SERVERS)
+        """For each busy server, by address: the time at which the latest pause ends, and the backoff for the next one."""
 
     @property
     def connect_seconds(self) -> float:
@@ -107,8 +102,8 @@ class Dialer:
     def _record_busy(self, address: str) -> None:
         if self._back_off is not None:
             busy = self._busy.get(address)
-            limit = min(2 * busy[1], _MAX_PAUSE_SECONDS) if busy else _FIRST_PAUSE_SECONDS
-            self._busy.put(address, (runtime.monotonic() + self._back_off.uniform(limit / 2, limit), limit))
+            backoff = busy[1] if busy else Backoff(first_seconds=2.0, max_seconds=8.0)
+            self._busy.put(address, (runtime.monotonic() + backoff.advance(jitter=self._back_off), backoff))
 
     async def _open(self, address: str, tls_type: int, connection: ConnectionT, timeout: float) -> ConnectionT:
         """Connect, and complete the TLS handshake if TLS is configured. `tls_type` is the type byte before the handshake."""

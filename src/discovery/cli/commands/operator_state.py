@@ -5,6 +5,7 @@ import time
 from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError
+from discovery.base.backoff import Backoff
 from discovery.cli.action import Action, Group
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
@@ -15,7 +16,6 @@ from discovery.cli.values import require_arguments
 from discovery.syntax.duration import Duration
 
 _COMPARISON_PATH: Final = "/v1/operator/state/comparison"
-_POLL_SECONDS: Final = 2.0
 _MAX_POLL_SECONDS: Final = 30.0
 """Maximum pause between two comparisons, each of which reads the whole state on all servers."""
 
@@ -55,11 +55,10 @@ def _repair(args: Arguments) -> None:
         server = client.put("/v1/operator/state/repair", params={"node": args.positional[0]}).json()
     print(f"Server {server['Node']} keeps its files in a folder differing-NUMBER, and gets the leader's state", file=sys.stderr)
     remaining = args.duration("timeout") / 1e9
-    pause = _POLL_SECONDS
+    backoff = Backoff(first_seconds=2.0, max_seconds=_MAX_POLL_SECONDS)
     while True:
-        time.sleep(min(pause, max(remaining, 0)))
-        remaining = remaining - pause
-        pause = min(2 * pause, _MAX_POLL_SECONDS)
+        time.sleep(min(backoff.seconds, max(remaining, 0)))
+        remaining -= backoff.advance()
         if not (problem := _find_problem(client, server["ID"])):
             print_result(args, f"Server {server['Node']} has the state of the majority", server)
             return

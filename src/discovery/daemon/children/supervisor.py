@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.backoff import Backoff
 from discovery.tasks import runtime, start_task
 from discovery.telemetry import Counter, fields
 
@@ -18,8 +19,6 @@ from .channel import Channel, LogLine
 
 _log = logging.getLogger(__name__)
 
-_FIRST_PAUSE_SECONDS: Final = 0.1
-_MAX_PAUSE_SECONDS: Final = 10.0
 _STABLE_SECONDS: Final = 10.0
 """Run time after which a child counts as stable. If a stable child ends, it is restarted after the shortest pause."""
 _EXIT_SECONDS: Final = 10.0
@@ -55,7 +54,7 @@ class Supervisor:
 
     async def run(self, restarts: Counter) -> None:
         """Run the child process, and restart it whenever it ends. On cancellation, stop the child and wait for its exit."""
-        pause = _FIRST_PAUSE_SECONDS
+        backoff = Backoff(first_seconds=0.1, max_seconds=10.0)
         while True:
             started = runtime.monotonic()
             try:
@@ -63,11 +62,11 @@ class Supervisor:
             except OSError as error:
                 reason = f"it cannot be started: {error}"
             if runtime.monotonic() - started > _STABLE_SECONDS:
-                pause = _FIRST_PAUSE_SECONDS
+                backoff.reset()
+            pause = backoff.advance()
             restarts.inc()
             _log.error("child process ended, will restart", extra=fields(process=self._name, reason=reason, retry_seconds=pause))
             await asyncio.sleep(pause)
-            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
 
     async def _run_once(self) -> int:
         own_end, child_end = socket.socketpair()

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.config.cloud_join import describe_entry, is_cloud_join, read_parameters
 from discovery.telemetry import fields
@@ -86,7 +87,7 @@ async def _join_until_reached(
     failed_seconds = 0.0
     has_contacted = False
     # The first pauses are short, so that agents that start together do not wait for a whole interval.
-    pause = min(interval, _FIRST_PAUSE_SECONDS)
+    backoff = Backoff(first_seconds=_FIRST_PAUSE_SECONDS, max_seconds=interval)
     while True:
         try:
             contacted = await join(addresses)
@@ -97,7 +98,7 @@ async def _join_until_reached(
             # The short pauses must not reduce the time that the operator has allowed.
             if 0 < max_attempts <= failures and failed_seconds >= (max_attempts - 1) * interval and goal.missing():
                 raise RetriesExhausted(f"max join retry exhausted after {failures} attempts, exiting: {error}") from error
-            failed_seconds += pause
+            failed_seconds += backoff.seconds
             values = fields(cluster=cluster, retry_interval=f"{interval:g}s", error=error)
             _log.warning("Join cluster failed, will retry", extra=values)
         else:
@@ -111,8 +112,7 @@ async def _join_until_reached(
                     _log.info("servers are missing, joining continues", extra=fields(cluster=cluster, reason=reason))
             has_contacted = True
         if goal.missing() or not has_contacted:
-            await asyncio.sleep(pause * jitter())
-            pause = min(interval, 2 * pause)
+            await asyncio.sleep(backoff.advance() * jitter())
         if not goal.missing():
             if has_contacted:
                 return

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed, get_client_status
 from discovery.base.identifiers import Address, fold
 from discovery.model.server_members import ALIVE, Member, parse_server
@@ -41,7 +42,6 @@ _NOTE_SECONDS: Final = 15.0
 """Time between two searches for agents that do not count."""
 _PAUSE_SECONDS: Final = 1.0
 """Time between two calls for changes, in which further changes collect."""
-_MAX_PAUSE_SECONDS: Final = 60.0
 _WAIT_SECONDS: Final = 5.0
 """Maximum time to wait for another server, whose process may be suspended."""
 
@@ -230,7 +230,7 @@ class Collector:
     async def _copy(self, source: _Source) -> None:
         store = self._require_store()
         last = Changes()
-        pause = _PAUSE_SECONDS
+        backoff = Backoff(first_seconds=_PAUSE_SECONDS, max_seconds=60.0)
         while True:
             request = ChangesRequest(
                 store_id=last.store_id,
@@ -244,18 +244,18 @@ class Collector:
                     await store.put_copies(reply.records, int(runtime.time()))
             except DiscoveryError as error:
                 _log.debug("records of callers not copied, will retry", extra=fields(server=source.address, error=error.text))
-                is_settled = pause > _PAUSE_SECONDS
-                pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+                is_settled = backoff.count > 0
+                backoff.advance()
             else:
                 last = reply
                 is_settled = True
-                pause = _PAUSE_SECONDS
+                backoff.reset()
                 if last.has_more:
                     continue
             if is_settled:
                 self._copied.add(source)
                 await self._notify()
-            await asyncio.sleep(pause)
+            await asyncio.sleep(backoff.seconds)
 
 
 def _decode(report: Report, now: int) -> r.Record | None:

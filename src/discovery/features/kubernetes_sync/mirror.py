@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final, Protocol
 
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.tasks import Pauses, runtime
 from discovery.telemetry import fields
@@ -20,7 +21,6 @@ _SILENT_SECONDS: Final = WATCH_SECONDS + 10
 _LIST_SECONDS: Final = 600.0
 """Time between two lists. A watch can also miss changes because the API server behind it has stopped receiving them."""
 _REPEAT_LOG_SECONDS: Final = 300.0
-_MAX_RETRY_SECONDS: Final = 5.0
 
 OnEvent = Callable[[str, Object], Awaitable[None]]
 
@@ -47,7 +47,7 @@ class Outage:
         self._end = end
         self._started_at: float | None = None
         self._logged = ("", 0.0)
-        self._pause = 0.25
+        self._backoff = Backoff(first_seconds=0.25, max_seconds=5.0)
 
     @property
     def seconds(self) -> float:
@@ -60,15 +60,14 @@ class Outage:
         if str(error) != self._logged[0] or now - self._logged[1] >= _REPEAT_LOG_SECONDS:
             self._logged = (str(error), now)
             _log.warning(self._event, extra=fields(error=error))
-        await asyncio.sleep(runtime.current().rng.uniform(self._pause / 2, self._pause))
-        self._pause = min(2 * self._pause, _MAX_RETRY_SECONDS)
+        await asyncio.sleep(self._backoff.advance(jitter=runtime.current().rng))
 
     def end(self) -> None:
         if self._started_at is not None:
             _log.info(self._end, extra=fields(after_seconds=round(self.seconds)))
         self._started_at = None
         self._logged = ("", 0.0)
-        self._pause = 0.25
+        self._backoff.reset()
 
 
 class Mirror:

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError
 from discovery.config.options import Options
 from discovery.daemon.certificates import grpc_options
@@ -34,7 +35,6 @@ from .schema import PEERING_SIGN_SERVER
 _log = logging.getLogger("discovery.peering")
 _limited_log = RateLimitedLog(_log)
 
-_FIRST_RETRY_SECONDS: Final = 0.25
 _MAX_RETRY_SECONDS: Final = 4.0
 _MAX_WAIT_SECONDS: Final = 600.0
 
@@ -67,16 +67,15 @@ class ServerCertificate:
         return self._context
 
     async def run(self) -> None:
-        pause = _FIRST_RETRY_SECONDS
+        backoff = Backoff(first_seconds=0.25, max_seconds=_MAX_RETRY_SECONDS)
         while True:
             try:
                 await self._renew_and_wait()
-                pause = _FIRST_RETRY_SECONDS
+                backoff.reset()
             except DiscoveryError as error:
-                if pause == _MAX_RETRY_SECONDS:
+                if backoff.seconds == _MAX_RETRY_SECONDS:
                     _limited_log.warning("certificate for the connections of peers not signed, will retry", error=error)
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, _MAX_RETRY_SECONDS)
+                await asyncio.sleep(backoff.advance())
 
     async def _renew_and_wait(self) -> None:
         """Request a certificate, and wait until it is due, or until a restore or a later cleanup has removed its root."""

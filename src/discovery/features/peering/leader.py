@@ -8,6 +8,7 @@ import logging
 from dataclasses import dataclass, field
 from typing import Final
 
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError
 from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
 from discovery.server.context import ServerContext
@@ -28,7 +29,6 @@ from .transport import UnverifiedServer, dial
 
 _log = logging.getLogger("discovery.peering")
 
-MIN_PAUSE_SECONDS: Final = 0.25
 MAX_PAUSE_SECONDS: Final = 4.0
 """A dialer pauses after it has tried all addresses. The pause doubles, until a stream has worked."""
 FIRST_PAUSE_SECONDS: Final = 1.0
@@ -132,7 +132,7 @@ class Streams:
     async def _dial(self, peering_id: str, status: PeerStatus) -> None:
         if (peering := self._state.find_open(peering_id)) and peering.state == s.ESTABLISHING:
             await asyncio.sleep(FIRST_PAUSE_SECONDS)
-        pause = MIN_PAUSE_SECONDS
+        backoff = Backoff(first_seconds=0.25, max_seconds=MAX_PAUSE_SECONDS)
         first = 0
         while status is self.find_status(peering_id) and (peering := self._state.find_open(peering_id)):
             addresses = peering.dial_addresses
@@ -145,14 +145,13 @@ class Streams:
                 if has_worked:
                     status.failure = f"the stream to {address} has ended: {error}"
                     # That server has probably lost its leadership, or is down.
-                    pause = MIN_PAUSE_SECONDS
+                    backoff.reset()
                     first = position + 1
                     break
                 failures.append((address, error))
             else:
                 status.failure = _describe_failures(failures)
-            await asyncio.sleep(self._server.rng.uniform(pause / 2, pause))
-            pause = min(2 * pause, MAX_PAUSE_SECONDS)
+            await asyncio.sleep(backoff.advance(jitter=self._server.rng))
 
     async def _dial_once(self, peering: s.Peering, status: PeerStatus, address: str) -> tuple[bool, GrpcError | None]:
         """Run one stream. Return whether the acceptor has admitted it, and its error, unless the peering has ended."""

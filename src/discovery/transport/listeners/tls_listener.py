@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import re
 import socket
 import ssl
@@ -9,6 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from discovery.base.backoff import Backoff
 from discovery.base.limits import ClientQuota
 from discovery.tasks import OrderedSet, charge, get_scheduler, keep_running, start_task
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -169,14 +171,14 @@ class TlsListener:
 
 async def _peek_first_record(connection: socket.socket) -> bytes:
     """Return the first TLS record without consuming it. Its first byte must have arrived. The caller limits the time."""
-    pause = 0.005
+    backoff = Backoff(first_seconds=0.01, max_seconds=math.inf)
     while True:
         data = connection.recv(_MAX_RECORD_BYTES, socket.MSG_PEEK)
         size = min(_RECORD_HEAD_BYTES + int.from_bytes(data[3:_RECORD_HEAD_BYTES]), _MAX_RECORD_BYTES)
         if len(data) >= size:
             return data[:size]
         # The socket stays readable, so the event loop cannot report further data.
-        await asyncio.sleep(pause := 2 * pause)
+        await asyncio.sleep(backoff.advance())
 
 
 async def _peek_first_byte(connection: socket.socket) -> int | None:

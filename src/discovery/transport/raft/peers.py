@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.base.backoff import Backoff
 from discovery.base.identifiers import Address, ServerId, split_child_address
 from discovery.base.release import UPGRADE_ADVICE
 from discovery.tasks import OrderedSet, keep_running, start_task
@@ -34,7 +35,6 @@ from .snapshots import InboundSnapshot, OutboundSnapshot, ReceiveSnapshot
 log = logging.getLogger(__name__)
 
 _MAX_HELLO_BYTES: Final = 4096
-_MIN_BACK_OFF_SECONDS: Final = 0.05
 _STABLE_SECONDS: Final = 5.0
 """Minimum age at which a connection counts as stable.
 
@@ -104,7 +104,7 @@ class RaftPeers:
         """Begin to connect to a peer, unless there is a connection or the last attempt has just failed."""
         peer = self._peers.get(address)
         if peer is None:
-            peer = self._peers[address] = _Peer(address)
+            peer = self._peers[address] = _Peer(address, Backoff(first_seconds=0.05, max_seconds=self._max_back_off))
         loop = asyncio.get_running_loop()
         if peer.connection is None and peer.dial is None and loop.time() >= peer.retry_at and not self._closed:
             peer.dial = start_task(keep_running(self._dial, peer))
@@ -212,13 +212,12 @@ class RaftPeers:
     def _on_failure(self, peer: "_Peer", reason: str) -> None:
         """Drop the pending messages, and delay the next attempt to connect. The delay doubles with each failure."""
         now = asyncio.get_running_loop().time()
-        was_stable = peer.connection is not None and now - peer.connected_at > _STABLE_SECONDS
-        peer.failures = 1 if was_stable else peer.failures + 1
-        back_off = min(self._max_back_off, _MIN_BACK_OFF_SECONDS * 2 ** min(peer.failures - 1, 16))
-        peer.retry_at = now + back_off * self._rng.uniform(0.5, 1.0)
+        if peer.connection is not None and now - peer.connected_at > _STABLE_SECONDS:
+            peer.backoff.reset()
+        peer.retry_at = now + peer.backoff.advance(jitter=self._rng)
         peer.reset()
         if self._peers.get(peer.address) is peer:
-            if peer.failures == 1:
+            if peer.backoff.count == 1:
                 log.warning("no connection to Raft peer, will retry", extra=fields(peer=peer.address, reason=reason))
             self._report_unreachable(peer.address)
 
@@ -229,15 +228,15 @@ class _Peer:
     `retry_at` is the earliest time for the next attempt to connect, on the clock of the event loop.
     """
 
-    __slots__ = ("_pending", "_pending_bytes", "address", "connected_at", "connection", "dial", "failures", "retry_at")
+    __slots__ = ("_pending", "_pending_bytes", "address", "backoff", "connected_at", "connection", "dial", "retry_at")
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, backoff: Backoff) -> None:
         self.address = address
         self.connection: _OutboundConnection | None = None
         self.dial: asyncio.Task[None] | None = None
         self.connected_at = 0.0
         self.retry_at = 0.0
-        self.failures = 0
+        self.backoff = backoff
         self._pending: list[bytes] = []
         self._pending_bytes = 0
 

@@ -9,6 +9,7 @@ import asyncio
 from typing import Final
 
 from discovery.acl.identity import PermissionDenied
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError, InvalidRequest, RequestFailed
 from discovery.base.identifiers import Address, join_host_port
 from discovery.config.cloud_join import is_cloud_join
@@ -18,8 +19,6 @@ from discovery.membership.pool import GossipPool, KeyRefused, split_address
 from discovery.server.context import ServerContext
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 
-_FIRST_PAUSE_SECONDS: Final = 0.25
-_MAX_PAUSE_SECONDS: Final = 4.0
 _CALL_SECONDS: Final = 10.0
 
 
@@ -52,11 +51,10 @@ class GossipKeys:
     async def run(self) -> None:
         """Call the servers whose keys are missing, now and in the future."""
         assert self._pool is not None
-        pause = _FIRST_PAUSE_SECONDS
+        backoff = Backoff(first_seconds=0.25, max_seconds=4.0)
         while True:
             await asyncio.gather(*(self._exchange(self._pool, address) for address in self._list_missing()))
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+            await asyncio.sleep(backoff.advance())
 
     def _list_missing(self) -> set[Address]:
         server = self._server

@@ -17,6 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.acl.identity import is_lasting_refusal
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError, NewerFormat
 from discovery.config.options import History
 from discovery.features.history import GAPS, SIZE_BYTES, STOPPED
@@ -35,7 +36,7 @@ from .writer import CATALOG_TABLES, KEY_TABLES, OBJECT_TABLES, Position, Writer
 
 _log = logging.getLogger(__name__)
 
-_RETRY_SECONDS: Final = (1.0, 2.0, 4.0, 8.0)
+_RETRY_SECONDS: Final = 1.0
 _EXPIRY_SECONDS: Final = 60.0
 _ERASURE_WAIT_NS: Final = 10 * 10**9
 _MAX_WAITING_BYTES: Final = 8 << 20
@@ -73,7 +74,7 @@ class Recorder:
         self._options = options
         self._metrics = metrics
         self._interruption = Reason.AGENT_DOWN
-        self._failures = 0
+        self._backoff = Backoff(first_seconds=_RETRY_SECONDS, max_seconds=8.0)
         self._paused_prefixes: tuple[str, ...] = ()
         self._recorded_until = read_clock()
         self._expired_at = 0
@@ -94,7 +95,7 @@ class Recorder:
             else:
                 continue
             await self._store.close()
-            await asyncio.sleep(_RETRY_SECONDS[min(self._failures, len(_RETRY_SECONDS)) - 1])
+            await asyncio.sleep(self._backoff.advance())
 
     async def _record(self) -> None:
         """Record until there is a new erasure. The next run executes it before it reads any change."""
@@ -154,7 +155,7 @@ class Recorder:
                     raise
                 wanted = None
             if wanted is None:
-                await asyncio.sleep(_RETRY_SECONDS[0])
+                await asyncio.sleep(_RETRY_SECONDS)
             elif not prefixes:
                 # This run records no keys, so no erasure concerns it. Its report only had to withdraw that of an earlier run.
                 return
@@ -233,9 +234,9 @@ class Recorder:
         return writer.limits.file_bytes
 
     def _report_success(self) -> None:
-        if self._failures:
+        if self._backoff.count:
             _log.info("history continues")
-            self._failures = 0
+            self._backoff.reset()
             self._store.open_gap = None
             self._metrics.gauge(STOPPED).set(0)
 
@@ -263,9 +264,8 @@ class Recorder:
             level = logging.WARNING if reason == Reason.NO_SERVERS else logging.ERROR
             _log.log(level, _ADVICE[reason], extra=fields(file=self._store.path, error=error))
         # An agent that has just started seldom knows a server, and that is not why it has missed changes.
-        if reason != Reason.NO_SERVERS or (not self._failures and self._expired_at):
+        if reason != Reason.NO_SERVERS or (not self._backoff.count and self._expired_at):
             self._interruption = reason
-        self._failures += 1
         self._store.open_gap = Gap(start_time=self._recorded_until, end_time=read_clock(), reason=reason, tables=TABLES)
         self._metrics.gauge(STOPPED).set(1)
 

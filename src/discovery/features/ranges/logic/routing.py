@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol
 
 from msgspec.structs import astuple, replace
 
+from discovery.base.backoff import Backoff
 from discovery.base.errors import DiscoveryError, NoLeader, RequestFailed, is_moved
 from discovery.features.ranges.schema import RangeTable
 from discovery.features.ranges.schema import routing as s
@@ -36,8 +37,6 @@ from discovery.syntax.go_text import go_quote
 
 from .routes import Routes, get_key
 
-_FIRST_PAUSE_SECONDS: Final = 0.01
-_MAX_PAUSE_SECONDS: Final = 0.2
 _LONG_ATTEMPT_SECONDS: Final = 1.0
 """Time after which a blocking query counts as having waited for a change, and not for a leader."""
 _STALE_WAIT_NS: Final = 10**9
@@ -134,7 +133,7 @@ class Router:
     async def _repeat(self, attempt: Callable[[Routes, Any], Awaitable[Any]], request: Any) -> Any:
         """Call `attempt` until it is executed. A blocking query keeps the end of its wait."""
         clock = self._groups.now
-        pause = _FIRST_PAUSE_SECONDS
+        backoff = Backoff(first_seconds=0.01, max_seconds=0.2)
         after_moves = False
         deadline = clock() + self._hold_seconds
         is_repeated = False
@@ -150,8 +149,7 @@ class Router:
                     raise NoLeader(failure.reason) from None
                 # The target serves a span before the table says so, which needs a leader of the main group.
                 after_moves = not after_moves and bool(self._groups.table.moves)
-            await self._groups.pause(pause)
-            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+            await self._groups.pause(backoff.advance())
             request = reduce_wait(request, clock() - started)
             is_repeated = True
 
