@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.api_client.members import read_members
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.release import RELEASE_TAG
 
-_HAS_LEFT: Final = 3
 _COPY_WAIT_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.2
 
@@ -75,13 +75,6 @@ def list_consul_servers(client: Client) -> list[str]:
 
     Servers of other datacenters are included only if the queried agent is itself a server.
     """
-    responses = [client.get("/v1/agent/members", params, accept=(200, 403, 404, 500)) for params in ({}, {"wan": "1"})]
-    members = [member for response in responses if response.status == 200 for member in response.json() or ()]
-    servers = [(each["Name"], each["Tags"]) for each in members if each["Status"] != _HAS_LEFT]
-    return sorted(
-        {
-            name.removesuffix(f".{tags.get('dc')}")
-            for name, tags in servers
-            if tags.get("role") == "consul" and RELEASE_TAG not in tags
-        }
-    )
+    members = [each for wan in (False, True) for each in read_members(client, wan=wan, empty_on=(403, 404, 500))]
+    servers = [each for each in members if each.type == "server" and each.status != "left" and RELEASE_TAG not in each.tags]
+    return sorted({each.name.removesuffix(f".{each.tags.get('dc')}") for each in servers})

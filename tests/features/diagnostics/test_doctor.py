@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.api_client.members import Member
 from discovery.base.error_texts import NO_INCOMING_CONNECTIONS
 from discovery.features.diagnostics.doctor.cluster import _check_health
 from discovery.features.diagnostics.doctor.target import Target
@@ -325,7 +326,7 @@ def test_different_releases_get_a_warning(server: Agent, monkeypatch: pytest.Mon
 
     def add_member(target: Target) -> None:
         read_agent(target)
-        target.members.append({**target.members[0], "Name": "old", "Tags": {"role": "node", "build": "1.16.4:abc"}})
+        target.members.append(target.members[0]._replace(name="old", tags={"role": "node", "build": "1.16.4:abc"}))
 
     monkeypatch.setattr(Target, "_read_agent", add_member)
     assert "different releases: 1.16.4 on old; discovery-" in examine(server)["warning members"]
@@ -365,8 +366,7 @@ def test_grpc_ports_are_checked_once_a_proxy_has_no_agent(tmp_path: Path, start:
 
     def check(*tags: dict[str, str]) -> dict[str, str]:
         """Return the findings about gRPC by their level, as if servers had these tags."""
-        member = {"Addr": agent.address, "Port": 8301}
-        servers = [{"Name": f"s{number}", "Tags": {"port": "8300", **each}, **member} for number, each in enumerate(tags, 1)]
+        servers = [Member(f"s{number}", agent.address, 8301, {"port": "8300", **each}) for number, each in enumerate(tags, 1)]
         with monkeypatch.context() as patch:
             patch.setattr(Target, "list_servers", lambda _target: servers)
             report = doctor(f"-http-addr={agent.address}:{HTTP_PORT}")

@@ -6,6 +6,7 @@ from typing import Any, Final, cast
 import pytest
 
 from discovery.api_client.client import StatusError
+from discovery.api_client.members import Member
 from discovery.features.diagnostics.doctor import peerings
 from discovery.features.diagnostics.doctor.findings import SUBJECTS
 from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
@@ -29,7 +30,7 @@ def examine(peering: object, tags: tuple[dict[str, str], ...] = (OPEN,), **respo
             raise StatusError(404, b"not found")
         return SimpleNamespace(json=lambda: body)
 
-    servers = [{"Name": f"s{number}", "Addr": "192.0.2.1", "Tags": each} for number, each in enumerate(tags, 1)]
+    servers = [Member(f"s{number}", "192.0.2.1", 8301, each) for number, each in enumerate(tags, 1)]
     target = SimpleNamespace(client=SimpleNamespace(get=get), list_servers=lambda: servers)
     findings = [each for each in peerings.check_peerings(cast(Any, target)) if each.level != "ok"]
     return [f"{each.level}: {each.text.replace(SUBJECTS, each.subject)} {each.action}" for each in findings]

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError
-from discovery.api_client.members import get_status
+from discovery.api_client.members import read_members
 from discovery.cli import surplus_arguments
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
@@ -50,12 +50,12 @@ _START_ADVICE: Final = {
 
 def _find_failed_members(client: Client) -> list[str]:
     """Return the names of the failed agents. Raises `RequestError` if a datacenter cannot be read."""
-    members = client.get("/v1/agent/members").json()
+    members = read_members(client)
     if not members:
         raise RequestError('no member is visible, the token needs node_prefix "" { policy = "read" }')
-    failed = [member["Name"] for member in members if get_status(member) == "failed"]
+    failed = [member.name for member in members if member.status == "failed"]
     for datacenter in client.get("/v1/catalog/datacenters").json():
-        if datacenter != members[0]["Tags"].get("dc"):
+        if datacenter != members[0].tags.get("dc"):
             checks = client.get("/v1/health/state/critical", {"dc": datacenter}).json()
             failed += [f"{check['Node']} in {datacenter}" for check in checks if check["CheckID"] == SERF_CHECK_ID]
     return sorted(failed)

@@ -4,9 +4,8 @@ import sys
 from typing import Any, Final
 
 from discovery.api_client.client import RequestError
-from discovery.api_client.members import get_status, get_type
+from discovery.api_client.members import Member, parse_member
 from discovery.base.identifiers import join_host_port
-from discovery.base.release import RELEASE_TAG
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import AGENT_FLAGS, PARTITION
@@ -24,47 +23,38 @@ def _list_members(args: Arguments) -> int:
     status_pattern = compile_pattern("status", args.text("status"))
     params = {"filter": args.text("filter"), "segment": args.text("segment"), "wan": "1" if args.flag("wan") else ""}
     with error_context("Error retrieving members"):
-        all_members: list[dict[str, Any]] = create_client(args).get("/v1/agent/members", params).json() or []
-    members = sorted((_add_segment(member) for member in all_members if status_pattern.search(get_status(member))), key=_sort_key)
+        items = create_client(args).get("/v1/agent/members", params).json() or []
+    items = [_add_segment(item) for item in items if status_pattern.search(parse_member(item).status)]
+    items.sort(key=lambda item: (item["Tags"]["segment"], item["Name"]))
+    members = [parse_member(item) for item in items]
     if is_json(args):
-        print_json(members)
+        print_json(items)
     elif members:
         print(format_table(_build_detailed_rows(members) if args.flag("detailed") else _build_rows(members)))
     return 0 if members else _NO_MEMBERS_EXIT_CODE
 
 
-def _add_segment(member: dict[str, Any]) -> dict[str, Any]:
+def _add_segment(item: dict[str, Any]) -> dict[str, Any]:
     """Add the segment as Consul shows it: servers belong to all segments, clients without a segment to the default one."""
-    tags = member["Tags"]
+    tags = parse_member(item).tags
     segment = "<all>" if tags.get("role") == "consul" else tags.get("segment") or "<default>"
-    return {**member, "Tags": {**tags, "segment": segment}}
+    return {**item, "Tags": {**tags, "segment": segment}}
 
 
-def _sort_key(member: dict[str, Any]) -> tuple[str, str]:
-    return member["Tags"]["segment"], member["Name"]
-
-
-def get_build(member: dict[str, Any]) -> str:
-    """Return the release of a member for people, such as `discovery-0.4.0`, or `1.16.4` for Consul."""
-    tags: dict[str, str] = member["Tags"]
-    return f"discovery-{tags[RELEASE_TAG]}" if RELEASE_TAG in tags else tags.get("build", "").partition(":")[0]
-
-
-def _build_rows(members: list[dict[str, Any]]) -> list[list[str]]:
+def _build_rows(members: list[Member]) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Partition", "Segment"]]
     for member in members:
-        tags = member["Tags"]
-        kind = get_type(member)
-        columns = [get_build(member), tags.get("vsn", ""), tags.get("dc", ""), tags.get("ap") or "default", tags["segment"]]
-        rows.append([member["Name"], join_host_port(member["Addr"], member["Port"]), get_status(member), kind, *columns])
+        tags = member.tags
+        columns = [member.build, tags.get("vsn", ""), tags.get("dc", ""), tags.get("ap") or "default", tags["segment"]]
+        rows.append([member.name, join_host_port(member.addr, member.port), member.status, member.type, *columns])
     return rows
 
 
-def _build_detailed_rows(members: list[dict[str, Any]]) -> list[list[str]]:
+def _build_detailed_rows(members: list[Member]) -> list[list[str]]:
     rows = [["Node", "Address", "Status", "Tags"]]
     for member in members:
-        tags = ",".join(f"{key}={value}" for key, value in sorted(member["Tags"].items()))
-        rows.append([member["Name"], join_host_port(member["Addr"], member["Port"]), get_status(member), tags])
+        tags = ",".join(f"{key}={value}" for key, value in sorted(member.tags.items()))
+        rows.append([member.name, join_host_port(member.addr, member.port), member.status, tags])
     return rows
 
 

@@ -4,6 +4,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from discovery.api_client.members import read_members
 from discovery.cli.action import Action, Group, LazyCommand
 from discovery.cli.client import create_client, error_context
 from discovery.cli.endpoint import SERVER_FLAGS
@@ -11,8 +12,6 @@ from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType, unavailable_flags
 from discovery.cli.output import FORMAT, escape_unprintable, format_table, print_result
 from discovery.syntax.duration import Duration
-
-from .members import get_build
 
 _AUTOPILOT_PATH: Final = "/v1/operator/autopilot"
 _UNHEALTHY_STATUS: Final = 429
@@ -119,9 +118,7 @@ def _add_builds(args: Arguments, servers: Iterable[dict[str, Any]]) -> list[dict
     A server that is missing from the agent's list of members keeps the version that the API has reported.
     """
     with error_context("Error retrieving members"):
-        response = create_client(args).get("/v1/agent/members", accept=(200, 403))
-    members = response.json() or () if response.status == 200 else ()
-    builds = {member["Tags"].get("id"): get_build(member) for member in members}
+        builds = {member.tags.get("id"): member.build for member in read_members(create_client(args), empty_on=(403,))}
     return [{**server, "Version": builds.get(server["ID"]) or server["Version"]} for server in servers]
 
 

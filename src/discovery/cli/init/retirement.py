@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from discovery.api_client.client import RequestError, StatusError
+from discovery.api_client.members import read_members
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.identifiers import fold
 from discovery.cli.errors import CommandError
@@ -31,8 +32,7 @@ from discovery.model.retired_nodes import name_retirement_policy
 _WAIT_SECONDS: Final = 60.0
 """Time for gossip to notice that an agent has stopped."""
 _POLL_SECONDS: Final = 0.2
-_RUNNING: Final = (1, 2)
-"""Statuses of a member that is alive or still leaving."""
+_RUNNING: Final = ("alive", "leaving")
 
 
 class Datacenter(NamedTuple):
@@ -69,7 +69,7 @@ class Retirement:
         node, node_id, address = self._find_node()
         if node:
             is_peer = any(peer["Node"] == node for peer in self._list_peers())
-            is_tagged = any(each["Name"] == node and each["Tags"].get("role") == "consul" for each in self._list_members())
+            is_tagged = any(each.name == node and each.type == "server" for each in read_members(self._client))
             # A stolen client can announce itself as a server, so its folder has precedence over the gossip tag.
             self._is_server = self._is_server or is_peer or (is_tagged and not self._has_folder)
             if self._is_server and not self._has_folder:
@@ -91,7 +91,7 @@ class Retirement:
     def _find_node(self) -> tuple[str, str, str]:
         """Return the machine's node name, node ID and address. Each is empty if it is not known."""
         # The catalog has precedence, because the gossip key is enough to forge a member. Only gossip knows agents that have left.
-        known = {each["Name"]: (each["Tags"].get("id", ""), each["Addr"]) for each in self._list_members()}
+        known = {each.name: (each.tags.get("id", ""), each.addr) for each in read_members(self._client)}
         catalog = {each["Node"]: (each["ID"], each["Address"]) for each in self._get("/v1/catalog/nodes")}
         registered = {fold(node): claim for node, claim in catalog.items()}
         known = {node: registered.get(fold(node), claim) for node, claim in known.items()} | catalog
@@ -146,8 +146,8 @@ class Retirement:
         nodes = self._get("/v1/catalog/nodes")
         owners = [each["Node"] for each in nodes if fold(each["ID"]) == fold(node_id)]
         # If the catalog confirms the ID, a stopped member with that ID is an earlier name of the same machine.
-        members = [each for each in self._list_members() if not owners or each["Status"] in _RUNNING]
-        owners += [each["Name"] for each in members if fold(each["Tags"].get("id", "")) == fold(node_id)]
+        members = [each for each in read_members(self._client) if not owners or each.status in _RUNNING]
+        owners += [each.name for each in members if fold(each.tags.get("id", "")) == fold(node_id)]
         owners = [name for name in owners if fold(name) != fold(node)]
         for datacenter in self._get("/v1/catalog/datacenters"):
             if datacenter == self._datacenter.name:
@@ -245,7 +245,7 @@ class Retirement:
                 self._client.delete("/v1/operator/raft/peer", params={"id": peer["ID"]})
                 self.removed.append(f"server {node}")
         for name, params in ((node, {}), (f"{node}.{self._datacenter.name}", {"wan": "1"})):
-            if any(member["Name"] == name for member in self._get("/v1/agent/members", params)):
+            if any(member.name == name for member in read_members(self._client, wan="wan" in params)):
                 self._client.put(f"/v1/agent/force-leave/{quote(name)}", None, {**params, "prune": True})
                 self.removed.append(f"member {name}")
 
@@ -265,10 +265,7 @@ class Retirement:
         self.removed.append(f"folder {self._name}. It is now {self.saved_folder}: take out your own files, and delete it.")
 
     def _is_running(self, node: str) -> bool:
-        return any(each["Name"] == node and each["Status"] in _RUNNING for each in self._list_members())
-
-    def _list_members(self) -> list[Any]:
-        return list(self._get("/v1/agent/members"))
+        return any(each.name == node and each.status in _RUNNING for each in read_members(self._client))
 
     def _list_peers(self) -> list[Any]:
         return list(self._get("/v1/operator/raft/configuration")["Servers"])

@@ -43,7 +43,8 @@ def test_rotation_removes_more_keys_than_a_member_can_list(tmp_path: Path) -> No
 
 @pytest.fixture
 def two_datacenters(fake_agent: FakeAgent) -> FakeAgent:
-    fake_agent.set_response("GET /v1/agent/members", [{"Name": "a", "Status": 1, "Tags": {"dc": "dc1"}}])
+    member = {"Name": "a", "Addr": "192.0.2.1", "Port": 8301, "Status": 1, "Tags": {"dc": "dc1"}}
+    fake_agent.set_response("GET /v1/agent/members", [member])
     fake_agent.set_response("GET /v1/catalog/datacenters", ["dc1", "dc2"])
     fake_agent.set_response("GET /v1/health/state/critical?dc=dc2", [])
     for method in ("GET", "POST", "PUT", "DELETE"):

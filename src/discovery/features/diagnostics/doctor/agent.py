@@ -172,7 +172,7 @@ def check_handshakes(target: Target) -> Findings:
     """Check the TLS handshakes between agents. They can fail although each certificate is valid, and gossip works."""
     if not target.is_responding:
         return
-    names = {member["Addr"]: member["Name"] for member in target.members}
+    names = {member.addr: member.name for member in target.members}
     for host, text in target.description.get("Stats", {}).get("tls_failures", {}).items():
         yield Finding(Level.ERROR, f"The agent {names.get(host, f'at {host}')} cannot use this server: {text}.", _ACTION)
     if target.is_server:

@@ -6,10 +6,11 @@ import time
 from collections.abc import Callable
 from email.utils import parsedate_to_datetime
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from discovery.api_client.client import Client, RequestError
 from discovery.api_client.endpoint import Endpoint
+from discovery.api_client.members import Member
 from discovery.features.diagnostics.blocking_calls import map_in_parallel
 
 from .findings import Finding, Findings, Level, format_names
@@ -34,7 +35,7 @@ def check_clocks(target: Target) -> Findings:
         yield Finding(Level.SKIPPED, "The clocks cannot be compared without the running agent.")
         return
     own_name = target.description["Config"]["NodeName"] if target.description else "the agent"
-    readers = {server["Name"]: partial(_read_server_time, target, server) for server in target.list_servers()}
+    readers = {server.name: partial(_read_server_time, target, server) for server in target.list_servers()}
     if not readers:
         yield Finding(Level.SKIPPED, "No running server is known, so the servers' clocks were not compared.")
     readers[own_name] = partial(_read_http_time, target.client)
@@ -59,12 +60,12 @@ def _describe_offset(name: str, seconds: float, reference: str) -> Finding:
     return Finding(level, text, _SYNCHRONIZE, is_failure=True)
 
 
-def _read_server_time(target: Target, server: dict[str, Any]) -> float | None:
+def _read_server_time(target: Target, server: Member) -> float | None:
     """Ask over gossip, and then over HTTP. Addresses from gossip get no token, because they can be forged."""
     if ack := read_ack(target, server):
         return ack.unix_seconds
     own = target.client.endpoint
-    client = Client(Endpoint(server["Addr"], own.port, tls=own.tls), timeout_seconds=_SERVER_TIMEOUT_SECONDS)
+    client = Client(Endpoint(server.addr, own.port, tls=own.tls), timeout_seconds=_SERVER_TIMEOUT_SECONDS)
     return _read_http_time(client)
 
 

@@ -4,10 +4,8 @@ from functools import partial
 from typing import Any, Final
 
 from discovery.api_client.client import RequestError, StatusError
-from discovery.api_client.members import get_status
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.error_texts import reports_closed_port, reports_unreachable_server
-from discovery.cli.commands.members import get_build
 from discovery.cli.commands.operator import describe_problems
 from discovery.cli.commands.operator_replication import REPLICATION_PATH, advise_consent, has_problem
 from discovery.cli.commands.operator_state import advise_repair
@@ -36,7 +34,7 @@ def check_members(target: Target) -> Findings:
         return
     hidden = int(target.description["Stats"]["serf_lan"]["members"]) - len(target.members)
     is_filtered = hidden > 0 and target.has_acls
-    if failed := [member["Name"] for member in target.members if get_status(member) == "failed"]:
+    if failed := [member.name for member in target.members if member.status == "failed"]:
         action = (
             'Start them or repair their network. Remove those that will not return with "discovery force-leave NAME"; '
             "that loses their services and sessions."
@@ -46,9 +44,9 @@ def check_members(target: Target) -> Findings:
     if is_filtered:
         yield Finding(Level.SKIPPED, f"The token may not read {hidden} of the members.", "It needs node:read.")
     elif servers := target.list_servers():
-        alive = sum(get_status(member) == "alive" for member in target.members)
+        alive = sum(member.status == "alive" for member in target.members)
         yield Finding(Level.OK, f"Members alive: {alive}. Servers among them: {len(servers)}.")
-        if replicas := [server["Name"] for server in servers if is_read_replica(server["Tags"])]:
+        if replicas := [server.name for server in servers if is_read_replica(server.tags)]:
             yield Finding(Level.OK, f"Read replicas: {format_names(replicas)}.")
     else:
         yield Finding(Level.ERROR, "The agent knows no running server.", _CHECK_JOIN, is_symptom=True)
@@ -57,8 +55,8 @@ def check_members(target: Target) -> Findings:
 def _check_releases(target: Target) -> Findings:
     names: dict[str, list[str]] = {}
     for member in target.members:
-        if get_status(member) == "alive":
-            names.setdefault(get_build(member) or "unknown", []).append(member["Name"])
+        if member.status == "alive":
+            names.setdefault(member.build or "unknown", []).append(member.name)
     if len(names) > 1:
         releases = "; ".join(f"{build} on {format_names(names[build])}" for build in sorted(names))
         action = "Finish the upgrade (docs/upgrading.md) or the migration. A number alone is a release of Consul."
@@ -73,19 +71,19 @@ def check_servers(target: Target) -> Findings:
     for server, ack in zip(servers, map_in_parallel(partial(read_ack, target), servers), strict=True):
         if ack is None:
             action = "" if target.options else "Pass the options of the agent, such as -config-dir."
-            yield Finding(Level.SKIPPED, f"Cannot check the disk and the Raft log of {SUBJECTS}.", action, server["Name"])
+            yield Finding(Level.SKIPPED, f"Cannot check the disk and the Raft log of {SUBJECTS}.", action, server.name)
         elif ack.problem:
             action = 'Check the disk and the log there, and see "A server is not current" in docs/troubleshooting.md.'
-            yield Finding(Level.ERROR, f"Server {SUBJECTS}: {ack.problem}.", action, server["Name"])
+            yield Finding(Level.ERROR, f"Server {SUBJECTS}: {ack.problem}.", action, server.name)
         else:
-            yield Finding(Level.OK, f"No disk or Raft log problem is reported by {SUBJECTS}.", subject=server["Name"])
+            yield Finding(Level.OK, f"No disk or Raft log problem is reported by {SUBJECTS}.", subject=server.name)
 
 
 def check_clients(target: Target) -> Findings:
-    announcers = [each for each in target.members if get_status(each) == "alive" and each["Tags"].get(PROBLEMS_TAG)]
+    announcers = [each for each in target.members if each.status == "alive" and each.tags.get(PROBLEMS_TAG)]
     for member in announcers:
-        text = f"These clients announce lasting problems ({member['Tags'][PROBLEMS_TAG]}): {SUBJECTS}."
-        yield Finding(Level.WARNING, text, "Run this command there.", member["Name"], is_symptom=True, is_failure=True)
+        text = f"These clients announce lasting problems ({member.tags[PROBLEMS_TAG]}): {SUBJECTS}."
+        yield Finding(Level.WARNING, text, "Run this command there.", member.name, is_symptom=True, is_failure=True)
     if target.members and not announcers:
         yield Finding(Level.OK, "No listed client announces a lasting problem.")
 

@@ -3,8 +3,9 @@
 consul-dataplane learns only the addresses of the servers, and uses the same gRPC port for all of them.
 """
 
-from typing import Any, Final
+from typing import Final
 
+from discovery.api_client.members import Member
 from discovery.base.identifiers import join_host_port
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.agentless import SYNTHETIC_NODE_META
@@ -35,7 +36,7 @@ def _check_streams(target: Target) -> Findings:
 def _check_ports(target: Target) -> Findings:
     if not (servers := target.list_servers()) or not (proxies := _list_proxies(target)):
         return
-    ports = {server["Name"]: _list_ports(server) for server in servers}
+    ports = {server.name: _list_ports(server) for server in servers}
     closed = [name for name, each in ports.items() if not each]
     if len(closed) == len(servers):
         text = f"No server has a gRPC port, so these proxies without an agent get no configuration: {format_names(proxies)}."
@@ -48,7 +49,7 @@ def _check_ports(target: Target) -> Findings:
         found = format_names(f"{name} has {tag}={port}" for name, each in ports.items() for tag, port in each)
         yield Finding(Level.WARNING, f"Proxies without an agent use one gRPC port for all servers, but {found}.", _SET_PORT)
         return
-    unreachable = list(_try_ports([each for each in servers if ports[each["Name"]]], sorted(port for _, port in shared)))
+    unreachable = list(_try_ports([each for each in servers if ports[each.name]], sorted(port for _, port in shared)))
     yield from unreachable
     if not closed and not unreachable:
         yield Finding(Level.OK, "Each server accepts connections on the gRPC port, which proxies without an agent use.")
@@ -61,13 +62,13 @@ def _list_proxies(target: Target) -> list[str]:
     return list(target.client.get("/v1/catalog/services", params).json() or ())
 
 
-def _list_ports(server: dict[str, Any]) -> set[tuple[str, int]]:
-    return {(tag, int(server["Tags"][tag])) for tag in GRPC_PORT_TAGS if tag in server["Tags"]}
+def _list_ports(server: Member) -> set[tuple[str, int]]:
+    return {(tag, int(server.tags[tag])) for tag in GRPC_PORT_TAGS if tag in server.tags}
 
 
-def _try_ports(servers: list[dict[str, Any]], ports: list[int]) -> Findings:
+def _try_ports(servers: list[Member], ports: list[int]) -> Findings:
     """Yield a warning for each server of which no port answers. One is enough: the port without TLS is often for loopback."""
-    errors = iter(try_connections((server["Addr"], port) for server in servers for port in ports))
+    errors = iter(try_connections((server.addr, port) for server in servers for port in ports))
     action = (
         "Add the advertised address of that server to addresses.grpc_tls or addresses.grpc, which default to client_addr. "
         "Open the port in its firewall for the pods."
@@ -76,4 +77,4 @@ def _try_ports(servers: list[dict[str, Any]], ports: list[int]) -> Findings:
         results = [next(errors) for _ in ports]
         if all(results):
             text = f"This machine cannot reach the gRPC port of {SUBJECTS}, which proxies without an agent need: {results[-1]}."
-            yield Finding(Level.WARNING, text, action, f"{server['Name']} at {join_host_port(server['Addr'], ports[-1])}")
+            yield Finding(Level.WARNING, text, action, f"{server.name} at {join_host_port(server.addr, ports[-1])}")

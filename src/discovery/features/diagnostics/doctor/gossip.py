@@ -7,7 +7,7 @@ import socket
 from collections.abc import Sequence
 from typing import Any, Final
 
-from discovery.api_client.members import get_status, get_type
+from discovery.api_client.members import Member
 from discovery.base.identifiers import join_host_port
 from discovery.config.cloud_join import is_cloud_join
 from discovery.config.options import Options
@@ -84,7 +84,7 @@ def _check_lan_keys(target: Target, options: Options) -> Findings:
         if is_replaced:
             action = "Restart the agent. It has met no other agent with the stored key, so encrypt will replace that key."
         yield Finding(Level.WARNING, f"The agent ignores encrypt, because {file} contains different keys.", action)
-    addresses = {(server["Addr"], server["Port"]) for server in target.list_servers()}
+    addresses = {(server.addr, server.port) for server in target.list_servers()}
     for host in (*options.retry_join, *options.start_join):
         try:
             if not is_cloud_join(host):
@@ -96,7 +96,7 @@ def _check_lan_keys(target: Target, options: Options) -> Findings:
     yield from filter(None, problems)
     if working := [join_host_port(*peer) for peer, problem in zip(peers, problems, strict=True) if not problem]:
         yield Finding(Level.OK, f"Gossip of this agent is accepted by {format_names(working)}.")
-    untested = [each for each in target.members if (each["Addr"], each["Port"]) not in peers]
+    untested = [each for each in target.members if (each.addr, each.port) not in peers]
     yield from _check_failed(target, untested, options, keys)
 
 
@@ -117,14 +117,14 @@ def _describe_unreadable(error: Exception) -> Finding:
     return Finding(Level.ERROR, str(error), "Correct the permissions of the file, or copy it from a working agent.")
 
 
-def _check_failed(target: Target, members: Sequence[dict[str, Any]], options: Options, keys: Sequence[bytes]) -> Findings:
+def _check_failed(target: Target, members: Sequence[Member], options: Options, keys: Sequence[bytes]) -> Findings:
     """Report failed members that still run, but cannot exchange gossip with this agent."""
-    failed = [each for each in members if get_status(each) == "failed"][:_MAX_FAILED_PEERS]
-    peers = [(each["Addr"], each["Port"]) for each in failed]
+    failed = [each for each in members if each.status == "failed"][:_MAX_FAILED_PEERS]
+    peers = [(each.addr, each.port) for each in failed]
     problems = map_in_parallel(lambda peer: None if try_connection(peer) else _test_keys(peer, options, keys), peers)
-    has_live_peer = sum(get_status(each) == "alive" for each in target.members) > 1
+    has_live_peer = sum(each.status == "alive" for each in target.members) > 1
     for member, problem in zip(failed, problems, strict=True):
-        if problem and has_live_peer and get_type(member) != "server":
+        if problem and has_live_peer and member.type != "server":
             # The fault is on that client, so it cannot be the root cause of any error here.
             yield problem._replace(level=Level.WARNING, is_failure=True)
         elif problem:
@@ -187,7 +187,7 @@ def _is_silent(peer: tuple[str, int], options: Options, keys: Sequence[bytes], *
     return False
 
 
-def read_ack(target: Target, member: dict[str, Any]) -> Ack | None:
+def read_ack(target: Target, member: Member) -> Ack | None:
     """Return a member's clock and problem, or None if it does not report them or the gossip keys are unknown."""
     if not target.options:
         return None
@@ -196,7 +196,7 @@ def read_ack(target: Target, member: dict[str, Any]) -> Ack | None:
     except (keyring.KeyringError, OSError):
         # `check_gossip` reports the file.
         return None
-    messages = codec.decode(_ping((member["Addr"], member["Port"]), codec)).messages
+    messages = codec.decode(_ping((member.addr, member.port), codec)).messages
     acks = (unpack(each[1:], Ack) for each in messages if each[0] == Kind.ACK)
     return next((ack for ack in acks if ack.unix_seconds), None)
 
@@ -223,7 +223,7 @@ def _compare_keys(target: Target) -> Findings:
         elif len(pool["Keys"]) > 1:
             action = 'Finish the rotation, and remove the old key with "discovery keyring -remove".'
             yield Finding(Level.WARNING, f"{len(pool['Keys'])} gossip keys are installed, expected one.", action)
-        elif any(get_status(member) == "failed" for member in target.members):
+        elif any(member.status == "failed" for member in target.members):
             text = "The live members have the same gossip key. The keys of failed members cannot be compared."
             yield Finding(Level.SKIPPED, text, f"If such a member still runs, run doctor there with its options. {_REPAIR_KEYS}")
         else:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from discovery.api_client.members import get_status
+from discovery.api_client.members import parse_member
 from discovery.base.identifiers import join_host_port
 from discovery.model.records import CRITICAL, SERF_CHECK_ID
 
@@ -25,7 +25,7 @@ def check_node(target: Target) -> Findings:
 
 def _read_node(target: Target) -> Finding:
     config = target.description["Config"]
-    member = target.description["Member"]
+    member = parse_member(target.description["Member"])
     name = config["NodeName"]
     node = (target.client.get(f"/v1/catalog/node/{name}").json() or {}).get("Node")
     if not node:
@@ -37,8 +37,8 @@ def _read_node(target: Target) -> Finding:
         return Finding(Level.ERROR, text, action)
     checks = target.client.get(f"/v1/health/node/{name}").json() or []
     critical = [check["CheckID"] for check in checks if check["Status"] == CRITICAL and not check["ServiceID"]]
-    address = join_host_port(member["Addr"], member["Port"])
-    action = f"Open port {member['Port']} for incoming TCP and UDP in the firewall of this machine, and check advertise_addr."
+    address = join_host_port(member.addr, member.port)
+    action = f"Open port {member.port} for incoming TCP and UDP in the firewall of this machine, and check advertise_addr."
     if SERF_CHECK_ID in critical:
         text = f"The servers list {name} as failed although it runs, so its services are not in DNS."
         text += f" Probably the other agents cannot reach its gossip port, {address}."
@@ -57,5 +57,5 @@ def _read_node(target: Target) -> Finding:
 
 def _receives_no_udp(target: Target) -> bool:
     """Ask the agent, because an unreachable node counts as alive for some seconds after each of its own connections."""
-    has_peers = sum(get_status(member) == "alive" for member in target.members) > 1
+    has_peers = sum(member.status == "alive" for member in target.members) > 1
     return has_peers and int(target.description["Stats"]["serf_lan"].get("probes_without_udp", 0)) >= _MIN_PROBES_WITHOUT_UDP

@@ -5,6 +5,7 @@ The servers of the *acceptor* have created the token, and those of the *dialer* 
 
 from typing import Any, Final
 
+from discovery.api_client.members import Member
 from discovery.base.identifiers import fold, join_host_port
 from discovery.features.diagnostics.connections import try_connections
 from discovery.model.mesh.peers import NEW_TOKEN_ADVICE
@@ -77,10 +78,10 @@ def _check_state(peering: dict[str, Any]) -> Finding:
     return Finding(Level.ERROR if state == "FAILING" else Level.WARNING, text, action, is_failure=True)
 
 
-def _check_ports(servers: list[dict[str, Any]]) -> Findings:
+def _check_ports(servers: list[Member]) -> Findings:
     """Check that a dialer can reach each server, because any of them may become the leader."""
-    addresses = {each["Name"]: (each["Addr"], int(each["Tags"][_PORT_TAG])) for each in servers if _PORT_TAG in each["Tags"]}
-    if closed := [each["Name"] for each in servers if each["Name"] not in addresses]:
+    addresses = {each.name: (each.addr, int(each.tags[_PORT_TAG])) for each in servers if _PORT_TAG in each.tags}
+    if closed := [each.name for each in servers if each.name not in addresses]:
         text = f"Peers cannot connect while one of these servers leads, which have no gRPC port with TLS: {format_names(closed)}."
         yield Finding(Level.WARNING if addresses else Level.ERROR, text, "Set ports.grpc_tls there, and restart them one by one.")
     for (name, address), error in zip(addresses.items(), try_connections(addresses.values()), strict=True):

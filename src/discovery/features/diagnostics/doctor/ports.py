@@ -4,9 +4,9 @@ import errno
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from discovery.api_client.members import get_status
+from discovery.api_client.members import Member, parse_member
 from discovery.base.error_texts import reports_closed_port
 from discovery.base.identifiers import join_host_port
 from discovery.config.addresses import UNIX_PREFIX
@@ -31,7 +31,7 @@ class _Listener(NamedTuple):
 class _Probe(NamedTuple):
     """Errors of connections to a server's two ports. An empty text means that the port accepts connections."""
 
-    server: dict[str, Any]
+    server: Member
     rpc_error: str
     gossip_error: str
 
@@ -45,10 +45,8 @@ def check_ports(target: Target) -> Findings:
         yield from _check_join_addresses(target.options)
 
 
-def _try_servers(servers: list[dict[str, Any]]) -> list[_Probe]:
-    errors = try_connections(
-        (server["Addr"], int(port)) for server in servers for port in (server["Tags"]["port"], server["Port"])
-    )
+def _try_servers(servers: list[Member]) -> list[_Probe]:
+    errors = try_connections((server.addr, int(port)) for server in servers for port in (server.tags["port"], server.port))
     return list(map(_Probe, servers, errors[::2], errors[1::2]))
 
 
@@ -62,13 +60,13 @@ def _check_server_ports(target: Target) -> Findings:
     # A server with a closed gossip port counts as failed, although it runs.
     probes = _try_servers(servers + target.list_failed_servers())
     unreachable = [each for each in probes if each.rpc_error or each.gossip_error]
-    remote = [each for each in probes if each.server["Name"] != target.description["Config"]["NodeName"]]
+    remote = [each for each in probes if each.server.name != target.description["Config"]["NodeName"]]
     if finding := _find_common_fault(target, remote):
         yield finding
     else:
         yield from map(_describe_unreachable, unreachable)
     if not any(each.rpc_error for each in unreachable if each.server in servers) and _lacks_incoming_connections(target):
-        port = int(target.description["Member"]["Tags"]["port"])
+        port = int(parse_member(target.description["Member"]).tags["port"])
         text = f"This server reaches the other servers, but none of them connects to its port {port}."
         yield Finding(Level.ERROR, text, f"Open TCP port {port} in the firewall of this machine for all agents.")
     elif not servers:
@@ -83,31 +81,31 @@ def _find_common_fault(target: Target, probes: list[_Probe]) -> Finding | None:
     if len(probes) < 2 or len(faults) > 1 or faults == {(False, False)}:
         return None
     server, rpc_error, gossip_error = probes[0]
-    names = format_names(f"{each.server['Name']} ({each.server['Addr']})" for each in probes)
+    names = format_names(f"{each.server.name} ({each.server.addr})" for each in probes)
     servers = f"any {'other ' if target.is_server else ''}server: {names}: {rpc_error or gossip_error}"
     if rpc_error and gossip_error:
         action = "Start these servers. If they run, repair the network or the firewall between this machine and them."
         return Finding(Level.ERROR, f"This machine cannot reach {servers}.", action)
-    port = f"server port {server['Tags']['port']}" if rpc_error else f"gossip port {server['Port']}"
+    port = f"server port {server.tags['port']}" if rpc_error else f"gossip port {server.port}"
     action = "The servers run. If other machines reach that port, open it in the firewall of this machine, otherwise in theirs."
     return Finding(Level.ERROR, f"This machine cannot reach the {port} of {servers}.", action)
 
 
 def _describe_unreachable(probe: _Probe) -> Finding:
     server, rpc_error, gossip_error = probe
-    port = int(server["Tags"]["port"])
-    subject = f"{server['Name']} ({server['Addr']})"
+    port = int(server.tags["port"])
+    subject = f"{server.name} ({server.addr})"
     if not rpc_error:
-        text = f"The gossip port {server['Port']} of {SUBJECTS} does not answer, although the server port does: {gossip_error}."
-        return Finding(Level.ERROR, text, f"Open port {server['Port']} for TCP and UDP in the firewall of that server.", subject)
+        text = f"The gossip port {server.port} of {SUBJECTS} does not answer, although the server port does: {gossip_error}."
+        return Finding(Level.ERROR, text, f"Open port {server.port} for TCP and UDP in the firewall of that server.", subject)
     if not gossip_error:
         text = f"Port {port} of {SUBJECTS} does not answer, although the gossip port does: {rpc_error}."
         action = f"Open TCP port {port} in the firewall for all agents. If it is open, check bind_addr of that server."
         return Finding(Level.ERROR, text, action, subject)
     action = "Check that the server runs, and that firewalls allow this TCP port for all agents."
-    subject = f"server {server['Name']} at {join_host_port(server['Addr'], port)}"
+    subject = f"server {server.name} at {join_host_port(server.addr, port)}"
     # Agents avoid a server that they know as failed. The check of Raft reports a lost quorum.
-    level = Level.WARNING if get_status(server) == "failed" else Level.ERROR
+    level = Level.WARNING if server.status == "failed" else Level.ERROR
     return Finding(level, f"This machine cannot reach {SUBJECTS}: {rpc_error}.", action, subject, is_failure=True)
 
 
@@ -125,11 +123,11 @@ def _check_join_addresses(options: Options) -> Findings:
         with suppress(ValueError):
             if not is_cloud_join(address):
                 host, gossip_port = split_address(address, options.ports.serf_lan)
-                servers.append({"Addr": host, "Port": gossip_port, "Tags": {"port": port}})
+                servers.append(Member(name="", addr=host, port=gossip_port, tags={"port": str(port)}))
     for server, error, gossip_error in _try_servers(servers):
         if error and not gossip_error:
             text = f"Port {port} of {SUBJECTS} does not answer, although the gossip port does: {error}."
-            yield Finding(Level.WARNING, text, f"If that is a server, open TCP port {port} in its firewall.", server["Addr"])
+            yield Finding(Level.WARNING, text, f"If that is a server, open TCP port {port} in its firewall.", server.addr)
 
 
 def _check_listeners(options: Options) -> Findings:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.errors import EndpointError
-from discovery.api_client.members import get_status, get_type
+from discovery.api_client.members import Member, parse_member, read_members
 from discovery.base.error_kinds import UNAVAILABLE_KINDS, ErrorKind
 from discovery.base.identifiers import join_host_port
 from discovery.base.redaction import Redactor
@@ -62,7 +62,7 @@ class Target:
         self.redact = Redactor([self.client.endpoint.token, *(self.config.secrets if self.config else ())])
         self.description: dict[str, Any] = {}
         """Response of `/v1/agent/self`. Empty if the request failed."""
-        self.members: list[dict[str, Any]] = []
+        self.members: list[Member] = []
         self.agent_error: RequestError | None = None
         self.token_error: StatusError | None = None
         """Refusal of the given token, if the recovery token was used instead."""
@@ -121,7 +121,7 @@ class Target:
         if self.options and name != self.options.node_name:
             raise OtherNodeError(f"The agent at {self.client.endpoint.url} is {name}, expected {self.options.node_name}.")
         self.description = description
-        self.members = self._fetch("/v1/agent/members") or []
+        self.members = [parse_member(item) for item in self._fetch("/v1/agent/members") or ()]
 
     def _find_recovery_token(self) -> str:
         """Return the recovery token of the configuration. Empty if the client has the address of a different agent."""
@@ -162,7 +162,7 @@ class Target:
     def may_read_node(self) -> bool:
         """Return whether the caller's token may read the agent's node. If not, the catalog seems to lack it."""
         name = self.description["Config"]["NodeName"]
-        return any(member["Name"] == name for member in self.client.get("/v1/agent/members").json() or [])
+        return any(member.name == name for member in read_members(self.client))
 
     @property
     def is_responding(self) -> bool:
@@ -174,17 +174,17 @@ class Target:
     def is_server(self) -> bool:
         return self.options.server if self.options else bool(self.description and self.description["Config"]["Server"])
 
-    def list_servers(self) -> list[dict[str, Any]]:
+    def list_servers(self) -> list[Member]:
         """Return the members that are alive and are servers."""
-        return [member for member in self.members if get_type(member) == "server" and get_status(member) == "alive"]
+        return [member for member in self.members if member.type == "server" and member.status == "alive"]
 
-    def list_failed_servers(self) -> list[dict[str, Any]]:
-        return [member for member in self.members if get_type(member) == "server" and get_status(member) == "failed"]
+    def list_failed_servers(self) -> list[Member]:
+        return [member for member in self.members if member.type == "server" and member.status == "failed"]
 
-    def read_wan_members(self) -> list[dict[str, Any]]:
+    def read_wan_members(self) -> list[Member]:
         """Return the members of the WAN pool, or none if the agent is not in it. Raise `RequestError`."""
         has_pool = self.description and "serf_wan" in self.description["Stats"]
-        return (self._agent_client.get("/v1/agent/members", {"wan": "1"}).json() or []) if has_pool else []
+        return read_members(self._agent_client, wan=True) if has_pool else []
 
     def read_leader_error(self) -> str:
         """Return the error of a request that needs the leader, in which a server states what it waits for. Empty: no error."""

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from discovery.api_client.client import RequestError
+from discovery.api_client.members import read_members
 from discovery.base.identifiers import join_host_port
 from discovery.features.migration.takeover.decision import Decision, DecisionChannel
 from discovery.features.migration.takeover.report import print_detail, print_step
@@ -121,6 +122,6 @@ class ConsulSource:
     def _remove_consul_servers(self) -> None:
         """Declare that the old servers have left. Otherwise all agents would try to reach them for days."""
         client = self._server.client
-        members = {member["Name"] for member in client.get("/v1/agent/members").json()}
+        members = {member.name for member in read_members(client)}
         for name in members & {server.node for server in self._plan.servers}:
             client.put(f"/v1/agent/force-leave/{name}")

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from discovery.api_client.client import Client
-from discovery.api_client.members import get_status, get_type
+from discovery.api_client.members import parse_member
 from discovery.syntax.duration import Duration
 from discovery.validation.session_ttl import read_session_ttl
 
@@ -159,8 +159,8 @@ TABLES: Final[Mapping[str, Table]] = {
         name=_text("Name"),
         address=_text("Addr"),
         port=(_INT4, itemgetter("Port")),
-        status=(_TEXT, get_status),
-        type=(_TEXT, get_type),
+        status=(_TEXT, lambda item: parse_member(item).status),
+        type=(_TEXT, lambda item: parse_member(item).type),
         datacenter=(_TEXT, lambda member: member["Tags"].get("dc", "")),
         tags=_json("Tags", {}),
     ),
