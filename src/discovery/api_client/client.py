@@ -82,10 +82,10 @@ class Response:
         self.headers = frozenset(map(str.lower, headers))
         """Names of the headers, in lower case."""
 
-    def json(self) -> Any:
+    def json(self, object_hook: Callable[[dict[str, Any]], object] | None = None) -> Any:
         """Decode the body. Raise `RequestError` if it is not JSON: the other side may not be an agent."""
         try:
-            return json.loads(self.body)
+            return json.loads(self.body, object_hook=object_hook)
         except ValueError as error:
             raise RequestError(f"unexpected response, not JSON: {error}") from None
 

@@ -1,22 +1,23 @@
 """Notes for the operator about the places where a deleted token may still work."""
 
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT
 from discovery.api_client.client import Client, RequestError, StatusError
 from discovery.api_client.members import read_members
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.release import RELEASE_TAG
+from discovery.model.acl import AclRole, AclToken
 
 _COPY_WAIT_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.2
 
 
-def has_management_policy(item: Mapping[str, Any]) -> bool:
-    """Return whether a token or a role of the HTTP API links the policy that grants everything."""
-    return any(policy["ID"] == GLOBAL_MANAGEMENT.id for policy in item.get("Policies") or ())
+def has_management_policy(item: AclToken | AclRole) -> bool:
+    """Return whether a token or a role links the policy that grants everything."""
+    return any(policy.id == GLOBAL_MANAGEMENT.id for policy in item.policies or ())
 
 
 def describe_remains(client: Client) -> str:

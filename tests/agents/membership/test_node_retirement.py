@@ -10,6 +10,7 @@ import pytest
 
 from discovery.api_client.members import Member
 from discovery.cli.init.cluster_files import read_setting
+from discovery.cli.init.retirement import Retirement
 from tests.framework.agents import HTTP_PORT, Agent, fresh_address
 from tests.framework.command_line import Result, run_in_process
 from tests.framework.operations.acls import call, succeeds
@@ -121,9 +122,7 @@ def test_forged_member_does_not_block_another_node(site: Site, monkeypatch: pyte
         node = {"Node": name, "ID": node_id, "Address": host}
         assert call(server, "PUT", "catalog/register", node, token=site.token)[0] == 200
     tags = {"id": ids["healthy"].upper(), "role": "consul"}
-    monkeypatch.setattr(
-        "discovery.cli.init.retirement.read_members", lambda *_, **__: [Member("stolen", host, 8301, tags, "failed")]
-    )
+    monkeypatch.setattr(Retirement, "_list_members", lambda _: [Member("stolen", host, 8301, tags, "failed")])
 
     policy = f"retired-node-{ids['stolen']}"
     assert policy in site.run(f"-retire={host}").out

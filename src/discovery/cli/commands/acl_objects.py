@@ -9,6 +9,7 @@ from typing import Any, Final, TypeAlias
 from discovery.acl.lint import find_warnings
 from discovery.acl.rules import InvalidRules
 from discovery.api_client.client import Client, Params, StatusError
+from discovery.api_client.replies import decode_reply
 from discovery.cli.acl_output import (
     Formatter,
     format_listed_policy,
@@ -28,6 +29,7 @@ from discovery.cli.revocations import describe_copies, describe_remains, has_man
 from discovery.cli.values import read_file, read_value
 from discovery.config.sources.read import SourceText, parse
 from discovery.config.sources.tree import ConfigError, to_python
+from discovery.model.acl import AclToken
 from discovery.syntax.duration import Duration
 from discovery.syntax.timestamp import Timestamp
 from discovery.tasks import runtime
@@ -294,11 +296,11 @@ class Resource:
         name = path.removeprefix(f"{self.path}/")
         with error_context(f'Error deleting {self.display_name} "{name}"'):
             found = client.get(path, accept=(200, 403, 404, 500)) if self.name == "token" else None
-            token = found.json() if found is not None and found.status == 200 else {}
-            remains = describe_remains(client) if has_management_policy(token) else ""
+            token = decode_reply(found, AclToken) if found is not None and found.status == 200 else None
+            remains = describe_remains(client) if token and has_management_policy(token) else ""
             client.delete(path)
         print_result(args, f'{self.display_name.capitalize()} "{name}" deleted successfully', {"Deleted": name})
-        copies = describe_copies(client, [name]) if token and not token.get("Local") else ""
+        copies = describe_copies(client, [name]) if token and not token.local else ""
         for note in filter(None, (remains, copies)):
             print(note, file=sys.stderr)
 

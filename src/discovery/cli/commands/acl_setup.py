@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from discovery.acl.identities import INITIAL_POLICIES
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.api_client.replies import decode_reply
 from discovery.base.error_texts import find_reset_index
 from discovery.cli.acl_output import format_token
 from discovery.cli.action import Action
@@ -16,6 +17,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, print_result
 from discovery.cli.revocations import describe_copies, describe_remains, has_management_policy
 from discovery.cli.values import read_value, require_arguments
+from discovery.model.acl import AclRole, AclToken
 from discovery.storage.files import atomic_write
 
 _BOOTSTRAP_PATH: Final = "/v1/acl/bootstrap"
@@ -137,10 +139,11 @@ def _reset(args: Arguments) -> None:
     with error_context(_BOOTSTRAP_ERROR):
         token = _bootstrap_again(client, Path(args.text("data-dir")) / _RESET_FILE)
         client = _authorize(client, token)
-        roles = {role["ID"] for role in client.get("/v1/acl/roles").json() if has_management_policy(role)}
-        listed = [item for item in client.get("/v1/acl/tokens").json() if item["AccessorID"] != token["AccessorID"]]
-    with_policy = [item["AccessorID"] for item in listed if has_management_policy(item)]
-    with_role = [item["AccessorID"] for item in listed if any(role["ID"] in roles for role in item.get("Roles") or ())]
+        roles = {role.id for role in decode_reply(client.get("/v1/acl/roles"), list[AclRole]) if has_management_policy(role)}
+        tokens = decode_reply(client.get("/v1/acl/tokens"), list[AclToken])
+    listed = [item for item in tokens if item.accessor_id != token["AccessorID"]]
+    with_policy = [item.accessor_id for item in listed if has_management_policy(item)]
+    with_role = [item.accessor_id for item in listed if any(role.id in roles for role in item.roles or ())]
     others = [accessor for accessor in with_policy if accessor != _ANONYMOUS_ACCESSOR]
     notes = []
     lines = format_token(token, False)

@@ -1,7 +1,7 @@
 """`catalog`: datacenters, nodes and services that are registered with the servers."""
 
 import sys
-from typing import Any, Final
+from typing import Final, TypedDict
 
 from discovery.api_client.client import Client
 from discovery.cli.action import Action, Group
@@ -28,13 +28,25 @@ def _list_datacenters(args: Arguments) -> None:
 # --- Nodes ----------------------------------------------------------------------------------------------------------
 
 
+class _Node(TypedDict, total=False):
+    """Node or instance in a response. Decoding it into a record would import msgspec, which slows down the command."""
+
+    Node: str
+    ID: str
+    Address: str
+    Datacenter: str
+    TaggedAddresses: dict[str, str] | None
+    Meta: dict[str, str] | None
+    NodeMeta: dict[str, str] | None
+
+
 def _list_nodes(args: Arguments) -> None:
     service = args.text("service")
     path = f"/v1/catalog/service/{service}" if service else "/v1/catalog/nodes"
     params = {"near": args.text("near"), "filter": args.text("filter"), "node-meta": _format_node_meta(args)}
     with error_context("Error listing nodes"):
         # Scripts find the machines of a service in this way, so it counts as a lookup.
-        nodes: list[dict[str, Any]] = create_client(args)._replace(purpose="").get(path, params).json() or []
+        nodes: list[_Node] = create_client(args)._replace(purpose="").get(path, params).json() or []
     if is_json(args):
         print_json(nodes)
     elif nodes:
@@ -43,12 +55,12 @@ def _list_nodes(args: Arguments) -> None:
         print("No nodes match the given query - try expanding your search.", file=sys.stderr)
 
 
-def _build_rows(nodes: list[dict[str, Any]]) -> list[list[str]]:
+def _build_rows(nodes: list[_Node]) -> list[list[str]]:
     rows = [[node["Node"], node["ID"][:_SHORT_ID], node["Address"], node["Datacenter"]] for node in nodes]
     return [["Node", "ID", "Address", "DC"], *rows]
 
 
-def _build_detailed_rows(nodes: list[dict[str, Any]]) -> list[list[str]]:
+def _build_detailed_rows(nodes: list[_Node]) -> list[list[str]]:
     rows = [["Node", "ID", "Address", "DC", "TaggedAddresses", "Meta"]]
     for node in nodes:
         meta = node["NodeMeta"] if "NodeMeta" in node else node["Meta"]

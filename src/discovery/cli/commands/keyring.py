@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from discovery.api_client.client import Client, RequestError
 from discovery.api_client.members import read_members
+from discovery.api_client.replies import decode_reply
 from discovery.cli import surplus_arguments
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
@@ -18,7 +19,7 @@ from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, is_json, print_json, print_result
 from discovery.cli.terminal import Progress
 from discovery.cli.values import require_arguments
-from discovery.model.records import SERF_CHECK_ID
+from discovery.model.records import SERF_CHECK_ID, HealthCheck
 from discovery.tasks import runtime
 
 _KEY_BYTES: Final = 32
@@ -56,8 +57,8 @@ def _find_failed_members(client: Client) -> list[str]:
     failed = [member.name for member in members if member.status == "failed"]
     for datacenter in client.get("/v1/catalog/datacenters").json():
         if datacenter != members[0].tags.get("dc"):
-            checks = client.get("/v1/health/state/critical", {"dc": datacenter}).json()
-            failed += [f"{check['Node']} in {datacenter}" for check in checks if check["CheckID"] == SERF_CHECK_ID]
+            checks = decode_reply(client.get("/v1/health/state/critical", {"dc": datacenter}), list[HealthCheck])
+            failed += [f"{check.node} in {datacenter}" for check in checks if check.check_id == SERF_CHECK_ID]
     return sorted(failed)
 
 

@@ -9,9 +9,10 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from discovery.api_client.client import Client
+from discovery.api_client.replies import decode_reply
 from discovery.base.identifiers import join_host_port
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
@@ -19,14 +20,9 @@ from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError, format_file_error
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, format_table, is_json, print_json
+from discovery.model.records import CRITICAL, SERF_CHECK_ID, CheckServiceNode
 from discovery.storage.files import atomic_write
 from discovery.tasks import runtime
-
-SERF_CHECK: Final = "serfHealth"
-_CRITICAL: Final = "critical"
-
-HealthEntry = Mapping[str, Any]
-"""Item of `/v1/health/service/NAME`: node, service and checks."""
 
 
 class Zombie(NamedTuple):
@@ -50,42 +46,38 @@ class CriticalCheck(NamedTuple):
     check_id: str
 
 
-def find_zombies(entries: Sequence[HealthEntry], *, long_critical: Collection[CriticalCheck] = ()) -> list[Zombie]:
+def find_zombies(entries: Sequence[CheckServiceNode], *, long_critical: Collection[CriticalCheck] = ()) -> list[Zombie]:
     """Return all zombies, with one item for each reason. `long_critical` are the checks that have been critical for too long."""
     found = [*_find_on_failed_nodes(entries), *_find_duplicates(entries), *_find_critical(entries, long_critical)]
     return sorted(found, key=lambda zombie: (zombie.service, zombie.id, zombie.node, zombie.reason))
 
 
-def find_critical_checks(entries: Iterable[HealthEntry]) -> set[CriticalCheck]:
+def find_critical_checks(entries: Iterable[CheckServiceNode]) -> set[CriticalCheck]:
     """Return all critical checks except `serfHealth`, whose failure is reported as `dead-node`."""
-    checks = (check for entry in entries for check in entry["Checks"])
+    checks = (check for entry in entries for check in entry.checks)
     return {
-        CriticalCheck(check["Node"], check["ServiceID"], check["CheckID"])
+        CriticalCheck(check.node, check.service_id, check.check_id)
         for check in checks
-        if check["Status"] == _CRITICAL and check["CheckID"] != SERF_CHECK
+        if check.status == CRITICAL and check.check_id != SERF_CHECK_ID
     }
 
 
-def find_critical_since(entries: Sequence[HealthEntry]) -> dict[CriticalCheck, float] | None:
+def find_critical_since(entries: Sequence[CheckServiceNode]) -> dict[CriticalCheck, float] | None:
     """Return the Unix time at which each critical check became critical, or None if no check has such a time.
 
     Old data and Consul's data lack these times. So a check without a time changed before all checks that have one, and it
     gets the oldest known time.
     """
     times = {
-        CriticalCheck(check["Node"], check["ServiceID"], check["CheckID"]): _parse_time(check["StatusChangedAt"])
+        CriticalCheck(check.node, check.service_id, check.check_id): datetime.fromisoformat(check.status_changed_at).timestamp()
         for entry in entries
-        for check in entry["Checks"]
-        if check.get("StatusChangedAt")
+        for check in entry.checks
+        if check.status_changed_at
     }
     if not times:
         return None
     oldest = min(times.values())
     return {check: times.get(check, oldest) for check in find_critical_checks(entries)}
-
-
-def _parse_time(text: str) -> float:
-    return datetime.fromisoformat(text).timestamp()
 
 
 def update_first_seen(
@@ -98,50 +90,49 @@ def update_first_seen(
     return {check: previous.get(check, now) for check in critical}
 
 
-def _find_on_failed_nodes(entries: Iterable[HealthEntry]) -> Iterable[Zombie]:
+def _find_on_failed_nodes(entries: Iterable[CheckServiceNode]) -> Iterable[Zombie]:
     for entry in entries:
-        for check in entry["Checks"]:
-            if check["CheckID"] == SERF_CHECK and check["Status"] == _CRITICAL:
+        for check in entry.checks:
+            if check.check_id == SERF_CHECK_ID and check.status == CRITICAL:
                 yield _create_zombie(entry, "dead-node", "its node has failed")
 
 
-def _find_duplicates(entries: Iterable[HealthEntry]) -> Iterable[Zombie]:
+def _find_duplicates(entries: Iterable[CheckServiceNode]) -> Iterable[Zombie]:
     """Yield instances with the same address and port: one of them may have replaced the other."""
-    by_address: defaultdict[tuple[str, int], list[HealthEntry]] = defaultdict(list)
+    by_address: defaultdict[tuple[str, int], list[CheckServiceNode]] = defaultdict(list)
     for entry in entries:
-        if entry["Service"].get("Port"):
-            by_address[_get_address(entry), entry["Service"]["Port"]].append(entry)
+        if entry.service.port:
+            by_address[_get_address(entry), entry.service.port].append(entry)
     for group in by_address.values():
         for entry in () if _is_one_program(group) else group:
-            others = ", ".join(f"{other['Service']['ID']} on {other['Node']['Node']}" for other in group if other is not entry)
+            others = ", ".join(f"{other.service.id} on {other.node.node}" for other in group if other is not entry)
             yield _create_zombie(entry, "duplicate", f"same address and port as {others}")
 
 
-def _is_one_program(group: Sequence[HealthEntry]) -> bool:
+def _is_one_program(group: Sequence[CheckServiceNode]) -> bool:
     """Return whether the instances that share an address and port are probably one program, and so not duplicates.
 
     That holds for a single instance, and for services with different names on one node without a critical check.
     """
-    nodes = {entry["Node"]["Node"] for entry in group}
-    names = {entry["Service"]["Service"] for entry in group}
+    nodes = {entry.node.node for entry in group}
+    names = {entry.service.service for entry in group}
     return len(group) == 1 or (len(nodes) == 1 and len(names) == len(group) and not find_critical_checks(group))
 
 
-def _find_critical(entries: Iterable[HealthEntry], long_critical: Collection[CriticalCheck]) -> Iterable[Zombie]:
+def _find_critical(entries: Iterable[CheckServiceNode], long_critical: Collection[CriticalCheck]) -> Iterable[Zombie]:
     for entry in entries:
-        for check in entry["Checks"]:
-            if CriticalCheck(check["Node"], check["ServiceID"], check["CheckID"]) in long_critical:
-                yield _create_zombie(entry, "critical", f"check {check['CheckID']} has been critical for too long")
+        for check in entry.checks:
+            if CriticalCheck(check.node, check.service_id, check.check_id) in long_critical:
+                yield _create_zombie(entry, "critical", f"check {check.check_id} has been critical for too long")
 
 
-def _get_address(entry: HealthEntry) -> str:
-    return str(entry["Service"]["Address"] or entry["Node"]["Address"])
+def _get_address(entry: CheckServiceNode) -> str:
+    return entry.service.address or entry.node.address
 
 
-def _create_zombie(entry: HealthEntry, reason: str, why: str) -> Zombie:
-    service = entry["Service"]
-    location = join_host_port(_get_address(entry), service.get("Port", 0))
-    return Zombie(service["Service"], service["ID"], entry["Node"]["Node"], location, reason, why)
+def _create_zombie(entry: CheckServiceNode, reason: str, why: str) -> Zombie:
+    location = join_host_port(_get_address(entry), entry.service.port)
+    return Zombie(entry.service.service, entry.service.id, entry.node.node, location, reason, why)
 
 
 _KEYS: Final = ("Service", "ID", "Node", "Address", "Reason", "Why")
@@ -161,7 +152,7 @@ def _list_zombies(args: Arguments) -> None:
         print(format_table([("Service", "ID", "Node", "Address", "Why"), *((*zombie[:4], zombie.why) for zombie in found)]))
 
 
-def _read_entries(client: Client) -> list[dict[str, Any]]:
+def _read_entries(client: Client) -> list[CheckServiceNode]:
     """Return all service instances of the catalog with their checks.
 
     Consul's agents have no endpoint for this, so they get one request for each service. Their responses lack the time at which
@@ -170,13 +161,14 @@ def _read_entries(client: Client) -> list[dict[str, Any]]:
     with error_context("Error reading the catalog"):
         services = client.get("/v1/health/services", accept=(200, 404))
         if services.status == 200:
-            return [entry for _, entries in sorted(services.json().items()) for entry in entries]
-        names = client.get("/v1/catalog/services").json()
-        return [entry for name in sorted(names) for entry in client.get(f"/v1/health/service/{name}").json()]
+            by_name = decode_reply(services, dict[str, list[CheckServiceNode]])
+            return [entry for name in sorted(by_name) for entry in by_name[name]]
+        responses = (client.get(f"/v1/health/service/{name}") for name in sorted(client.get("/v1/catalog/services").json()))
+        return [entry for response in responses for entry in decode_reply(response, list[CheckServiceNode])]
 
 
 def _find_long_critical_checks(
-    limit: float, entries: list[dict[str, Any]], client: Client, state_file: str
+    limit: float, entries: list[CheckServiceNode], client: Client, state_file: str
 ) -> set[CriticalCheck]:
     """Return the checks that have been critical for `limit` seconds.
 

@@ -12,13 +12,14 @@ import itertools
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from discovery.api_client.client import RequestError, StatusError
-from discovery.api_client.members import read_members
+from discovery.api_client.members import Member, read_members
+from discovery.api_client.replies import decode_reply
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.identifiers import fold
 from discovery.cli.errors import CommandError
@@ -27,6 +28,8 @@ from discovery.cli.init.cluster_comparison import list_server_names
 from discovery.cli.init.cluster_files import read_setting
 from discovery.cli.init.cluster_tokens import create_operator_client
 from discovery.cli.revocations import describe_copies
+from discovery.model.acl import AclToken, NodeIdentity, TemplatedPolicy
+from discovery.model.records import Node
 from discovery.model.retired_nodes import name_retirement_policy
 
 _WAIT_SECONDS: Final = 60.0
@@ -69,7 +72,7 @@ class Retirement:
         node, node_id, address = self._find_node()
         if node:
             is_peer = any(peer["Node"] == node for peer in self._list_peers())
-            is_tagged = any(each.name == node and each.type == "server" for each in read_members(self._client))
+            is_tagged = any(each.name == node and each.type == "server" for each in self._list_members())
             # A stolen client can announce itself as a server, so its folder has precedence over the gossip tag.
             self._is_server = self._is_server or is_peer or (is_tagged and not self._has_folder)
             if self._is_server and not self._has_folder:
@@ -91,8 +94,8 @@ class Retirement:
     def _find_node(self) -> tuple[str, str, str]:
         """Return the machine's node name, node ID and address. Each is empty if it is not known."""
         # The catalog has precedence, because the gossip key is enough to forge a member. Only gossip knows agents that have left.
-        known = {each.name: (each.tags.get("id", ""), each.addr) for each in read_members(self._client)}
-        catalog = {each["Node"]: (each["ID"], each["Address"]) for each in self._get("/v1/catalog/nodes")}
+        known = {each.name: (each.tags.get("id", ""), each.addr) for each in self._list_members()}
+        catalog = {each.node: (each.id, each.address) for each in self._list_nodes()}
         registered = {fold(node): claim for node, claim in catalog.items()}
         known = {node: registered.get(fold(node), claim) for node, claim in known.items()} | catalog
         name = self._own_node if self._has_folder else self._name
@@ -143,59 +146,60 @@ class Retirement:
 
         The policy is replicated, so it would also block a node in another datacenter.
         """
-        nodes = self._get("/v1/catalog/nodes")
-        owners = [each["Node"] for each in nodes if fold(each["ID"]) == fold(node_id)]
+        owners = [each.node for each in self._list_nodes() if fold(each.id) == fold(node_id)]
         # If the catalog confirms the ID, a stopped member with that ID is an earlier name of the same machine.
-        members = [each for each in read_members(self._client) if not owners or each.status in _RUNNING]
+        members = [each for each in self._list_members() if not owners or each.status in _RUNNING]
         owners += [each.name for each in members if fold(each.tags.get("id", "")) == fold(node_id)]
         owners = [name for name in owners if fold(name) != fold(node)]
         for datacenter in self._get("/v1/catalog/datacenters"):
             if datacenter == self._datacenter.name:
                 continue
             try:
-                nodes = self._get("/v1/catalog/nodes", {"dc": datacenter})
+                nodes = self._list_nodes(datacenter)
             except RequestError as error:
                 self._notes.append(
                     f"Check that no node in {datacenter} has the ID {node_id}. Its catalog is unavailable: {error}"
                 )
             else:
-                owners += [f"{each['Node']} in {datacenter}" for each in nodes if fold(each["ID"]) == fold(node_id)]
+                owners += [f"{each.node} in {datacenter}" for each in nodes if fold(each.id) == fold(node_id)]
         return next(iter(owners), "")
 
     def _delete_tokens(self, node: str) -> None:
         """Delete the token of the folder, and all whose only right is to be this node, such as replaced ones."""
         tokens = {}
-        for token in self._get("/v1/acl/tokens"):
+        for token in decode_reply(self._client.get("/v1/acl/tokens"), list[AclToken]):
             if (grants := _list_grants(token)) and all(self._is_node_identity(grant, node) for grant in grants):
-                tokens[token["AccessorID"]] = token
+                tokens[token.accessor_id] = token
         if self._own_node and (secret := read_setting(Path(self._name, "secrets.hcl"), "agent")):
             response = self._client.with_token(secret).get("/v1/acl/token/self", accept=(200, 403))
-            # The operator may have entered a token that other machines use too.
-            if response.status == 200 and any(self._is_node_identity(grant, node) for grant in _list_grants(response.json())):
-                tokens[response.json()["AccessorID"]] = response.json()
-            elif response.status == 200:
-                self._notes.append(f"The agent token {response.json()['AccessorID']} is not for this node alone. Replace it.")
+            if response.status == 200:
+                token = decode_reply(response, AclToken)
+                # The operator may have entered a token that other machines use too.
+                if any(self._is_node_identity(grant, node) for grant in _list_grants(token)):
+                    tokens[token.accessor_id] = token
+                else:
+                    self._notes.append(f"The agent token {token.accessor_id} is not for this node alone. Replace it.")
         for accessor, token in tokens.items():
             self._client.delete(f"/v1/acl/token/{accessor}")
-            self.removed.append(f"token {accessor} ({token.get('Description', '')})")
+            self.removed.append(f"token {accessor} ({token.description})")
         if tokens and (warning := describe_copies(self._client, list(tokens))):
             self._notes.append(warning)
 
-    def _is_node_identity(self, grant: Mapping[str, Any], node: str) -> bool:
+    def _is_node_identity(self, grant: object, node: str) -> bool:
         """Return whether `grant` is this node's identity, or the equivalent templated policy for this datacenter alone."""
         datacenter = self._datacenter.name
-        if grant.get("TemplateName") == "builtin/node":
-            scope = grant.get("Datacenters") or self._get("/v1/catalog/datacenters")
-            return fold(grant["TemplateVariables"]["name"]) == fold(node) and scope == [datacenter]
-        return fold(grant.get("NodeName", "")) == fold(node) and grant["Datacenter"] == datacenter
+        if isinstance(grant, TemplatedPolicy) and grant.template_name == "builtin/node" and grant.template_variables:
+            scope = grant.datacenters or self._get("/v1/catalog/datacenters")
+            return fold(grant.template_variables.name) == fold(node) and scope == [datacenter]
+        return isinstance(grant, NodeIdentity) and fold(grant.node_name) == fold(node) and grant.datacenter == datacenter
 
     def _note_remaining_tokens(self, node: str) -> None:
         """Ask the servers which tokens can still write the node. These are only reported, because other machines may use them."""
-        own_accessor = self._get("/v1/acl/token/self")["AccessorID"]
+        own_accessor = decode_reply(self._client.get("/v1/acl/token/self"), AclToken).accessor_id
         # Logins can create thousands of tokens with the same grants.
         decisions: dict[str, bool] = {}
-        for token in self._get("/v1/acl/tokens"):
-            accessor = token["AccessorID"]
+        for token in decode_reply(self._client.get("/v1/acl/tokens"), list[AclToken]):
+            accessor = token.accessor_id
             # A legacy token has its own rules instead of grants.
             key = repr(_list_grants(token) or accessor)
             if key not in decisions:
@@ -208,7 +212,7 @@ class Retirement:
                     continue
                 decisions[key] = response.json()[0]["Allow"]
             if decisions[key] and accessor != own_accessor:
-                name = f"{accessor} ({token['Description']})"
+                name = f"{accessor} ({token.description})"
                 self._notes.append(f"The token {name} can still write this node. Replace it if the machine had it.")
 
     def _wait_until_stopped(self, node: str) -> None:
@@ -265,13 +269,19 @@ class Retirement:
         self.removed.append(f"folder {self._name}. It is now {self.saved_folder}: take out your own files, and delete it.")
 
     def _is_running(self, node: str) -> bool:
-        return any(each.name == node and each.status in _RUNNING for each in read_members(self._client))
+        return any(each.name == node and each.status in _RUNNING for each in self._list_members())
+
+    def _list_members(self) -> list[Member]:
+        return read_members(self._client)
+
+    def _list_nodes(self, datacenter: str = "") -> list[Node]:
+        return decode_reply(self._client.get("/v1/catalog/nodes", {"dc": datacenter}), list[Node])
 
     def _list_peers(self) -> list[Any]:
         return list(self._get("/v1/operator/raft/configuration")["Servers"])
 
-    def _get(self, path: str, params: Mapping[str, str] | None = None) -> Any:
-        return self._client.get(path, params).json() or []
+    def _get(self, path: str) -> Any:
+        return self._client.get(path).json() or []
 
     def describe(self) -> str:
         """Return what was removed, and the steps that remain."""
@@ -294,10 +304,10 @@ class Retirement:
         return "\n".join([*lines, *(f"      {text}" for text in (*steps, *self._notes))])
 
 
-def _list_grants(token: Mapping[str, Any]) -> list[Any]:
+def _list_grants(token: AclToken) -> list[object]:
     """Return all policies, roles and identities of a token."""
-    fields = ("Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
-    return [grant for field in fields for grant in token.get(field) or ()]
+    fields = (token.policies, token.roles, token.service_identities, token.node_identities, token.templated_policies)
+    return [grant for field in fields for grant in field or ()]
 
 
 def _wait(is_done: Callable[[], bool], problem: str) -> None:

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from discovery.acl.identities import INITIAL_POLICIES
 from discovery.api_client.client import Client
+from discovery.api_client.replies import decode_reply
 from discovery.cli.certificates import replace_file
 from discovery.cli.commands.acl_setup import create_token
 from discovery.cli.errors import CommandError
@@ -18,6 +19,7 @@ from discovery.cli.init.cluster_files import RECORD_FILE, read_setting
 from discovery.cli.init.cluster_tokens import HostToken, create_host_token
 from discovery.cli.init.generated_files import compute_checksum, read_checksums, record_checksums
 from discovery.cli.values import read_file
+from discovery.model.acl import AclToken
 from discovery.tasks import runtime
 
 _PATTERNS: Final = ("*/*.hcl", "*/*.json", "*/*.token")
@@ -50,8 +52,8 @@ def replace_tokens(
         response = client.with_token(secret).get("/v1/acl/token/self", accept=(200, 403))
         # After a leak, the operator may have deleted the old token first.
         if response.status == 200:
-            accessors.append(response.json()["AccessorID"])
-            secrets[secret] = client.put(f"/v1/acl/token/{accessors[-1]}/clone", {}).json()["SecretID"]
+            accessors.append(decode_reply(response, AclToken).accessor_id)
+            secrets[secret] = decode_reply(client.put(f"/v1/acl/token/{accessors[-1]}/clone", {}), AclToken).secret_id
         elif isinstance(token, HostToken):
             create_host_token(client, token._replace(secret=secrets[secret]))
         elif token in INITIAL_POLICIES:

@@ -5,9 +5,11 @@ import time
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from discovery.cli.commands.services_zombies import CriticalCheck, find_critical_checks, find_zombies, update_first_seen
+from discovery.model.records import CheckServiceNode
 from tests.framework.agents import Agent, background
 from tests.framework.command_line import FakeAgent, run
 from tests.framework.waiting import until
@@ -24,6 +26,10 @@ def entry(service: str, service_id: str, node: str, address: str, port: int, *ch
     }
 
 
+def instance(*arguments: Any) -> CheckServiceNode:
+    return msgspec.convert(entry(*arguments), CheckServiceNode)
+
+
 ALIVE, FAILED = ("serfHealth", "passing"), ("serfHealth", "critical")
 
 
@@ -32,14 +38,14 @@ ALIVE, FAILED = ("serfHealth", "passing"), ("serfHealth", "critical")
 
 def test_find_zombies_reports_the_reason() -> None:
     entries = [
-        entry("web", "web-1", "n1", "", 80, ALIVE, ("c", "passing")),
-        entry("web", "web-2", "n2", "", 81, FAILED, ("c", "passing")),
-        entry("old", "old-1", "n3", "10.9.9.9", 90, ALIVE),
-        entry("new", "new-1", "n4", "10.9.9.9", 90, ALIVE),
-        entry("ill", "ill-1", "n5", "10.9.9.8", 91, ALIVE, ("c", "critical")),
-        entry("ill", "ill-2", "n5", "10.9.9.7", 91, ALIVE, ("d", "critical")),
-        entry("none", "none-1", "n6", "2001:db8::1", 0, ALIVE),
-        entry("none", "none-2", "n6", "2001:db8::1", 0, ALIVE),
+        instance("web", "web-1", "n1", "", 80, ALIVE, ("c", "passing")),
+        instance("web", "web-2", "n2", "", 81, FAILED, ("c", "passing")),
+        instance("old", "old-1", "n3", "10.9.9.9", 90, ALIVE),
+        instance("new", "new-1", "n4", "10.9.9.9", 90, ALIVE),
+        instance("ill", "ill-1", "n5", "10.9.9.8", 91, ALIVE, ("c", "critical")),
+        instance("ill", "ill-2", "n5", "10.9.9.7", 91, ALIVE, ("d", "critical")),
+        instance("none", "none-1", "n6", "2001:db8::1", 0, ALIVE),
+        instance("none", "none-2", "n6", "2001:db8::1", 0, ALIVE),
     ]
     found = find_zombies(entries, long_critical={CriticalCheck("n5", "ill-1", "c")})
     assert [(zombie.id, zombie.node, zombie.address, zombie.reason) for zombie in found] == [
@@ -52,15 +58,15 @@ def test_find_zombies_reports_the_reason() -> None:
 
 
 def test_healthy_services_of_one_node_may_share_a_port() -> None:
-    api = entry("api", "api-1", "n1", "", 80, ALIVE, ("c", "passing"))
-    assert find_zombies([api, entry("admin", "admin-1", "n1", "", 80, ALIVE, ("d", "passing"))]) == []
-    assert len(find_zombies([api, entry("admin", "admin-1", "n1", "", 80, ALIVE, ("d", "critical"))])) == 2
-    assert len(find_zombies([api, entry("api", "api-2", "n1", "", 80, ALIVE, ("d", "passing"))])) == 2
+    api = instance("api", "api-1", "n1", "", 80, ALIVE, ("c", "passing"))
+    assert find_zombies([api, instance("admin", "admin-1", "n1", "", 80, ALIVE, ("d", "passing"))]) == []
+    assert len(find_zombies([api, instance("admin", "admin-1", "n1", "", 80, ALIVE, ("d", "critical"))])) == 2
+    assert len(find_zombies([api, instance("api", "api-2", "n1", "", 80, ALIVE, ("d", "passing"))])) == 2
 
 
 def test_first_seen_time_resets_after_recovery() -> None:
     check = CriticalCheck("n5", "ill-1", "c")
-    entries = [entry("ill", "ill-1", "n5", "", 91, FAILED, ("c", "critical"), ("w", "warning"))]
+    entries = [instance("ill", "ill-1", "n5", "", 91, FAILED, ("c", "critical"), ("w", "warning"))]
     assert find_critical_checks(entries) == {check}
     first = update_first_seen({check}, {}, 100.0)
     assert update_first_seen({check}, first, 200.0) == {check: 100.0}

@@ -3,8 +3,10 @@
 from typing import Final
 
 from discovery.api_client.members import parse_member
+from discovery.api_client.replies import decode_reply
 from discovery.base.identifiers import join_host_port
-from discovery.model.records import CRITICAL, SERF_CHECK_ID
+from discovery.model.records import CRITICAL, SERF_CHECK_ID, HealthCheck
+from discovery.model.rpc.requests import NodeServices
 
 from .findings import Finding, Findings, Level, confirm_error, format_names
 from .target import Target
@@ -27,16 +29,16 @@ def _read_node(target: Target) -> Finding:
     config = target.description["Config"]
     member = parse_member(target.description["Member"])
     name = config["NodeName"]
-    node = (target.client.get(f"/v1/catalog/node/{name}").json() or {}).get("Node")
+    node = decode_reply(target.client.get(f"/v1/catalog/node/{name}"), NodeServices).node
     if not node:
         action = "Check that the agent has joined the servers. The log of the leader says why it does not register the node."
         return Finding(Level.ERROR, f"The catalog has no node {name}, so none of its services is found.", action, is_symptom=True)
-    if node["ID"] not in ("", config["NodeID"]):
-        text = f"In the catalog, the name {name} belongs to another node, with the ID {node['ID']} at {node['Address']}."
+    if node.id not in ("", config["NodeID"]):
+        text = f"In the catalog, the name {name} belongs to another node, with the ID {node.id} at {node.address}."
         action = f'Change node_name. If that node will not return, run "discovery force-leave {name}"; that loses its services.'
         return Finding(Level.ERROR, text, action)
-    checks = target.client.get(f"/v1/health/node/{name}").json() or []
-    critical = [check["CheckID"] for check in checks if check["Status"] == CRITICAL and not check["ServiceID"]]
+    checks = decode_reply(target.client.get(f"/v1/health/node/{name}"), list[HealthCheck])
+    critical = [check.check_id for check in checks if check.status == CRITICAL and not check.service_id]
     address = join_host_port(member.addr, member.port)
     action = f"Open port {member.port} for incoming TCP and UDP in the firewall of this machine, and check advertise_addr."
     if SERF_CHECK_ID in critical:

@@ -4,8 +4,10 @@ import time
 from typing import Final
 
 from discovery.api_client.client import RequestError
+from discovery.api_client.replies import decode_reply
 from discovery.base.identifiers import fold
-from discovery.model.records import PASSING
+from discovery.model.records import PASSING, HealthCheck
+from discovery.model.rpc.requests import NodeServices
 
 from .dataplanes import check_dataplanes
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
@@ -76,8 +78,8 @@ def _list_local(target: Target) -> set[str]:
 def _find_missing(target: Target, node: str, service_ids: set[str]) -> set[str]:
     if not service_ids:
         return set()
-    entry = target.client.get(f"/v1/catalog/node/{node}").json() or {}
-    registered = set(map(fold, entry.get("Services") or ()))
+    entry = decode_reply(target.client.get(f"/v1/catalog/node/{node}"), NodeServices)
+    registered = set(map(fold, entry.services or ()))
     return {each for each in service_ids if fold(each) not in registered}
 
 
@@ -85,8 +87,8 @@ def _find_outdated(target: Target, node: str, service_ids: set[str]) -> set[str]
     """Return those of the services that have a check which passes at the agent, but not in the catalog."""
     if not service_ids:
         return set()
-    checks = target.client.get("/v1/agent/checks").json().values()
-    passing = {fold(each["CheckID"]): each["ServiceID"] for each in checks if each["Status"] == PASSING}
-    stored = target.client.get(f"/v1/health/node/{node}").json() or []
-    failing = {fold(each["CheckID"]) for each in stored if each["Status"] != PASSING}
+    checks = decode_reply(target.client.get("/v1/agent/checks"), dict[str, HealthCheck]).values()
+    passing = {fold(each.check_id): each.service_id for each in checks if each.status == PASSING}
+    stored = decode_reply(target.client.get(f"/v1/health/node/{node}"), list[HealthCheck])
+    failing = {fold(each.check_id) for each in stored if each.status != PASSING}
     return service_ids & {passing[each] for each in failing & passing.keys()}

@@ -8,13 +8,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from discovery.api_client.client import RequestError, StatusError
+from discovery.api_client.replies import decode_reply
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.identifiers import fold
 from discovery.config.options import Options
 from discovery.daemon.monitors.certificate_files import WARNING_DAYS
-from discovery.model.acl import MAX_AUTHORIZATIONS
+from discovery.model.acl import MAX_AUTHORIZATIONS, AclToken
 from discovery.model.records import CONSUL_SERVICE
-from discovery.syntax.timestamp import Timestamp
 
 from .agent import describe_validity
 from .findings import SUBJECTS, Finding, Findings, Level, format_names
@@ -82,13 +82,13 @@ def _check_expiry(target: Target, secrets: Mapping[str, str]) -> Findings:
     """Warn if one of these tokens, given by name, expires soon. On a server, do the same for all long-lived tokens."""
     for secret in dict.fromkeys(filter(None, secrets.values())):
         response = target.client.with_token(secret).get("/v1/acl/token/self", accept=(200, 403))
-        token = response.json() if response.status == 200 else {}
+        token = decode_reply(response, AclToken) if response.status == 200 else AclToken()
         # The expiry of a token from a login is normal.
-        if token.get("ExpirationTime") and not token.get("AuthMethod"):
-            days_left = (Timestamp.parse(token["ExpirationTime"]) / 1e9 - time.time()) / 86400
+        if token.expiration_time and not token.auth_method:
+            days_left = (token.expiration_time / 1e9 - time.time()) / 86400
             if days_left <= WARNING_DAYS:
                 names = format_names(name for name, each in secrets.items() if each == secret)
-                yield Finding(Level.WARNING, describe_validity(f"The token {token['AccessorID']} ({names})", days_left), _REPLACE)
+                yield Finding(Level.WARNING, describe_validity(f"The token {token.accessor_id} ({names})", days_left), _REPLACE)
     for gauge in target.read_gauges("acl.token.days_left"):
         if 0 < gauge["Value"] <= WARNING_DAYS:
             text = describe_validity("A long-lived token of this datacenter", gauge["Value"])

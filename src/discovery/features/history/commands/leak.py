@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 from discovery.acl.identity import ANONYMOUS_ACCESSOR
 from discovery.api_client.client import RequestError
+from discovery.api_client.replies import decode_reply
 from discovery.base.identifiers import fold, join_host_port
 from discovery.cli.client import error_context
 from discovery.cli.errors import CommandError
@@ -24,6 +25,7 @@ from discovery.cli.flags import Arguments
 from discovery.cli.output import escape_unprintable, format_table
 from discovery.cli.revocations import has_management_policy, list_consul_servers
 from discovery.features.history.records import CREATED, DELETED, FOUND
+from discovery.model.acl import AclToken
 from discovery.model.authors import QUERY_KIND, SESSION_KIND, UNNAMED_QUERY_KIND, name_query, shorten_id
 from discovery.model.records import SERF_CHECK_ID, is_maintenance
 
@@ -103,9 +105,9 @@ class TokenReport:
         self._renamed: dict[tuple[str, int], _Item] = {}
         """Current identity of each policy and role, by its kind and the index of its creation."""
         with error_context("Error listing the tokens, for which the command needs ACLs and acl:read"):
-            tokens = self._client.get("/v1/acl/tokens").json()
+            tokens = decode_reply(self._client.get("/v1/acl/tokens"), list[AclToken])
         given = set(map(fold, args.texts("accessor")))
-        if mistaken := [token["AccessorID"] for token in tokens if fold(token.get("SecretID", "")) in given - {""}]:
+        if mistaken := [token.accessor_id for token in tokens if fold(token.secret_id) in given - {""}]:
             raise CommandError(f"This is the secret of a token, not its accessor. Use -accessor={mistaken[0]}.")
         try:
             objects = [row for row in reader.read("objects", {}) if row["Kind"] != SESSION_KIND]
@@ -208,15 +210,17 @@ class TokenReport:
 
     # --- Current state ---
 
-    def _read_existing(self, tokens: list[Row]) -> None:
+    def _read_existing(self, tokens: list[AclToken]) -> None:
         for token in tokens:
-            item = _Item("token", fold(token["AccessorID"]))
-            self._add(
-                item, token.get("Description", ""), self._describe_removal(item), is_expected=item.name != ANONYMOUS_ACCESSOR
-            )
+            item = _Item("token", fold(token.accessor_id))
+            self._add(item, token.description, self._describe_removal(item), is_expected=item.name != ANONYMOUS_ACCESSOR)
             if item.name in map(fold, self._args.texts("accessor")):
                 self._unknown.append(f"The token {item.name} still works. Delete it, and repeat this command.")
-        sees_all = has_management_policy(self._read("/v1/acl/token/self", "the permissions of your token") or {})
+        try:
+            sees_all = has_management_policy(decode_reply(self._client.get("/v1/acl/token/self"), AclToken))
+        except RequestError as error:
+            self._unknown.append(f"Cannot read the permissions of your token: {error}")
+            sees_all = False
         if not sees_all:
             self._unknown.append("Your token lacks the policy global-management. What it may not read is missing.")
         for path, subject, kinds, add in (

@@ -7,12 +7,14 @@ from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
 from discovery.api_client.client import Client, Params, RequestError, StatusError
+from discovery.api_client.replies import decode_reply
 from discovery.base.error_kinds import ErrorKind
 from discovery.cli.client import create_client
 from discovery.cli.endpoint import SERVER_FLAGS
 from discovery.cli.errors import CommandError
 from discovery.cli.flags import Arguments, Flag, FlagType
 from discovery.cli.output import FORMAT, escape_unprintable
+from discovery.model.records import Node
 
 Row: TypeAlias = dict[str, Any]
 """Row of a response. Times have a fixed width, so they can be compared as text."""
@@ -82,8 +84,8 @@ class Reader:
     def find_recorder(self, key: str) -> str:
         """Return another server that records a key, or an empty text. Servers that cannot be listed or asked are left out."""
         with suppress(RequestError):
-            servers = {each["Node"] for each in self.client.get("/v1/catalog/service/consul", {"stale": True}).json()}
-            for name in sorted(servers - {self.agent}):
+            servers = decode_reply(self.client.get("/v1/catalog/service/consul", {"stale": True}), list[Node])
+            for name in sorted({each.node for each in servers} - {self.agent}):
                 with suppress(CommandError):
                     if self._request("kv", {"key": key, "limit": 1, "agent": name}).get("Recorded"):
                         return str(name)

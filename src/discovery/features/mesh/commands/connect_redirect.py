@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from discovery.api_client.client import Client
+from discovery.api_client.replies import decode_reply
 from discovery.base.identifiers import fold
 from discovery.cli.action import Action
 from discovery.cli.client import create_client, error_context
@@ -21,7 +22,7 @@ from discovery.features.mesh.envoy.bootstrap import split_address
 from discovery.features.mesh.envoy.inputs import SIDECAR
 from discovery.features.mesh.envoy.transparent import DEFAULT_OUTBOUND_PORT
 from discovery.features.mesh.envoy.values import ALL_ADDRESSES, LOOPBACK, get_number, get_setting, is_ip_address
-from discovery.model.records import NodeService, Proxy, TransparentProxy
+from discovery.model.records import HealthCheck, NodeService, Proxy, TransparentProxy
 
 from .connect_envoy import read_merged_proxy
 from .redirect_rules import Ports, Redirection, build_script
@@ -125,9 +126,10 @@ def _read_service(client: Client, proxy_id: str, node: str) -> NodeService:
 
 def _read_check_ports(client: Client, proxy: Proxy, node: str) -> list[int]:
     """Return the ports at which a sidecar exposes the checks of its service."""
-    checks = client.get(f"/v1/health/node/{node}").json() if node else client.get("/v1/agent/checks").json().values()
-    own = [check for check in checks if fold(check["ServiceID"]) == fold(proxy.destination_service_id)]
-    return [check["ExposedPort"] for check in own if check.get("ExposedPort")]
+    response = client.get(f"/v1/health/node/{node}" if node else "/v1/agent/checks")
+    checks = decode_reply(response, list[HealthCheck]) if node else decode_reply(response, dict[str, HealthCheck]).values()
+    own = [check for check in checks if fold(check.service_id) == fold(proxy.destination_service_id)]
+    return [check.exposed_port for check in own if check.exposed_port]
 
 
 def _add_registration(settings: Redirection, service: NodeService, proxy: Proxy, check_ports: list[int]) -> Redirection:

@@ -6,8 +6,9 @@ import shutil
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
+from discovery.api_client.replies import decode_reply
 from discovery.base.identifiers import join_host_port
 from discovery.config.load import INHERITED_DEFAULTS
 from discovery.config.warnings import LAN_KEYRING
@@ -89,17 +90,15 @@ class ConsulReplacement(NewServer):
         Checks without a stored result start as critical, which would end the sessions that depend on them.
         """
         self._copy_agent_files()
-        checks = self.client.get(f"/v1/health/node/{self._plan.options.node_name}", {"stale": True}).json()
-        asyncio.run(self._store_results(checks))
+        response = self.client.get(f"/v1/health/node/{self._plan.options.node_name}", {"stale": True})
+        asyncio.run(self._store_results(decode_reply(response, list[HealthCheck])))
 
-    async def _store_results(self, checks: list[dict[str, Any]]) -> None:
+    async def _store_results(self, checks: list[HealthCheck]) -> None:
         store = RegistrationStore(self._data_dir)
         states = CheckStates(store, time.time)
         for check in checks:
-            if check["Type"] not in ("", "ttl"):
-                states.save(
-                    HealthCheck(check_id=check["CheckID"], service_id=check["ServiceID"]), check["Status"], check["Output"]
-                )
+            if check.type not in ("", "ttl"):
+                states.save(HealthCheck(check_id=check.check_id, service_id=check.service_id), check.status, check.output)
         states.save_heartbeat()
         await store.close()
 
