@@ -55,7 +55,8 @@ class Work:
 @cache
 def _find_start(code: CodeType) -> int:
     """Return the offset at which a call begins. A generator or coroutine that is resumed has a higher one."""
-    return next(each.offset for each in dis.get_instructions(code) if each.opname == "RESUME")
+    # In Python 3.15, a generator expression has an earlier RESUME with another argument, which is not traced.
+    return next(each.offset for each in dis.get_instructions(code) if each.opname == "RESUME" and each.arg == 0)
 
 
 @contextlib.contextmanager
