@@ -81,6 +81,30 @@ def test_counts_continue_after_a_restart_a_crash_and_a_lost_or_damaged_file(tmp_
         assert client.log().count("cannot read the counted lookups") == 1
 
 
+def test_each_disk_failure_is_logged_once_and_saving_resumes(tmp_path: Path) -> None:
+    with run_cluster(tmp_path) as cluster:
+        (client,) = cluster.clients
+        wait_for_reports(cluster)
+        file = client.data_dir / reporting.FILE_NAME
+        counts: dict[str, int] = {}
+
+        def report_new_lookup() -> None:
+            name = f"web{len(counts)}"
+            counts[name] = 1
+            look_up(client, name)
+            wait_for_counts(cluster.servers, client, counts)
+
+        for failures in (1, 2):
+            file.unlink()
+            file.mkdir()
+            report_new_lookup()
+            report_new_lookup()
+            assert client.log().count("cannot save the counted lookups") == failures
+            file.rmdir()
+            report_new_lookup()
+            assert file.is_file()
+
+
 def test_record_of_a_dead_agent_outlives_the_files_of_all_servers(tmp_path: Path) -> None:
     with run_cluster(tmp_path, 3) as cluster:
         servers, (client,) = cluster.servers, cluster.clients

@@ -100,6 +100,17 @@ def test_bootstrap_has_the_central_settings(agent: Agent, fields: dict[int, Fiel
     assert [json.loads(log)["typed_config"]["@type"].rpartition(".")[2] for log in params.get_repeated(9)] == ["StdoutAccessLog"]
 
 
+def test_bootstrap_prefers_the_new_proxy_id_field_to_the_old_one(agent: Agent) -> None:
+    (params,) = call(agent, BOOTSTRAP, PROXY | {6: "exit"}, ROOT).messages
+    assert params.get_text(10) == "exit"
+
+
+def test_bootstrap_prefers_the_registered_settings_to_the_central_ones(agent: Agent) -> None:
+    register(agent, SIDECAR | {"ID": "own", "Proxy": {"DestinationServiceName": "web", "Config": {"a": "own"}}})
+    (params,) = call(agent, BOOTSTRAP, PROXY | {3: "own"}, ROOT).messages
+    assert params.get_bytes(6) == encode_struct({"a": "own"})
+
+
 def test_forbidden_proxy_looks_like_a_missing_one(agent: Agent) -> None:
     request: dict[int, Field] = {2: "pods", 3: "hidden"}
     missing = call(agent, BOOTSTRAP, request)
@@ -119,6 +130,8 @@ def test_forbidden_proxy_looks_like_a_missing_one(agent: Agent) -> None:
         (LOGIN, {1: b"\xff"}, Status.INVALID_ARGUMENT, "not UTF-8"),
         (LOGIN, {3: [b""] * (MAX_FIELDS + 1)}, Status.INVALID_ARGUMENT, "too many fields"),
         (LOGIN, {2: "a" * MAX_REQUEST_BYTES}, Status.INVALID_ARGUMENT, "expected at most"),
+        (LOGIN, {1: "pods", 5: "team"}, Status.INVALID_ARGUMENT, "the partition is 'team'"),
+        (BOOTSTRAP, PROXY | {5: "team"}, Status.INVALID_ARGUMENT, "the namespace is 'team'"),
         (BOOTSTRAP, {3: "web"}, Status.INVALID_ARGUMENT, "names no node"),
         (BOOTSTRAP, {2: "other", 3: "web"}, Status.NOT_FOUND, "has no service"),
         (BOOTSTRAP, PROXY | {4: "team"}, Status.INVALID_ARGUMENT, "the partition is 'team'"),
@@ -194,6 +207,18 @@ def test_follower_that_lags_or_loses_other_servers(tmp_path: Path, back_end: Vir
         assert call(follower, BOOTSTRAP, PROXY, secret).status is Status.OK
         assert call(follower, BOOTSTRAP, {2: "pods", 3: "new"}, secret).status is Status.UNAVAILABLE
         assert call(follower, FEATURES, token="new").status is Status.UNAVAILABLE
+
+
+def test_watch_after_the_last_stream_has_closed_gets_current_servers(tmp_path: Path, back_end: VirtualBackEnd) -> None:
+    with running(Cluster(tmp_path, 3, flags=(PORT,))) as cluster:
+        leader = cluster.leader()
+        assert len(list_addresses(call(leader, WATCH_SERVERS).messages[0])) == 3
+        # The task that compares the lists exits at its next tick.
+        back_end.sleep(5)
+        with closing(OpenCall(leader, WATCH_SERVERS)) as watch:
+            watch.wait()
+            cluster.followers()[0].kill()
+            until(lambda: len(list_addresses(watch.read().messages[-1])) == 2, "a list without the dead server", 60)
 
 
 def test_server_that_is_cut_off_still_lists_the_others(tmp_path: Path, back_end: VirtualBackEnd) -> None:

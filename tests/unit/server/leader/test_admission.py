@@ -34,7 +34,8 @@ MISTAKES: list[dict[str, Any]] = [
     {"kind": "connect-proxy", "proxy": m.Proxy()},
     {"tags": ["t" * 100] * 30},
 ]
-WAYS = ["single", "bulk", "transaction"]
+WAYS = ["single", "bulk", "set", "cas"]
+"""The two endpoints for registrations, and the two verbs with which a transaction stores a service."""
 
 
 async def write(node: Node, way: str, service: m.NodeService, /, **fields: Any) -> str:
@@ -50,7 +51,9 @@ async def write(node: Node, way: str, service: m.NodeService, /, **fields: Any) 
                 methods.CATALOG_REGISTER_MANY, r.RegisterManyRequest(datacenter="dc1", registrations=[request])
             )
         else:
-            ops = [node_op("set", request.node, id=request.id), r.TxnOp(service=r.TxnServiceOp("set", request.node, service))]
+            if way == "cas" and (stored := node.server.store.catalog.find_service(request.node, service.id)):
+                service = replace(service, modify_index=stored.modify_index)
+            ops = [node_op("set", request.node, id=request.id), r.TxnOp(service=r.TxnServiceOp(way, request.node, service))]
             ops += [r.TxnOp(check=r.TxnCheckOp("set", replace(each, node=request.node))) for each in request.checks or ()]
             reply = await node.call(methods.TXN_APPLY, r.TxnRequest(datacenter="dc1", ops=ops))
     except DiscoveryError as error:
@@ -103,6 +106,11 @@ async def test_rejected_registration_changes_nothing(
             assert (read_catalog(leader) == before) == bool(error), (service, checks, error)
             lacks_old = name == "new" or (name, way) == ("NODE", "single")
             assert bool(error) == bool(mistake or checked == "missing" or (checked == "old" and lacks_old)), (service, error)
+
+
+@pytest.mark.parametrize("verb", ["get", "delete", "delete-cas"])
+def test_operation_that_stores_nothing_may_have_invalid_metadata(verb: str) -> None:
+    assert admission.judge_operation(Mock(), r.TxnServiceOp(verb, "n", replace(PLAIN, meta={"a b": "c"}))) == ""
 
 
 def test_gateway_for_federation_gets_a_warning() -> None:
