@@ -70,6 +70,18 @@ AREAS = {
             "tests/unit/client/test_service_views.py",
         ],
     ),
+    "admission": Area(["server/leader/admission.py"], ["tests/unit/server/leader/test_admission.py"]),
+    "callers": Area(
+        [f"features/callers/{name}.py" for name in ("answer", "record", "store")],
+        [f"tests/features/callers/test_{name}.py" for name in ("answer", "record", "store")],
+    ),
+    "dataplane": Area(
+        ["features/dataplane/*.py"], ["tests/features/dataplane/test_*.py", "tests/agents/acl/test_grpc_access.py"]
+    ),
+    "peering": Area(
+        [f"features/peering/{name}.py" for name in ("state/*", "exporter", "importer", "status")],
+        [f"tests/features/peering/test_{name}.py" for name in ("state", "status", "streams", "hostile_peer")],
+    ),
 }
 # Parts of the names of tests that are left out. A survivor would wait for each of them.
 SLOW_TESTS = [
