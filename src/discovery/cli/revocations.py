@@ -1,22 +1,23 @@
 """Notes for the operator about the places where a deleted token may still work."""
 
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 from discovery.acl.identities import GLOBAL_MANAGEMENT
 from discovery.api_client.client import Client, RequestError, StatusError
+from discovery.api_client.members import read_members
 from discovery.base.error_kinds import ErrorKind
 from discovery.base.release import RELEASE_TAG
+from discovery.model.acl import AclRole, AclToken
 
-_HAS_LEFT: Final = 3
 _COPY_WAIT_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.2
 
 
-def has_management_policy(item: Mapping[str, Any]) -> bool:
-    """Return whether a token or a role of the HTTP API links the policy that grants everything."""
-    return any(policy["ID"] == GLOBAL_MANAGEMENT.id for policy in item.get("Policies") or ())
+def has_management_policy(item: AclToken | AclRole) -> bool:
+    """Return whether a token or a role links the policy that grants everything."""
+    return any(policy.id == GLOBAL_MANAGEMENT.id for policy in item.policies or ())
 
 
 def describe_remains(client: Client) -> str:
@@ -75,13 +76,6 @@ def list_consul_servers(client: Client) -> list[str]:
 
     Servers of other datacenters are included only if the queried agent is itself a server.
     """
-    responses = [client.get("/v1/agent/members", params, accept=(200, 403, 404, 500)) for params in ({}, {"wan": "1"})]
-    members = [member for response in responses if response.status == 200 for member in response.json() or ()]
-    servers = [(each["Name"], each["Tags"]) for each in members if each["Status"] != _HAS_LEFT]
-    return sorted(
-        {
-            name.removesuffix(f".{tags.get('dc')}")
-            for name, tags in servers
-            if tags.get("role") == "consul" and RELEASE_TAG not in tags
-        }
-    )
+    members = [each for wan in (False, True) for each in read_members(client, wan=wan, empty_on=(403, 404, 500))]
+    servers = [each for each in members if each.type == "server" and each.status != "left" and RELEASE_TAG not in each.tags]
+    return sorted({each.name.removesuffix(f".{each.tags.get('dc')}") for each in servers})
