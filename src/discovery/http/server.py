@@ -17,7 +17,8 @@ from discovery.acl.identity import TokenUnknown
 from discovery.acl.resolver import UNRESTRICTED, Identities
 from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError
-from discovery.http.connection.connection import Answer, ConnectionFactory, ConnectionLimits, EncodedResponse, Response
+from discovery.http.connection.connection import Answer, ConnectionFactory, EncodedResponse, Response
+from discovery.http.connection.limits import ConnectionLimits
 from discovery.http.fastpath.cached_queries import FastPath, RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.request.context import ApiServices, RequestContext

@@ -38,7 +38,6 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
-from discovery.base.limits import ClientQuota, MemoryBudget
 from discovery.base.rate_limit import ClientRateLimit
 from discovery.http.audit import AuditEvent, AuditLog, PendingRecord
 from discovery.http.fastpath.cached_queries import BlockingQuery, FastPath, parse_query
@@ -62,13 +61,14 @@ from discovery.tasks import (
     start_task,
 )
 from discovery.tasks.response_memory import LARGE_BYTES, NO_SHARE, Share, response_share
-from discovery.telemetry import Counter, fields
+from discovery.telemetry import fields
 from discovery.telemetry.delays import SLOW_SECONDS
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.transport.listeners.idle import is_quiet
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
 from .base import IDLE_TIMEOUT_SECONDS, BaseConnection
+from .limits import ConnectionLimits
 
 if TYPE_CHECKING:
     from aiohttp.web import BaseRequest, StreamResponse
@@ -77,8 +77,6 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 _limited_log = RateLimitedLog(_log)
 
-_MAX_REFUSED: Final = 100
-"""Maximum number of excess connections per client address that stay open to receive a 429. Further ones are closed at once."""
 _MAX_BUFFERED_BYTES: Final = 64 * 1024
 """Maximum number of bytes that are buffered while a request is in progress. Longer incomplete bodies are streamed via aiohttp."""
 _MAX_BATCH_BYTES: Final = 16 * 1024
@@ -105,18 +103,6 @@ class EncodedResponse(msgspec.Struct, gc=False):
 
 
 Response: TypeAlias = "EncodedResponse | StreamResponse"
-
-
-class ConnectionLimits:
-    """Limits that the connections of all listeners share. `exceeded` is the metric of connections refused for being too many."""
-
-    def __init__(self, exceeded: Counter) -> None:
-        self.exceeded = exceeded
-        self.quota = ClientQuota()
-        self.admitted: dict[str, OrderedSet[Connection]] = {}
-        """Connections that count towards `quota`, by client address."""
-        self.refused = ClientQuota(per_client=_MAX_REFUSED)
-        self.budget = MemoryBudget()
 
 
 Answer = Callable[[], Awaitable[Response]]
@@ -180,9 +166,26 @@ class Connection(BaseConnection):
     """Connection of one client."""
 
     __slots__ = (
-        "_aiohttp", "_aiohttp_busy", "_blocking_query", "_body", "_body_bytes", "_body_paused", "_event", "_fast_path", "_guard",
-        "_holds", "_is_admitted", "_is_answered", "_is_counted", "_is_deferred", "_quota", "_record", "_refreshing_for",
-        "_request", "_response_started", "_shared", "_task",
+        "_aiohttp",
+        "_aiohttp_busy",
+        "_awaits_admission",
+        "_blocking_query",
+        "_body",
+        "_body_bytes",
+        "_body_paused",
+        "_event",
+        "_fast_path",
+        "_guard",
+        "_holds",
+        "_is_answered",
+        "_is_counted",
+        "_is_deferred",
+        "_record",
+        "_refreshing_for",
+        "_request",
+        "_response_started",
+        "_shared",
+        "_task",
     )  # fmt: skip
 
     def __init__(self, shared: ConnectionFactory) -> None:
@@ -190,10 +193,8 @@ class Connection(BaseConnection):
         self._shared = shared
         self._fast_path = shared.fast_path
         self._guard = shared.guard
-        self._is_admitted = True
-        """False if the connection exceeds the limit on open connections, so that its first request may get a 429."""
-        self._quota: ClientQuota | None = None
-        """Quota in which the connection is counted."""
+        self._awaits_admission = False
+        """Whether the connection exceeds the limit on open connections, so that its first request may get a 429."""
         self._body_bytes = 0
         """Number of body bytes of the current request that count towards the memory budget.
 
@@ -235,75 +236,38 @@ class Connection(BaseConnection):
         self._shared.connections.add(self)
         if not self.remote and isinstance(transport.get_extra_info("sockname"), tuple):
             # A TCP connection that was reset has no address. Its requests would get the rights of a socket file's client.
-            self._is_admitted = self._accepts_requests = False
-            self._transport.abort()
+            self._drop()
             return
         limits = self._shared.limits
-        if self._acquire_quota():
+        if limits.admit(self):
             return
-        if limits.refused.acquire(self.remote):
+        if limits.add_excess(self):
             # The decision waits for the first request. In a burst, the earlier connections only look idle until they send theirs.
-            self._is_admitted = self._accepts_requests = False
-            self._quota = limits.refused
+            self._awaits_admission = True
+            self._accepts_requests = False
             self._await_disconnection()
-        elif not self._replace_idle_connection():
-            self._is_admitted = self._accepts_requests = False
-            self._transport.abort()
+        elif not limits.replace_idle(self):
+            self._drop()
 
-    def _acquire_quota(self) -> bool:
-        limits = self._shared.limits
-        if not limits.quota.acquire(self.remote):
-            return False
-        self._release_quota()
-        self._quota = limits.quota
-        limits.admitted.setdefault(self.remote, OrderedSet()).add(self)
-        return True
-
-    def _release_quota(self) -> None:
-        limits = self._shared.limits
-        if self._quota is limits.quota:
-            limits.admitted[self.remote].discard(self)
-            if not limits.admitted[self.remote]:
-                del limits.admitted[self.remote]
-        if self._quota is not None:
-            self._quota.release(self.remote)
-            self._quota = None
-
-    def _replace_idle_connection(self) -> bool:
-        """Make room by closing the client's connection that has been idle longest. Return whether this one is admitted.
-
-        All applications on a host share one address, so one that leaks connections would otherwise lock out the others.
-        """
-        limits = self._shared.limits
-        candidates = [other for other in limits.admitted.get(self.remote, ()) if other._request is None and not other._unread]
-        idle = filter(Connection._has_quiet_socket, sorted(candidates, key=lambda other: other.idle_since))
-        # It takes more than one round only if a reload has lowered the limit.
-        while not self._acquire_quota():
-            oldest = next(idle, None)
-            if oldest is None:
-                limits.exceeded.inc()
-                return False
-            _limited_log.warning(
-                "closing idle HTTP connection at the connection limit; fix the client's leak or raise the limit",
-                client=self.remote,
-                setting="limits.http_max_conns_per_client",
-            )
-            oldest._release_quota()
-            oldest._accepts_requests = False
-            # An orderly TLS shutdown would keep the descriptor open, waiting for a client that has forgotten the connection.
-            oldest._transport.abort()
-        return True
-
-    def _has_quiet_socket(self) -> bool:
-        if not self._accepts_requests or self._transport.is_closing() or self._transport.get_write_buffer_size():
+    def close_if_idle(self) -> bool:
+        """Close the connection unless it is in use or already closing. Return whether this call has closed it."""
+        if self._request is not None or self._unread or not self._accepts_requests or self._transport.is_closing():
             return False
         sock = self._transport.get_extra_info("socket")
         # A socket pair belongs to a child process, which calls the API on behalf of this address.
-        return sock is not None and sock.family != socket.AF_UNIX and is_quiet(sock)
+        if sock is None or sock.family == socket.AF_UNIX or self._transport.get_write_buffer_size() or not is_quiet(sock):
+            return False
+        # An orderly TLS shutdown would keep the descriptor open, waiting for a client that has forgotten the connection.
+        self._drop()
+        return True
+
+    def _drop(self) -> None:
+        self._accepts_requests = False
+        self._transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._shared.connections.discard(self)
-        self._release_quota()
+        self._shared.limits.release(self)
         super().connection_lost(exc)
         if self._blocking_query is not None:
             self._blocking_query.end()
@@ -381,8 +345,7 @@ class Connection(BaseConnection):
             self._control_reading()
         else:
             # A complete request may have been executed, so the client must not be told that it was refused.
-            self._accepts_requests = False
-            self._transport.abort()
+            self._drop()
 
     def _release_body(self) -> None:
         self._body_bytes = 0
@@ -466,10 +429,11 @@ class Connection(BaseConnection):
 
     def data_received(self, data: bytes) -> None:
         if not self._accepts_requests:
-            if self._is_admitted or self._response_started or self._transport.is_closing():
+            if not self._awaits_admission or self._transport.is_closing():
                 return
-            if self._replace_idle_connection():
-                self._is_admitted = self._accepts_requests = True
+            self._awaits_admission = False
+            if self._shared.limits.replace_idle(self):
+                self._accepts_requests = True
                 self._await_request()
                 self.data_received(data)
             else:

@@ -15,7 +15,8 @@ from aiohttp.web import BaseRequest, Response, Server
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from discovery.http.connection.connection import ConnectionFactory, ConnectionLimits, EncodedResponse
+from discovery.http.connection.connection import ConnectionFactory, EncodedResponse
+from discovery.http.connection.limits import ConnectionLimits
 from discovery.http.fastpath.cached_queries import FastPath
 from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.guard import RequestGuard
