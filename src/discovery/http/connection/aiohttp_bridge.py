@@ -25,25 +25,15 @@ _LAST_CHUNK: Final = b"0\r\n\r\n"
 
 
 class BridgedConnection(Protocol):
-    """Connection that hands requests to aiohttp."""
+    """The methods of `Connection` that the bridge calls."""
 
-    async def respond_through_aiohttp(self, aiohttp_request: BaseRequest) -> bool:
-        """Run the handler of the current request and send the response. Return whether the connection remains open.
+    async def respond_through_aiohttp(self, aiohttp_request: BaseRequest) -> bool: ...
 
-        `aiohttp_request` is aiohttp's object for the same request, through which the handler can read the body or stream a
-        response.
-        """
-
-    def on_aiohttp_close(self) -> None:
-        """React when aiohttp closes its transport.
-
-        Close the client's connection if aiohttp is processing a request. Otherwise only drop the `AiohttpBridge`.
-        """
+    def on_aiohttp_close(self) -> None: ...
 
     def write(self, data: bytes) -> None: ...
 
-    def pause_body(self, paused: bool) -> None:
-        """Stop or continue to receive the body of the request."""
+    def control_reading(self) -> None: ...
 
 
 class LazyServer:
@@ -103,6 +93,7 @@ class AiohttpBridge(asyncio.Transport):
         self.connection = connection
         self._transport = transport
         self._is_closing = False
+        self.is_reading_paused = False
         self._protocol: asyncio.Protocol
         if server.loaded is not None:
             self._connect(server.loaded)
@@ -163,10 +154,12 @@ class AiohttpBridge(asyncio.Transport):
         self.write(b"".join(list_of_data))
 
     def pause_reading(self) -> None:
-        self.connection.pause_body(True)
+        self.is_reading_paused = True
+        self.connection.control_reading()
 
     def resume_reading(self) -> None:
-        self.connection.pause_body(False)
+        self.is_reading_paused = False
+        self.connection.control_reading()
 
 
 async def _respond(request: BaseRequest) -> bool:

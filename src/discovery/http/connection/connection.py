@@ -18,7 +18,7 @@ Example, on one connection to the leader:
 
 1. `GET /v1/health/service/web` arrives, and is not cached. It is parsed, a handler answers it, and the response is cached.
 2. The same request arrives again. It is parsed and answered from the cache, and its bytes are remembered.
-3. The third time, the bytes alone find the response, which is sent without parsing and without a task.
+3. The third time, the bytes alone find the response, which is sent without parsing, without a task and without an `Exchange`.
 4. `PUT /v1/snapshot` arrives with a large body. The connection parses the head, and feeds the body to aiohttp in parts.
 5. After that response, `_end_request` continues with any buffered data. The next request can take the fast path again.
 
@@ -68,6 +68,7 @@ from discovery.transport.listeners.idle import is_quiet
 
 from .aiohttp_bridge import AiohttpBridge, LazyServer, encode_part, encode_start
 from .base import IDLE_TIMEOUT_SECONDS, BaseConnection
+from .exchange import Exchange, ResponseState
 from .limits import ConnectionLimits
 
 if TYPE_CHECKING:
@@ -100,6 +101,12 @@ class EncodedResponse(msgspec.Struct, gc=False):
     keep_alive: bool
     parts: Sequence[bytes] | LazyParts = ()
     cached: CachedResponse | None = None
+
+    def take_cached(self) -> CachedResponse | None:
+        """Return `cached` and forget it. It has its own copy of the body, which must not wait for a slow client."""
+        cached = self.cached
+        self.cached = None
+        return cached
 
 
 Response: TypeAlias = "EncodedResponse | StreamResponse"
@@ -152,7 +159,8 @@ class ConnectionFactory:
         while clock() < deadline and any(connection.owes_response for connection in self.connections):  # noqa: ASYNC110
             await asyncio.sleep(_STOP_POLL_SECONDS)
         for connection in self.connections:
-            connection.hand_over_task()
+            if connection.exchange is not None:
+                connection.exchange.hand_over_task(self.tasks)
         rest = min(max(deadline - clock(), _STOP_POLL_SECONDS), _STREAM_STOP_SECONDS)
         await asyncio.gather(self.aiohttp.shutdown(rest), self.tasks.wait(rest))
         await self.tasks.cancel_all()
@@ -166,26 +174,8 @@ class Connection(BaseConnection):
     """Connection of one client."""
 
     __slots__ = (
-        "_aiohttp",
-        "_aiohttp_busy",
-        "_awaits_admission",
-        "_blocking_query",
-        "_body",
-        "_body_bytes",
-        "_body_paused",
-        "_event",
-        "_fast_path",
-        "_guard",
-        "_holds",
-        "_is_answered",
-        "_is_counted",
-        "_is_deferred",
-        "_record",
-        "_refreshing_for",
-        "_request",
-        "_response_started",
-        "_shared",
-        "_task",
+        "_aiohttp", "_awaits_admission", "_event", "_fast_path", "_guard", "_is_counted", "_is_deferred", "_record", "_shared",
+        "exchange",
     )  # fmt: skip
 
     def __init__(self, shared: ConnectionFactory) -> None:
@@ -195,39 +185,17 @@ class Connection(BaseConnection):
         self._guard = shared.guard
         self._awaits_admission = False
         """Whether the connection exceeds the limit on open connections, so that its first request may get a 429."""
-        self._body_bytes = 0
-        """Number of body bytes of the current request that count towards the memory budget.
-
-        0 for a short body that arrived at once.
-        """
-        self._body_paused = False
-        """Whether aiohttp cannot take more of the body."""
-
-        self._request: HttpRequest | None = None
-        """Request in progress."""
+        self._is_deferred = False
+        """Whether buffered requests are waiting for the scheduler to give this client CPU time (`_process_later`)."""
+        self._aiohttp: AiohttpBridge | None = None
+        self.exchange: Exchange | None = None
+        # The following fields also apply to cache hits and rejected requests, which have no exchange.
         self._event: AuditEvent | None = None
         """Audit event of the current request. None once the event is written, or the handler's task has taken it over."""
         self._record: PendingRecord = None
         """Audit record that the response waits for."""
         self._is_counted = False
         """Whether the current request has already been counted against the request rate limits."""
-        self._is_deferred = False
-        """Whether buffered requests are waiting for the scheduler to give this client processor time (`_process_later`)."""
-        self._task: asyncio.Task[object] | None = None
-        """Task that produces or sends the response to the current request. It is not set for requests that aiohttp runs."""
-        self._response_started = False
-        self._is_answered = False
-        """Whether the response has been sent completely while the request's body is still arriving."""
-        self._body: SizedBody | ChunkedBody | None = None
-        """Decoder for the body of the current request, while that body is still arriving."""
-        self._blocking_query: BlockingQuery | None = None
-        self._holds: ExitStack | None = None
-        """Open lookups of a blocking query that began in the fast path. They last until its end, whichever path answers."""
-        self._refreshing_for: Subscribers | None = None
-        """Blocking queries of other connections that wait for the same data, and will share the current response."""
-        self._aiohttp: AiohttpBridge | None = None
-        self._aiohttp_busy = False
-        """Whether aiohttp processes the request in progress."""
 
     # --- Opening and closing -----------------------------------------------------------------------------------------
 
@@ -251,7 +219,7 @@ class Connection(BaseConnection):
 
     def close_if_idle(self) -> bool:
         """Close the connection unless it is in use or already closing. Return whether this call has closed it."""
-        if self._request is not None or self._unread or not self._accepts_requests or self._transport.is_closing():
+        if self.exchange is not None or self._unread or not self._accepts_requests or self._transport.is_closing():
             return False
         sock = self._transport.get_extra_info("socket")
         # A socket pair belongs to a child process, which calls the API on behalf of this address.
@@ -269,49 +237,35 @@ class Connection(BaseConnection):
         self._shared.connections.discard(self)
         self._shared.limits.release(self)
         super().connection_lost(exc)
-        if self._blocking_query is not None:
-            self._blocking_query.end()
-            self._blocking_query = None
-        if self._holds is not None:
-            self._holds.close()
-        if (subscribers := self._take_subscribers()) is not None:
-            subscribers.refresh()
+        exchange = self.exchange
+        if exchange is not None:
+            exchange.abandon(self._shared.tasks)
         # A complete write continues without its client, and its event gets the result.
-        if self._event is not None and (self._event.request.method in SAFE_METHODS or self._body or self._aiohttp_busy):
+        is_interrupted = exchange is not None and (exchange.body is not None or exchange.uses_aiohttp)
+        if self._event is not None and (self._event.request.method in SAFE_METHODS or is_interrupted):
             self._finish_event(0)
         self._release_aiohttp()
-        if self._task is not None and self._request is not None and self._request.method in SAFE_METHODS:
-            self._task.cancel()
-        self.hand_over_task()
-        # A cancelled task refers to its frames, and thereby to this connection. Together they would remain in memory.
-        self._task = None
 
     def prepare_stop(self) -> None:
         """Close the connection if it is idle, and end the wait of a blocking query."""
-        if self._request is None:
+        if self.exchange is None:
             self.close()
-        elif self._blocking_query is not None:
-            self._blocking_query.expire()
+        elif self.exchange.blocking_query is not None:
+            self.exchange.blocking_query.expire()
 
     @property
     def owes_response(self) -> bool:
         """Whether a client waits for a response. A stream does not count once it has started, because it may have no end."""
-        is_stream = self._aiohttp_busy and self._response_started
-        return self._request is not None and not is_stream and not self._transport.is_closing()
-
-    def hand_over_task(self) -> None:
-        """Add the running handler to the server's background tasks, so that a write can finish without its client."""
-        if self._task is not None and not self._task.done():
-            self._shared.tasks.add(self._task)
+        return self.exchange is not None and not self.exchange.is_streaming and not self._transport.is_closing()
 
     def _on_deadline(self) -> None:
-        is_incomplete = self._body is not None or (self._request is None and bool(self._unread))
+        is_incomplete = bool(self._unread) if self.exchange is None else self.exchange.body is not None
         if self._accepts_requests and is_incomplete:
             if self._reading_paused:
                 self._await_body()
             else:
                 self._refuse_malformed(MalformedRequest("the rest of the request did not arrive in time", 408))
-        elif self._request is None:
+        elif self.exchange is None:
             self.close()
         else:
             self._await_request()
@@ -320,11 +274,12 @@ class Connection(BaseConnection):
         """Send an error response and end the connection."""
         record = self._finish_event(status)
         self._accepts_requests = False
-        self._request = None
+        exchange = self.exchange
+        self.exchange = None
         self._unread = b""
-        self._release_body()
+        self._count_memory(0)
         self._release_aiohttp()
-        if self._response_started:
+        if exchange is not None and exchange.state is not ResponseState.PENDING:
             self.close()
         elif record is None:
             self._send_refusal(status, text)
@@ -340,15 +295,15 @@ class Connection(BaseConnection):
     def abort(self, reason: str) -> None:
         """End the connection because all requests or responses together need too much memory."""
         _limited_log.warning("closing HTTP connection", client=self.remote, reason=reason)
-        if self._body is not None and self._request is not None and not self._request.streams_body:
+        if self.exchange is not None and self.exchange.body is not None and not self.exchange.request.streams_body:
             self._refuse(429, f"Too many large requests, try again later: {reason}")
-            self._control_reading()
+            self.control_reading()
         else:
             # A complete request may have been executed, so the client must not be told that it was refused.
             self._drop()
 
-    def _release_body(self) -> None:
-        self._body_bytes = 0
+    def _release_body(self, exchange: Exchange) -> None:
+        exchange.body_bytes = 0
         self._count_memory(len(self._unread) if self._accepts_requests else 0)
 
     def _refuse_malformed(self, error: MalformedRequest) -> None:
@@ -398,11 +353,11 @@ class Connection(BaseConnection):
 
     def _set_record(self, record: PendingRecord) -> None:
         self._record = record
-        self._control_reading()
+        self.control_reading()
 
-    async def _audit(self, audit: AuditLog, request: HttpRequest, answer: Answer) -> Response:
+    async def _audit(self, audit: AuditLog, exchange: Exchange, answer: Answer) -> Response:
         """Await the handler's response, write the request's audit event, and then return the response."""
-        event = self._event or audit.begin(request)
+        event = self._event or audit.begin(exchange.request)
         self._event = None
         status = 0
         try:
@@ -417,7 +372,7 @@ class Connection(BaseConnection):
         if record is not None:
             if isinstance(response, EncodedResponse):
                 # After the wait, the response could be too old for the cache.
-                self._share_response(request, response)
+                exchange.share_response(response.take_cached(), self._fast_path)
             self._set_record(record)
             try:
                 await record
@@ -445,9 +400,8 @@ class Connection(BaseConnection):
             return
         if self._unread:
             data = self._unread + data
-        elif self._request is None and self.is_writable and (self._guard.audit is None or self._begin_event(data)):
-            key_requests = self._shared.key_requests
-            if data.startswith(b"GET "):
+        elif self.exchange is None and self.is_writable and (self._guard.audit is None or self._begin_event(data)):
+            if is_read := data.startswith(b"GET "):
                 fast_path = self._fast_path
                 cached = fast_path.cache.get(data) if fast_path.permissions is None else fast_path.find_repeated(data)
                 # A large response is sent in parts, for which there must be a request in progress.
@@ -457,12 +411,11 @@ class Connection(BaseConnection):
                         fast_path.count_lookup(cached.uses, self.remote)
                     self.send_cached(cached, response, data)
                     return
-                if key_requests is not None:
-                    self._request = key_requests.start_read(data, self)
-            elif key_requests is not None:
-                self._request = key_requests.start_write(data, self)
-            if self._request is not None:
-                return
+            if (key_requests := self._shared.key_requests) is not None:
+                request = key_requests.start_read(data, self) if is_read else key_requests.start_write(data, self)
+                if request is not None:
+                    self.exchange = Exchange(request)
+                    return
         self._process(data)
 
     def _process(self, data: bytes) -> None:
@@ -470,13 +423,13 @@ class Connection(BaseConnection):
         self._unread = b""
         position = 0
         while position < len(data):
-            if self._request is not None and self._body is not None:
-                consumed = self._receive_body(self._request, self._body, data[position:] if position else data)
-                if self._body is not None and 0 < consumed < len(data) - position:
+            if (exchange := self.exchange) is not None and exchange.body is not None:
+                consumed = self._receive_body(exchange, data[position:] if position else data)
+                if exchange.body is not None and 0 < consumed < len(data) - position:
                     position += consumed
                     self._loop.call_soon(self._process_unread)
                     break
-            elif self._request is None and self.is_writable:
+            elif self.exchange is None and self.is_writable:
                 if position and (position > _MAX_BATCH_BYTES or not get_scheduler().has_time()):
                     if not self._is_deferred:
                         self._is_deferred = True
@@ -491,9 +444,10 @@ class Connection(BaseConnection):
         if position < len(data) and self._accepts_requests:
             self._unread = data[position:]
         if self._unread or self._reading_paused:
-            self._control_reading()
-        if self._unread or self._body_bytes or self._counted_bytes:
-            self._count_memory(self._body_bytes + len(self._unread) if self._accepts_requests else 0)
+            self.control_reading()
+        body_bytes = 0 if self.exchange is None else self.exchange.body_bytes
+        if self._unread or body_bytes or self._counted_bytes:
+            self._count_memory(body_bytes + len(self._unread) if self._accepts_requests else 0)
 
     def _process_unread(self) -> None:
         """Continue with the buffered data, after a pause for other connections."""
@@ -509,14 +463,15 @@ class Connection(BaseConnection):
         self._is_deferred = False
         if not self._transport.is_closing():
             self._process_unread()
-            self._control_reading()
+            self.control_reading()
 
-    def _control_reading(self) -> None:
+    def control_reading(self) -> None:
         """Pause reading while aiohttp cannot take more of the body, or too much data waits for the end of a request."""
-        is_busy = self._request is not None or not self.is_writable
+        is_busy = self.exchange is not None or not self.is_writable
         # If the client has ended its side, reading that would close the connection before the deferred requests are answered.
         is_deferred = self._is_deferred or self._record is not None
-        self._pause_reading(self._body_paused or is_deferred or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES))
+        is_body_paused = self._aiohttp is not None and self._aiohttp.is_reading_paused
+        self._pause_reading(is_body_paused or is_deferred or (is_busy and len(self._unread) > _MAX_BUFFERED_BYTES))
 
     def _receive_request(self, data: bytes, position: int) -> int:
         """Parse and start the request at `position` in `data`.
@@ -535,7 +490,7 @@ class Connection(BaseConnection):
             self._refuse_malformed(error)
             return 0
         request.certificate_end = self.certificate_end
-        self._request = request
+        exchange = self.exchange = Exchange(request)
         if self._guard.audit is not None and self._event is None:
             self._event = self._guard.audit.begin(request)
         head = request.head
@@ -543,40 +498,39 @@ class Connection(BaseConnection):
         end = start + head.content_length
         if head.is_chunked or end > len(data):
             self._await_body()
-            self._body = ChunkedBody() if head.is_chunked else SizedBody(head.content_length)
+            exchange.body = ChunkedBody() if head.is_chunked else SizedBody(head.content_length)
             if head.expects_continue or head.content_length > _MAX_BUFFERED_BYTES:
-                self._pass_to_aiohttp(request)
+                self._pass_to_aiohttp(exchange)
             return start - position
         request.body = data[start:end]
         if end - start > _MAX_BUFFERED_BYTES:
-            self._body_bytes = end - start
-        if request.method != "GET" or not self._maybe_serve_cached(request, data if end - position == len(data) else None):
+            exchange.body_bytes = end - start
+        is_alone = end - position == len(data)
+        if request.method != "GET" or not self._maybe_serve_cached(exchange, request, data if is_alone else None):
             self.read(request)
         return end - position
 
-    def _receive_body(self, request: HttpRequest, body: SizedBody | ChunkedBody, data: bytes) -> int:
-        """Add `data` to the body of `request`, and return the number of bytes consumed. A long body is passed on to aiohttp."""
+    def _receive_body(self, exchange: Exchange, data: bytes) -> int:
+        """Add `data` to the request's body, and return the number of bytes consumed. A long body is passed on to aiohttp."""
         try:
-            part, consumed = body.decode(data)
+            part, consumed = exchange.decode_body(data)
         except MalformedRequest as error:
             self._refuse_malformed(error)
             return 0
-        if not (self._is_answered or request.streams_body):
-            self._body_bytes += len(part)
-        if body.is_complete:
-            self._body = None
-        else:
+        request = exchange.request
+        is_complete = exchange.body is None
+        if not is_complete:
             self._await_body()
-        if self._aiohttp is not None and self._aiohttp_busy:
-            self._aiohttp.feed(encode_part(request, part, is_last=body.is_complete))
-            if self._is_answered and body.is_complete:
+        if self._aiohttp is not None and exchange.uses_aiohttp:
+            self._aiohttp.feed(encode_part(request, part, is_last=is_complete))
+            if exchange.state is ResponseState.SENT and is_complete:
                 self._end_request()
             return consumed
         request.body += part
-        if body.is_complete:
+        if is_complete:
             self.read(request)
         elif len(request.body) > _MAX_BUFFERED_BYTES:
-            self._pass_to_aiohttp(request)
+            self._pass_to_aiohttp(exchange)
         return consumed
 
     # --- Requests ----------------------------------------------------------------------------------------------------
@@ -586,43 +540,37 @@ class Connection(BaseConnection):
 
         `subscribers` are blocking queries that get the same response.
         """
-        self._request = request
-        self._blocking_query = None
-        self._refreshing_for = subscribers
+        exchange = self.exchange
+        assert exchange is not None
+        exchange.request = request
+        exchange.blocking_query = None
+        exchange.subscribers = subscribers
         answer = self._shared.respond(request)
         if answer is None:
-            self._pass_to_aiohttp(request)
+            self._pass_to_aiohttp(exchange)
         else:
-            self._task = start_task(charge(self.remote, request.endpoint, self._respond(request, answer)))
+            exchange.task = start_task(charge(self.remote, request.endpoint, self._respond(exchange, answer)))
 
-    def _share_response(self, request: HttpRequest, response: EncodedResponse) -> None:
-        """Cache the response if possible, and notify the blocking queries that wait for it. A second call has no effect."""
-        if response.cached is not None and request.cache_key is not None and self._fast_path.is_current(request):
-            self._cache(request.cache_key, response.cached)
-        # It has its own copy of the body, which must not wait for a slow client.
-        response.cached = None
-        self._release_subscribers()
-
-    async def _respond(self, request: HttpRequest, answer: Answer | None) -> bool:
-        """Wait for the response to `request`, and send it. Return whether the connection remains open."""
+    async def _respond(self, exchange: Exchange, answer: Answer | None) -> bool:
+        """Wait for the response, and send it. Return whether the connection remains open."""
         client_address.set(self.remote)
         is_request_counted.set(self._is_counted)
         share = Share(self.remote)
         # The blocking queries of other clients must not wait behind the large responses of this one.
-        response_share.set(NO_SHARE if self._refreshing_for is not None and self._refreshing_for.are_waiting else share)
+        response_share.set(NO_SHARE if exchange.subscribers is not None and exchange.subscribers.are_waiting else share)
         try:
             assert answer is not None, "aiohttp processes the request already"
             audit = self._guard.audit
-            response = await (answer() if audit is None else self._audit(audit, request, answer))
+            response = await (answer() if audit is None else self._audit(audit, exchange, answer))
             if not isinstance(response, EncodedResponse):
                 await response.write_eof()
             else:
-                self._share_response(request, response)
+                exchange.share_response(response.take_cached(), self._fast_path)
                 self.write(response.data)
                 if response.parts:
                     await self._write_body(share, response.parts)
         except BaseException as error:
-            if self._request is request:
+            if self.exchange is exchange:
                 self.close()
             if not isinstance(error, ConnectionError):
                 raise
@@ -630,8 +578,8 @@ class Connection(BaseConnection):
             return False
         finally:
             share.close()
-            self._release_subscribers()
-        return self._end_response(bool(response.keep_alive))
+            exchange.share_response(None, self._fast_path)
+        return self._end_response(exchange, bool(response.keep_alive))
 
     async def _write_body(self, share: Share, parts: Sequence[bytes] | LazyParts) -> None:
         """Write a response body.
@@ -650,25 +598,25 @@ class Connection(BaseConnection):
         if not self.is_writable:
             self.abort("the client reads a large response too slowly, and other responses need the memory")
 
-    def _end_response(self, keep_alive: bool) -> bool:
+    def _end_response(self, exchange: Exchange, keep_alive: bool) -> bool:
         """Finish the request whose response was just sent. Return whether the connection remains open.
 
         If the request's body is still arriving, the request ends only after the body.
         """
         if not keep_alive:
             # aiohttp closes the connection itself, after the rest of the body has arrived.
-            if not self._aiohttp_busy:
+            if not exchange.uses_aiohttp:
                 self.close()
             return False
-        if self._body is None:
+        exchange.state = ResponseState.SENT
+        if exchange.body is None:
             self._end_request()
         else:
-            self._is_answered = True
-            self._release_body()
+            self._release_body(exchange)
         return True
 
     def restart_request(self, data: bytes) -> None:
-        self._request = None
+        self.exchange = None
         if self._accepts_requests:
             self._process(data + self._unread)
 
@@ -680,13 +628,13 @@ class Connection(BaseConnection):
         """
         if (event := self._event) is not None and (record := self._finish_event(read_status(response))) is not None:
             # A cache hit has no request in progress yet, and the next request must not overtake it.
-            self._request = self._request or event.request
+            self.exchange = self.exchange or Exchange(event.request)
             self._send_after(record, partial(self.send_response, response, shared_end))
             return
         if not self._transport.is_closing():
-            if len(response) > LARGE_BYTES and self._request is not None:
+            if len(response) > LARGE_BYTES and self.exchange is not None:
                 body = shared_end or response
-                self._task = start_task(charge(self.remote, "HTTP", self._send_large(response[: -len(body)], body)))
+                self.exchange.task = start_task(charge(self.remote, "HTTP", self._send_large(response[: -len(body)], body)))
                 return
             self._transport.write(response)
         self._end_request()
@@ -708,15 +656,15 @@ class Connection(BaseConnection):
 
     def _end_request(self) -> None:
         """Continue with the next request."""
-        self._request = None
-        self._response_started = self._is_answered = self._aiohttp_busy = self._is_counted = False
-        if self._holds is not None:
-            self._holds.close()
-            self._holds = None
+        exchange = self.exchange
+        self.exchange = None
+        self._is_counted = False
+        if exchange is not None and exchange.holds is not None:
+            exchange.holds.close()
         if self._accepts_requests:
             self._await_request()
-        if self._body_bytes:
-            self._release_body()
+        if exchange is not None and exchange.body_bytes:
+            self._release_body(exchange)
         if self._shared.is_stopping:
             self.close()
         elif self._unread:
@@ -724,14 +672,14 @@ class Connection(BaseConnection):
 
     # --- Requests that aiohttp processes -----------------------------------------------------------------------------
 
-    def _pass_to_aiohttp(self, request: HttpRequest) -> None:
+    def _pass_to_aiohttp(self, exchange: Exchange) -> None:
         if self._aiohttp is None:
             self._aiohttp = AiohttpBridge(self._shared.aiohttp, self, self._transport)
             if not self.is_writable:
                 self._aiohttp.pause_writing()
-        self._aiohttp_busy = True
-        self._aiohttp.feed(encode_start(request, has_complete_body=self._body is None))
-        request.body = b""
+        exchange.uses_aiohttp = True
+        self._aiohttp.feed(encode_start(exchange.request, has_complete_body=exchange.body is None))
+        exchange.request.body = b""
 
     async def respond_through_aiohttp(self, aiohttp_request: "BaseRequest") -> bool:
         """Run the handler of the current request and send the response. Return whether the connection remains open.
@@ -739,18 +687,19 @@ class Connection(BaseConnection):
         aiohttp calls this method after `_pass_to_aiohttp`. There is only one request: `aiohttp_request` is aiohttp's object for
         it, through which the handler can read the body or stream a response. This connection writes any other response itself.
         """
-        request = self._request
-        assert request is not None
+        exchange = self.exchange
+        assert exchange is not None
+        request = exchange.request
         request.aiohttp = aiohttp_request
         answer = self._shared.respond(request)
-        return await charge(self.remote, request.endpoint, self._respond(request, answer))
+        return await charge(self.remote, request.endpoint, self._respond(exchange, answer))
 
     def on_aiohttp_close(self) -> None:
         """React when aiohttp closes its transport.
 
         Close the client's connection if aiohttp is processing a request. Otherwise only drop the `AiohttpBridge`.
         """
-        if self._aiohttp_busy:
+        if self.exchange is not None and self.exchange.uses_aiohttp:
             self.close()
         else:
             self._release_aiohttp()
@@ -759,21 +708,17 @@ class Connection(BaseConnection):
         if self._aiohttp is not None:
             self._aiohttp.release()
             self._aiohttp = None
-            self._body_paused = False
-
-    def pause_body(self, paused: bool) -> None:
-        self._body_paused = paused
-        self._control_reading()
 
     # --- Cached responses --------------------------------------------------------------------------------------------
 
     def serve(self, request: HttpRequest) -> None:
         """Serve `request` from the cache, or process it."""
-        self._blocking_query = None
-        if not self._maybe_serve_cached(request):
+        assert self.exchange is not None
+        self.exchange.blocking_query = None
+        if not self._maybe_serve_cached(self.exchange, request):
             self.read(request)
 
-    def _maybe_serve_cached(self, request: HttpRequest, data: bytes | None = None) -> bool:
+    def _maybe_serve_cached(self, exchange: Exchange, request: HttpRequest, data: bytes | None = None) -> bool:
         """Try to serve a GET request from the cache. Return True if it was answered, or now waits to be answered from the cache.
 
         `data` has the request's raw bytes, if nothing else was received with them. The cache can then recognize them next time.
@@ -797,12 +742,12 @@ class Connection(BaseConnection):
             return False
         if cached.uses and not request.is_lookup_counted:
             request.is_lookup_counted = True
-            self._holds = ExitStack() if query.index else None
-            fast_path.count_lookup(cached.uses, self.remote, self._holds)
+            exchange.holds = ExitStack() if query.index else None
+            fast_path.count_lookup(cached.uses, self.remote, exchange.holds)
         if query.index and query.index == cached.index:
-            self._blocking_query = BlockingQuery(fast_path, self, request, query, cached)
+            exchange.blocking_query = BlockingQuery(fast_path, self, request, query, cached)
         elif cached.policy.consistent:
-            self._task = start_task(self._respond_consistently(request, key))
+            exchange.task = start_task(self._respond_consistently(request, key))
         else:
             # A large response is not found by the bytes of its request, so a second entry would only displace others.
             if data is not None and not query.index and len(cached.rest) <= LARGE_BYTES:
@@ -835,36 +780,18 @@ class Connection(BaseConnection):
         """
         log = self._shared.log
         if log.is_verbose() and log.admit():
-            target = (
-                self._request.target if self._request else unparsed.removeprefix(b"GET ").partition(b" ")[0].decode("latin-1")
-            )
+            target = self.exchange.request.target if self.exchange else unparsed.split(b" ")[1].decode("latin-1")
             log.finished("GET", target, self.remote, read_status(response))
-        self._blocking_query = None
+        if self.exchange is not None:
+            self.exchange.blocking_query = None
         self._fast_path.count_hit(cached)
         self.send_response(response, cached.rest)
-
-    def _cache(self, key: str, cached: CachedResponse) -> None:
-        """Cache the response of a handler, and send it to the blocking queries that wait for it."""
-        self._fast_path.cache.add(key, cached)
-        response = self._fast_path.encode(cached)
-        if response is not None and (subscribers := self._take_subscribers()) is not None:
-            subscribers.publish(cached, response)
-
-    def _release_subscribers(self) -> None:
-        """Make the blocking queries that still wait for this request's response run their own queries instead."""
-        if self._refreshing_for is not None and (subscribers := self._take_subscribers()) is not None:
-            subscribers.repeat_queries()
-
-    def _take_subscribers(self) -> Subscribers | None:
-        """Return the blocking queries that wait for this response, and forget them, so that they are notified only once."""
-        subscribers = self._refreshing_for
-        self._refreshing_for = None
-        return subscribers
 
     # --- Sending -----------------------------------------------------------------------------------------------------
 
     def write(self, data: bytes | memoryview) -> None:
-        self._response_started = True
+        if self.exchange is not None and self.exchange.state is ResponseState.PENDING:
+            self.exchange.state = ResponseState.SENDING
         super().write(data)
 
     def pause_writing(self) -> None:
@@ -876,7 +803,7 @@ class Connection(BaseConnection):
         super().resume_writing()
         if self._aiohttp is not None:
             self._aiohttp.resume_writing()
-        if self._request is None:
+        if self.exchange is None:
             self._process_unread()
 
 
@@ -896,7 +823,7 @@ class ThrottledConnection(Connection):
         self._is_waiting = False
 
     def data_received(self, data: bytes) -> None:
-        is_new = self._accepts_requests and self._request is None and not self._unread
+        is_new = self._accepts_requests and self.exchange is None and not self._unread
         if not is_new or self._reserve(data):
             super().data_received(data)
         elif self._accepts_requests:
@@ -927,14 +854,14 @@ class ThrottledConnection(Connection):
         self._has_reservation = False
         super()._end_request()
 
-    def _control_reading(self) -> None:
+    def control_reading(self) -> None:
         if self._is_waiting:
             self._pause_reading(True)
         else:
-            super()._control_reading()
+            super().control_reading()
 
     def _continue(self) -> None:
         self._is_waiting = False
         if self._accepts_requests:
             self._process(self._unread)
-            self._control_reading()
+            self.control_reading()
