@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from discovery.acl.identity import Identity, is_lasting_refusal
-from discovery.acl.resolver import UNRESTRICTED, Identities
+from discovery.acl.resolver import Identities
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError
 from discovery.model.lookups import LookupCounter, Use
@@ -194,10 +194,10 @@ class DnsServer:
         node_name: str,
         datacenter: str,
         metrics: Metrics,
-        identities: Identities = UNRESTRICTED,
-        agent: LocalAgent | None = None,
+        identities: Identities,
+        agent: LocalAgent,
     ) -> None:
-        self._agent = agent or LocalAgent()
+        self._agent = agent
         self._token_watch: asyncio.Task[None] | None = None
         self._watch_token_until = 0.0
         self._delegate = delegate

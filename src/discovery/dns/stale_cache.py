@@ -75,7 +75,7 @@ _SYNC_SECONDS: Final = 0.5
 """Time for an agent to register its services after its node, and for this agent's subscriptions to receive them."""
 
 
-class LocalAgent(msgspec.Struct, frozen=True):
+class LocalAgent(msgspec.Struct, frozen=True, kw_only=True):
     """What the stale cache needs from its agent. The defaults describe an agent without a data directory or services."""
 
     datacenter: str = ""
@@ -83,8 +83,8 @@ class LocalAgent(msgspec.Struct, frozen=True):
     cluster: ClusterTracker = msgspec.field(default_factory=lambda: ClusterTracker(None, int))
     correct: Callable[[CheckServiceNode], CheckServiceNode | None] = lambda instance: instance
     """Function that updates an instance if it is on the agent's node. It returns None for one that was deregistered."""
-    has_acls: bool = False
-    denies_unchecked_tokens: bool = False
+    has_acls: bool
+    denies_unchecked_tokens: bool
 
 
 class NotCached(DiscoveryError):
@@ -116,9 +116,9 @@ class _Entry(msgspec.Struct):
 class StaleCache:
     """Wrapper of `catalog` that stores its replies. During an outage, lookups read them through `cached_replies`."""
 
-    def __init__(self, catalog: Catalog, clock: Callable[[], float], agent: LocalAgent | None = None) -> None:
+    def __init__(self, catalog: Catalog, clock: Callable[[], float], agent: LocalAgent) -> None:
         self._catalog = catalog
-        self._agent = agent or LocalAgent()
+        self._agent = agent
         self._cluster = self._agent.cluster
         self._grant = Grant()
         self._file: AnswerFile | None = None

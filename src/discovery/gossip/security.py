@@ -140,7 +140,7 @@ class Protection(msgspec.Struct):
     """
 
     rng: random.Random
-    keyring: Keyring | None = None
+    keyring: Keyring | None
     verify_incoming: bool = True
     verify_outgoing: bool = True
     compress: bool = False

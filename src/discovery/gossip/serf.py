@@ -135,10 +135,6 @@ class UnknownMember(ValueError):
     """No member has this name."""
 
 
-def accept_all_members(members: Sequence[Member]) -> None:
-    """Accept all members. This is the default merge check."""
-
-
 class SerfOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Options of a Serf member. All times are in seconds."""
 
@@ -154,7 +150,7 @@ class SerfOptions(msgspec.Struct, frozen=True, kw_only=True):
     unix_time: float = 0.0
     """Time of day at which this node is created. The limit of Lamport times depends on it."""
     timing: Timing = LAN
-    merge_check: Callable[[Sequence[Member]], None] = accept_all_members
+    merge_check: Callable[[Sequence[Member]], None]
     identity_tag: str = ""
     """Name of the tag that identifies a member in addition to its name.
 

@@ -22,7 +22,7 @@ class RequestGuard:
     `limit` is the rate limit that the delegate also applies.
     """
 
-    def __init__(self, options: HttpOptions, limit: RequestLimit | None = None, audit: AuditLog | None = None) -> None:
+    def __init__(self, options: HttpOptions, limit: RequestLimit | None, audit: AuditLog | None) -> None:
         self.audit = audit
         rate = options.limits.client_request_rate
         self.client_rate = ClientRateLimit(rate) if rate > 0 else None

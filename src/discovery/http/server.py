@@ -14,7 +14,7 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from discovery.acl.identity import TokenUnknown
-from discovery.acl.resolver import UNRESTRICTED, Identities
+from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError
 from discovery.http.connection.connection import Answer, ConnectionFactory, EncodedResponse, Response
@@ -87,11 +87,11 @@ class HttpServer:
         metrics: Metrics,
         options: HttpOptions,
         *,
-        identities: Identities = UNRESTRICTED,
-        access: AccessOptions | None = None,
+        identities: Identities,
+        access: AccessOptions,
         direct_keys: DirectKeys | None = None,
-        request_limit: RequestLimit | None = None,
-        write_audit_event: WriteRecord | None = None,
+        request_limit: RequestLimit | None,
+        write_audit_event: WriteRecord | None,
         report_slow: ReportSlowRequest | None = None,
     ) -> None:
         """Create the server, with the routes of the features of `schema`. `request_limit` is the limit of `delegate`."""

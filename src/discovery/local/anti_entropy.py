@@ -135,7 +135,7 @@ class Syncer:
         rng: random.Random,
         wall_clock: Callable[[], float] = runtime.time,
         on_synced_while_failed: Callable[[int], None] = lambda index: None,
-        find_removal_refusal: Callable[[str], str | None] = lambda service_id: None,
+        find_removal_refusal: Callable[[str], str | None],
         when_listening: Callable[[Callable[[], None]], None] = lambda log: log(),
     ) -> None:
         self._when_listening = when_listening

@@ -522,9 +522,8 @@ class LocalState:
         )
 
     def _create_runner(self, spec: CheckSpec, status: str, output: str, source: str) -> Runner:
-        environment = self._create_environment()
-        if self._settings.is_acl_enabled and source != FILE and spec.alias_service:
-            environment.may_read_locally = lambda: self._is_alias_of_own_service(spec)
+        is_restricted = self._settings.is_acl_enabled and source != FILE and spec.alias_service
+        environment = self._create_environment(lambda: not is_restricted or self._is_alias_of_own_service(spec))
         return create_runner(spec, status, output, partial(self._publish, spec.check_id), environment)
 
     def _is_alias_of_own_service(self, spec: CheckSpec) -> bool:
@@ -543,9 +542,9 @@ class LocalState:
 
     def create_probe(self, spec: CheckSpec) -> Probe:
         """Return a probe with the settings of this agent, without registering a check."""
-        return create_probe(spec, self._create_environment())
+        return create_probe(spec, self._create_environment(may_read_locally=lambda: False))
 
-    def _create_environment(self) -> CheckEnvironment:
+    def _create_environment(self, may_read_locally: Callable[[], bool]) -> CheckEnvironment:
         return CheckEnvironment(
             node_name=self._settings.node_name,
             output_limit=self._settings.check_output_max_size,
@@ -555,6 +554,7 @@ class LocalState:
             first_runs=self.first_runs,
             tls=lambda: self._settings.check_tls,
             spawn=self._tasks.spawn,
+            may_read_locally=may_read_locally,
             reroute=self._exposed.reroute,
         )
 

@@ -44,7 +44,6 @@ from discovery.gossip.serf import (
     SerfOptions,
     UnknownMember,
     UserEventTooLarge,
-    accept_all_members,
 )
 from discovery.gossip.serf_messages import TagsTooLarge
 from discovery.gossip.swim import GossipWarning, OutboundStream
@@ -170,7 +169,7 @@ class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Compress sent messages. Received messages may always be compressed."""
     snapshot_path: Path | None = None
     rejoin_after_leave: bool = False
-    merge_check: Callable[[Sequence[Member]], None] = accept_all_members
+    merge_check: Callable[[Sequence[Member]], None]
     """Check that raises `RefusedMerge` for members that may not be in this pool.
 
     It is called with all members of a cluster before a join, and with each new member.

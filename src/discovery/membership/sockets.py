@@ -96,7 +96,7 @@ class UdpSocket:
     With `allowed`, packets from other networks are dropped without reading them.
     """
 
-    def __init__(self, udp: socket.socket, metrics: Metrics, allowed: AllowedNetworks | None = None) -> None:
+    def __init__(self, udp: socket.socket, metrics: Metrics, allowed: AllowedNetworks | None) -> None:
         self._udp = udp
         self._allowed = allowed
         self._is_ipv6 = udp.family is socket.AF_INET6
@@ -161,7 +161,7 @@ class InboundConnection(asyncio.Protocol):
         quota: ClientQuota,
         timeout: float,
         metrics: Metrics,
-        allowed: AllowedNetworks | None = None,
+        allowed: AllowedNetworks | None,
     ) -> None:
         self._accept_stream = accept_stream
         self._allowed = allowed
@@ -283,7 +283,7 @@ class _OutboundConnection(asyncio.Protocol):
 
 
 async def run_stream(
-    stream: OutboundStream, bind_address: str, worker: StreamWorker, metrics: Metrics, allowed: AllowedNetworks | None = None
+    stream: OutboundStream, bind_address: str, worker: StreamWorker, metrics: Metrics, allowed: AllowedNetworks | None
 ) -> None:
     """Run an outbound stream until it ends. Network errors are not raised but stored in its `error`."""
     host, port = stream.destination

@@ -128,18 +128,18 @@ class LocalServices(Protocol):
         """Return the service with its `content_hash`, or None if it does not exist."""
 
     def checks(self) -> Mapping[str, HealthCheck]: ...
-    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit = permit_all) -> list[str]:
+    def add_service(self, spec: ServiceSpec, *, replace_existing_checks: bool = False, permit: Permit) -> list[str]:
         """Register a service, after `permit` has allowed it. Return warnings about fields without effect."""
 
     def list_sidecars(self, service_id: str) -> list[NodeService]:
         """Return the automatic sidecars that are removed together with a service."""
 
     def remove_service(self, service_id: str) -> None: ...
-    def add_check(self, spec: CheckSpec, *, permit: Permit = permit_all) -> list[str]:
+    def add_check(self, spec: CheckSpec, *, permit: Permit) -> list[str]:
         """Register a check, after `permit` has allowed it. Return warnings about its definition."""
 
     def remove_check(self, check_id: str) -> None: ...
-    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool] = ...) -> bool:
+    def update_ttl(self, check_id: str, status: str, output: str, *, may_write: Callable[[HealthCheck], bool]) -> bool:
         """Report a result for the TTL checks that were registered with this ID, as far as `may_write` allows it.
 
         Return whether the status is new, in which case the caller should `wait_for_results`.

@@ -560,7 +560,7 @@ class Server:
     def _uncertified_rpc(self) -> RpcServer:
         """Server for clients without a certificate. It is created after the features have added their methods."""
         handlers = self.context.uncertified_endpoints
-        return RpcServer(lambda method, request: handlers[method](request), {method: method for method in handlers})
+        return RpcServer(lambda method, request: handlers[method](request), {method: method for method in handlers}, admit=None)
 
     def _apply_restriction(self) -> None:
         if self._gate.end_refused_calls(self._rpc):

@@ -49,7 +49,7 @@ class Dialer:
 
     def __init__(
         self,
-        tls: Tls | None = None,
+        tls: Tls | None,
         *,
         bind_address: str = "",
         timeout: float = DIAL_TIMEOUT_SECONDS,

@@ -136,7 +136,7 @@ class Listener:
     def __init__(
         self,
         protocols: Protocols,
-        tls: Tls | None = None,
+        tls: Tls | None,
         *,
         handshake_timeout: float = 5.0,
         first_message_timeout: float = 30.0,
@@ -145,7 +145,7 @@ class Listener:
         is_server: Callable[[str], bool] = lambda _host: False,
         extra_per_server: int = 0,
         child_processes: ChildProcesses | None = None,
-        check_type: Callable[[int], None] = lambda _type_byte: None,
+        check_type: Callable[[int], None],
     ) -> None:
         self._check_type = check_type
         self._protocols = protocols

@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.__main__ import load_schema
+from discovery.acl.settings import AccessOptions
 from discovery.base.rate_limit import ClientRateLimit
 from discovery.config.audit import AuditSink
 from discovery.daemon.audit import AuditFiles
@@ -72,6 +73,7 @@ class Side:
             direct_keys=self.keys if is_fast else None,
             request_limit=self.limits,
             write_audit_event=(lambda line: self.write(line)) if is_audited else None,
+            access=AccessOptions(),
         )
 
     async def send(self, request: bytes) -> Client:

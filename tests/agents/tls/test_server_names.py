@@ -54,8 +54,10 @@ class Port:
         async def tell_role(_method: str, _request: object) -> object:
             return ["server" if is_called_by_server(self.certificates.rpc, lambda _: True) else "client"]
 
-        accept = RpcServer(tell_role, METHODS).accept_single_stream
-        async with start_listener(Listener({RPC: accept, RAFT: accept}, self.certificates.rpc)) as self.address:
+        accept = RpcServer(tell_role, METHODS, admit=None).accept_single_stream
+        async with start_listener(
+            Listener({RPC: accept, RAFT: accept}, self.certificates.rpc, check_type=lambda _: None)
+        ) as self.address:
             yield
 
     async def find_roles(self, pair: Pair) -> tuple[str, str]:

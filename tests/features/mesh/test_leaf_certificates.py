@@ -25,6 +25,7 @@ from discovery.http.request.read_cache import ReadCache
 from discovery.model.rpc.requests import DCSpecificRequest
 from tests.framework.server_rig import start_cluster
 from tests.framework.waiting import wait_until
+from tests.unit.http.identities import UNRESTRICTED
 
 TIMEOUT = 20.0
 
@@ -45,7 +46,7 @@ class Rig:
         self.signed = 0
         self.deleted_tokens: set[str] = set()
         self.now = time.time()
-        self.cache = ReadCache(self)  # type: ignore[arg-type]
+        self.cache = ReadCache(self, identities=UNRESTRICTED)  # type: ignore[arg-type]
         self.certificates = LeafCertificates(self, self.cache, "dc1", Soon(), lambda: self.now)  # type: ignore[arg-type]
 
     async def call(self, method: Any, request: Any) -> Any:

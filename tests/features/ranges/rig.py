@@ -33,7 +33,12 @@ class Process:
         self.is_leader = False
         self.executed: list[Any] = []
         self.before_reply: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0)
-        self.listener = Listener({RPC_MULTIPLEXED: RpcServer(self._execute, BOUND).accept_multiplexed}, max_per_client=2)
+        self.listener = Listener(
+            {RPC_MULTIPLEXED: RpcServer(self._execute, BOUND, admit=None).accept_multiplexed},
+            max_per_client=2,
+            tls=None,
+            check_type=lambda _: None,
+        )
 
     def take_over(self, connection: socket.socket, _client: str) -> None:
         self.listener.take_over(connection.dup())
@@ -52,9 +57,9 @@ class Rig:
     def __init__(self) -> None:
         self.processes = [Process() for _ in range(3)]
         self.running: ChildProcesses = {number: each.take_over for number, each in enumerate(self.processes)}
-        self.port = Listener({}, child_processes=self.running)
+        self.port = Listener({}, child_processes=self.running, tls=None, check_type=lambda _: None)
         self.addresses: list[Address] = []
-        self.client = GroupClient(Dialer(), lambda _: self.addresses, hold_time=0)
+        self.client = GroupClient(Dialer(None), lambda _: self.addresses, hold_time=0)
 
     def elect(self, number: int) -> Process:
         for position, each in enumerate(self.processes):

@@ -55,8 +55,8 @@ class Process:
     def __init__(self, folder: Path) -> None:
         self.own_host = unused_host()
         self.address = Address(f"{self.own_host}:{PORT}")
-        self.client = RpcPool(Dialer(bind_address=unused_host()))
-        self.server = RpcPool(Dialer(bind_address=self.own_host, choose_cluster_id=lambda _: CLUSTER_ID))
+        self.client = RpcPool(Dialer(bind_address=unused_host(), tls=None))
+        self.server = RpcPool(Dialer(bind_address=self.own_host, choose_cluster_id=lambda _: CLUSTER_ID, tls=None))
         settings = Settings(
             datacenter="dc1", bind_address=self.own_host, directory=str(folder), raft=RAFT, snapshots=NO_SNAPSHOTS,
             space_reserve=SpaceReserve(), hold_time=TIMEOUT, default_query_time=300.0, max_query_time=600.0, limits=Limits(),

@@ -98,7 +98,7 @@ def test_process_starts_with_a_prefix_and_applies_request_limits(tmp_path: Path)
         range_id = cluster.create(PREFIX)["ID"]
 
         async def write_together() -> list[Any]:
-            client = GroupClient(Dialer(), lambda _: list_process_addresses(cluster), hold_time=TIMEOUT_SECONDS)
+            client = GroupClient(Dialer(None), lambda _: list_process_addresses(cluster), hold_time=TIMEOUT_SECONDS)
             try:
                 return await client.call_many(
                     range_id, methods.KVS_APPLY, [KVSRequest(op="set", dir_ent=DirEntry(key=PREFIX))] * 100

@@ -37,4 +37,4 @@ def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P,
 
 def serve(router: Router) -> Callable[[], asyncio.Protocol]:
     options = GrpcOptions(max_message_bytes=MAX_MESSAGE_BYTES, max_unread_bytes=2 * MAX_MESSAGE_BYTES)
-    return Connections(router, options, ClientQuota(0)).accept
+    return Connections(router, options, ClientQuota(0), find_refusal=lambda _: None).accept

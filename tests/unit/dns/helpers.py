@@ -12,13 +12,15 @@ import dns.rcode
 import dns.rdatatype
 import msgspec
 
-from discovery.acl.resolver import UNRESTRICTED, Identities
+from discovery.acl.resolver import Identities
 from discovery.dns.options import DnsOptions
 from discovery.dns.server import DnsServer
 from discovery.dns.sockets import bind_all
+from discovery.dns.stale_cache import LocalAgent
 from discovery.model.rpc.delegate import Delegate
 from discovery.telemetry import Metrics
 from tests.unit.dns.catalog import FakeCatalog, reference_catalog
+from tests.unit.http.identities import UNRESTRICTED
 
 HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 30.0
@@ -88,6 +90,7 @@ def make_server(
         datacenter=datacenter,
         metrics=Metrics(node="node1"),
         identities=identities,
+        agent=LocalAgent(has_acls=False, denies_unchecked_tokens=False),
     )
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from discovery.base.errors import NoLeader, NoServers
 from discovery.dns.options import DnsOptions
-from discovery.dns.stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, NotCached, StaleCache
+from discovery.dns.stale_cache import CLIENT_RESPONSE_SECONDS, FAILURE_RECHECK_SECONDS, LocalAgent, NotCached, StaleCache
 from discovery.model.rpc import methods
 from discovery.model.rpc.requests import ServiceSpecificRequest
 from tests.unit.dns.catalog import FakeCatalog, reference_catalog
@@ -114,7 +114,7 @@ async def test_stale_data_survives_reconfiguration() -> None:
 def test_stale_reply_expires() -> None:
     async def scenario() -> None:
         catalog = reference_catalog()
-        cache = StaleCache(catalog, now)
+        cache = StaleCache(catalog, now, agent=LocalAgent(has_acls=False, denies_unchecked_tokens=False))
         cache.configure(DnsOptions(serve_stale_for=10))
         request = ServiceSpecificRequest(datacenter="dc1", service_name="web", allow_stale=True)
         await cache.call_watched(methods.HEALTH_SERVICE_NODES, request)

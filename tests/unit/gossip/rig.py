@@ -48,8 +48,8 @@ class Rig:
 
     def __init__(self, *, seed: int = 1, **changes: Any) -> None:
         self.now = 1000.0
-        options = replace(SerfOptions(name=LOCAL_NAME, address=LOCAL_ADDRESS), **changes)
-        self.protection = Protection(random.Random(seed))
+        options = replace(SerfOptions(name=LOCAL_NAME, address=LOCAL_ADDRESS, merge_check=lambda _: None), **changes)
+        self.protection = Protection(random.Random(seed), keyring=None)
         self.core = Serf(options, self.protection, random.Random(seed), self.now)
         self.core.start(self.now)
         self._codec = PacketCodec(self.protection)

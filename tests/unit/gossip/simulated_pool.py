@@ -79,12 +79,21 @@ class SimulatedPool:
 
     def add(self, name: str, **changes: Any) -> Peer:
         address = (f"10.0.{len(self.peers) // 250}.{len(self.peers) % 250 + 1}", PORT)
-        options = SerfOptions(name=name, address=address, timing=self._timing, tags={"id": name}, leave_propagate_delay=1.0)
+        options = SerfOptions(
+            name=name,
+            address=address,
+            timing=self._timing,
+            tags={"id": name},
+            leave_propagate_delay=1.0,
+            merge_check=lambda _: None,
+        )
         return self._start_peer(replace(options, **changes))
 
     def restart(self, peer: Peer, **changes: Any) -> Peer:
         """Start a peer again with the same name and address, but without any state."""
-        options = SerfOptions(name=peer.name, address=peer.address, timing=self._timing, leave_propagate_delay=1.0)
+        options = SerfOptions(
+            name=peer.name, address=peer.address, timing=self._timing, leave_propagate_delay=1.0, merge_check=lambda _: None
+        )
         return self._start_peer(replace(options, **changes))
 
     def _start_peer(self, options: SerfOptions) -> Peer:

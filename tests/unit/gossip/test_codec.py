@@ -138,7 +138,7 @@ def test_captured_ping_of_suspect_includes_suspect_message() -> None:
 
 def test_captured_push_pull_reencodes_to_same_bytes() -> None:
     assert len(vectors.PUSH_PULL) == 700
-    push_pull = StreamParser(Protection(RNG)).feed(vectors.PUSH_PULL)
+    push_pull = StreamParser(Protection(RNG, keyring=None)).feed(vectors.PUSH_PULL)
     assert isinstance(push_pull, PushPull)
     (node,) = push_pull.nodes
     assert (push_pull.join, node.name, node.addr, node.incarnation, node.state) == (True, "n2", loopback(72), 1, 0)
@@ -150,14 +150,14 @@ def test_captured_push_pull_reencodes_to_same_bytes() -> None:
 
 
 def test_stream_parser_accepts_single_bytes() -> None:
-    parser = StreamParser(Protection(RNG))
+    parser = StreamParser(Protection(RNG, keyring=None))
     results = [parser.feed(vectors.PUSH_PULL[index : index + 1]) for index in range(len(vectors.PUSH_PULL))]
     assert results[:-1] == [None] * 699
-    assert results[-1] == StreamParser(Protection(RNG)).feed(vectors.PUSH_PULL)
+    assert results[-1] == StreamParser(Protection(RNG, keyring=None)).feed(vectors.PUSH_PULL)
 
 
 def test_tcp_ping_with_unsorted_keys_decodes() -> None:
-    assert StreamParser(Protection(RNG)).feed(vectors.TCP_PING) == Ping(77, "n1")
+    assert StreamParser(Protection(RNG, keyring=None)).feed(vectors.TCP_PING) == Ping(77, "n1")
 
 
 def test_captured_ack_contains_coordinate() -> None:
@@ -221,7 +221,7 @@ def test_single_message_has_no_compound_header() -> None:
 
 def test_truncated_compound_returns_complete_parts() -> None:
     packet = make_compound([encode(Nack(1)), encode(Nack(2)), encode(Nack(3))])
-    result = PacketCodec(Protection(RNG)).decode(packet[:-1])
+    result = PacketCodec(Protection(RNG, keyring=None)).decode(packet[:-1])
     assert result.messages == [encode(Nack(1)), encode(Nack(2))]
     assert result.errors == ["1 parts of a compound message are truncated"]
     with pytest.raises(MalformedMessage):
@@ -232,7 +232,7 @@ def test_truncated_compound_returns_complete_parts() -> None:
 def test_checksum_detects_flipped_bit(bit: int) -> None:
     damaged = bytearray(vectors.DEAD)
     damaged[bit // 8] ^= 1 << bit % 8
-    result = PacketCodec(Protection(RNG)).decode(bytes(damaged))
+    result = PacketCodec(Protection(RNG, keyring=None)).decode(bytes(damaged))
     assert bit < 8 or (result.messages == [] and len(result.errors) == 1)
 
 
@@ -241,7 +241,7 @@ def test_nested_compression_decodes_up_to_depth_limit() -> None:
     assert decode_packet(make_compound([inner, encode(Nack(3))])) == [encode(Nack(1)), encode(Nack(2)), encode(Nack(3))]
     for _ in range(5):
         inner = codec.compress_message(inner)
-    result = PacketCodec(Protection(RNG)).decode(inner)
+    result = PacketCodec(Protection(RNG, keyring=None)).decode(inner)
     assert (result.messages, result.errors) == ([], ["more than 4 nested layers"])
 
 
@@ -249,14 +249,14 @@ def test_nested_compression_cannot_multiply_the_size_of_a_packet() -> None:
     """Each compressed part alone is within the limit. All of them would be 17 GB."""
     inner = codec.compress_message(make_compound([bytes(60_000)]))
     outer = codec.compress_message(make_compound([inner] * 100))
-    result = PacketCodec(Protection(RNG)).decode(make_compound([outer] * 60))
+    result = PacketCodec(Protection(RNG, keyring=None)).decode(make_compound([outer] * 60))
     assert sum(map(len, result.messages)) <= 65_536
     assert result.errors
 
 
 def test_messages_per_packet_are_limited() -> None:
     part = make_compound([b"\x0b\x80"] * 255)
-    result = PacketCodec(Protection(RNG)).decode(make_compound([part] * 60))
+    result = PacketCodec(Protection(RNG, keyring=None)).decode(make_compound([part] * 60))
     assert (len(result.messages), result.errors) == (512, ["packet has more than 512 messages"])
 
 
@@ -265,11 +265,11 @@ def test_struct_with_many_containers_is_refused(container: bytes) -> None:
     """Nested lists of 64 elements could contain millions of values."""
     value = container * 9 + b"\xc0"
     with pytest.raises(StreamError, match="more than 8 nested maps or lists"):
-        StreamParser(Protection(RNG)).feed(b"\x06\x81\xa5Other" + value)
+        StreamParser(Protection(RNG, keyring=None)).feed(b"\x06\x81\xa5Other" + value)
 
 
 def test_unknown_compression_algorithm_is_reported() -> None:
-    result = PacketCodec(Protection(RNG)).decode(encode(Compressed(5, b"x")))
+    result = PacketCodec(Protection(RNG, keyring=None)).decode(encode(Compressed(5, b"x")))
     assert result.errors == ["Cannot decompress unknown algorithm 5"]
 
 
@@ -299,7 +299,7 @@ def test_invalid_tags_are_malformed(meta: bytes) -> None:
 @pytest.mark.parametrize("data", [encode(Compressed(5, bytes(1000))), encode(Compressed(0, bytes(9000))), b"\x06\x83"])
 def test_failed_or_unfinished_stream_is_released_without_garbage_collection(data: bytes) -> None:
     """Otherwise the data of many refused streams would fill the memory."""
-    parser = StreamParser(Protection(RNG))
+    parser = StreamParser(Protection(RNG, keyring=None))
     with contextlib.suppress(StreamError):
         parser.feed(data)
     parser.close()

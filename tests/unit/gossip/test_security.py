@@ -120,7 +120,7 @@ def test_plaintext_is_accepted_only_without_verify_incoming() -> None:
 
 def test_encrypted_stream_without_keyring_is_rejected() -> None:
     with pytest.raises(StreamError, match="Remote state is encrypted and encryption is not configured"):
-        StreamParser(Protection(RNG)).feed(b"\x0a\0\0\0\x10")
+        StreamParser(Protection(RNG, keyring=None)).feed(b"\x0a\0\0\0\x10")
 
 
 def test_encrypted_stream_above_size_limit_is_rejected_immediately() -> None:

@@ -11,13 +11,14 @@ import pytest
 import uvloop
 
 from discovery.__main__ import load_schema
-from discovery.acl.resolver import UNRESTRICTED, Identities
+from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.http.options import HttpOptions
 from discovery.http.router import list_routes
 from discovery.http.server import HttpServer
 from discovery.transport.listeners.options import Listener
 from tests.unit.http.fakes import FakeAgent, FakeDelegate, FakeMetrics, FakeServices
+from tests.unit.http.identities import UNRESTRICTED
 
 SCHEMA = load_schema()
 ROUTES = list_routes(SCHEMA)
@@ -100,6 +101,7 @@ class ApiHarness:
             identities=identities,
             access=self.access,
             write_audit_event=write_audit_event,
+            request_limit=None,
         )
         self._clients: list[Client] = []
 

@@ -1,10 +1,12 @@
 """Tokens for tests: the secret of each one is a name, and its rules are those of a policy."""
 
 from collections.abc import Callable
+from typing import Final
 
 from discovery.acl.authorizer_cache import AuthorizerCache
 from discovery.acl.decision_log import DecisionLog
-from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, TokenUnknown
+from discovery.acl.identity import ANONYMOUS_ACCESSOR, EVERYONE, Identity, TokenUnknown
+from discovery.acl.resolver import Identities
 
 
 class FakeIdentities:
@@ -28,3 +30,21 @@ class FakeIdentities:
     def on_change(self, _secret: str, _callback: Callable[[], None]) -> Callable[[], None]:
         """Never report a change, like a client agent that has not yet learned of it."""
         return lambda: None
+
+
+class _Unrestricted:
+    enabled = False
+    own_decisions = None
+
+    async def resolve(self, secret: str) -> Identity:
+        return self.find(secret)
+
+    def find(self, _secret: str) -> Identity:
+        return EVERYONE
+
+    def on_change(self, _secret: str, _callback: Callable[[], None]) -> Callable[[], None]:
+        return lambda: None
+
+
+UNRESTRICTED: Final[Identities] = _Unrestricted()
+"""Resolver of an agent without access control lists."""

@@ -223,7 +223,7 @@ def create_local_state(
 
 
 def create_syncer(local: LocalState, catalog: Catalog, *, nodes: int = 3, seed: int = 1, **options: Any) -> Syncer:
-    defaults: dict[str, Any] = {"tokens": TokenSlots(), "check_update_interval": 300.0}
+    defaults: dict[str, Any] = {"tokens": TokenSlots(), "check_update_interval": 300.0, "find_removal_refusal": lambda _: None}
     return Syncer(
         local,
         catalog,

@@ -48,7 +48,7 @@ async def main(options: dict[str, Any]) -> None:
         options["keyring"] = [bytes.fromhex(key) for key in options["keyring"]]
     metrics = Metrics()
     pool = GossipPool(
-        PoolOptions(**options),
+        PoolOptions(**options, merge_check=lambda _: None),
         on_event=lambda event: write_line(*describe_event(event)),
         rng=random.SystemRandom(),
         log=logging.getLogger(),

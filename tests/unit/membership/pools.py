@@ -81,7 +81,9 @@ class PoolFactory:
         self._stack = stack
 
     async def start(self, name: str, *, metrics: Metrics | None = None, **changes: Any) -> RecordingPool:
-        options = PoolOptions(name=name, bind_address="127.0.0.1", port=0, timing=LOCAL, leave_propagate_delay=0.2)
+        options = PoolOptions(
+            name=name, bind_address="127.0.0.1", port=0, timing=LOCAL, leave_propagate_delay=0.2, merge_check=lambda _: None
+        )
         pool = RecordingPool(replace(options, **changes), metrics)
         await pool.gossip.start()
         self._stack.push_async_callback(pool.gossip.stop)

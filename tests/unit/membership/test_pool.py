@@ -335,7 +335,10 @@ async def test_stats_have_keys_of_consul_info(pools: PoolFactory) -> None:
 
 
 def test_pool_options_have_defaults_of_serf_options() -> None:
-    ours, core = PoolOptions(name="", bind_address="", port=0), SerfOptions(name="", address=("", 0))
+    ours, core = (
+        PoolOptions(name="", bind_address="", port=0, merge_check=lambda _: None),
+        SerfOptions(name="", address=("", 0), merge_check=lambda _: None),
+    )
     for name in ("timing", "reconnect_timeout", "tombstone_timeout", "leave_propagate_delay"):
         assert getattr(ours, name) == getattr(core, name)
 

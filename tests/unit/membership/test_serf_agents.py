@@ -218,7 +218,7 @@ async def test_large_compressed_push_pull_with_serf_agent(pools: PoolFactory, cr
     # The fake members do not respond to pings, so disable probes.
     ours = await pools.start("ours", compress=True, timing=replace(LOCAL, probe_interval=60.0))
     vsn, port = bytes((1, 5, 2, 2, 5, 4)), free_port()
-    codec = PacketCodec(Protection(rng))
+    codec = PacketCodec(Protection(rng, keyring=None))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         me = ours.gossip.local_member()
         for number in range(300):

@@ -159,7 +159,7 @@ class Broken:
 
 async def test_local_alias_becomes_critical(events: Events) -> None:
     published: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
-    check = alias.Alias("alias", "web", lambda *result: published.put_nowait(result))
+    check = alias.Alias("alias", "web", lambda *result: published.put_nowait(result), may_read=lambda: True)
     alias.LocalAliases(cast(Any, Broken())).create_runner(check).start()
     assert await take(published) == FAILED
 
@@ -167,7 +167,9 @@ async def test_local_alias_becomes_critical(events: Events) -> None:
 async def test_remote_alias_becomes_critical_and_keeps_running(events: Events) -> None:
     published: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
     aliases = alias.RemoteAliases("dc1", str, cast(Any, Broken()), start_task)
-    check = aliases.create_runner(alias.Alias("", "web", lambda *result: published.put_nowait(result)), "other", "")
+    check = aliases.create_runner(
+        alias.Alias("", "web", lambda *result: published.put_nowait(result), may_read=lambda: True), "other", ""
+    )
     check.start()
     assert [await take(published), await take(published)] == [FAILED, FAILED]
     check.stop()

@@ -29,7 +29,7 @@ async def return_no_peers(method: str, request: object) -> object:
 
 
 def rpc_protocols() -> dict[int, Callable[[], Connection]]:
-    server = RpcServer(return_no_peers, METHODS)
+    server = RpcServer(return_no_peers, METHODS, admit=None)
     return {RPC: server.accept_single_stream, RPC_MULTIPLEXED: server.accept_multiplexed}
 
 
@@ -51,7 +51,7 @@ async def test_unsupported_connection_type_is_refused_and_logged(
     type_byte: int, type_name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with (
-        start_listener(Listener(rpc_protocols())) as address,
+        start_listener(Listener(rpc_protocols(), tls=None, check_type=lambda _: None)) as address,
         RawConnection.open(address, bytes([type_byte]) + b"more") as connection,
     ):
         assert await connection.read_until_closed() == b""
@@ -61,7 +61,7 @@ async def test_unsupported_connection_type_is_refused_and_logged(
 
 
 async def test_many_refused_connections_cause_few_log_lines(caplog: pytest.LogCaptureFixture) -> None:
-    async with start_listener(Listener(rpc_protocols())) as address:
+    async with start_listener(Listener(rpc_protocols(), tls=None, check_type=lambda _: None)) as address:
         for _ in range(50):
             async with RawConnection.open(address, b"\xff") as connection:
                 assert await connection.read_until_closed() == b""
@@ -70,7 +70,7 @@ async def test_many_refused_connections_cause_few_log_lines(caplog: pytest.LogCa
 
 async def test_connection_without_type_byte_times_out() -> None:
     async with (
-        start_listener(Listener(rpc_protocols(), handshake_timeout=0.05)) as address,
+        start_listener(Listener(rpc_protocols(), handshake_timeout=0.05, tls=None, check_type=lambda _: None)) as address,
         RawConnection.open(address) as connection,
     ):
         assert await connection.read_until_closed() == b""
@@ -87,7 +87,7 @@ def test_connection_ends_if_the_handshake_times_out_during_a_stall() -> None:
 
     async def connect() -> None:
         async with (
-            start_listener(Listener({RPC: create}, handshake_timeout=1.0)) as address,
+            start_listener(Listener({RPC: create}, handshake_timeout=1.0, tls=None, check_type=lambda _: None)) as address,
             RawConnection.open(address, bytes([RPC])) as connection,
         ):
             assert await connection.read_until_closed() == b""
@@ -99,7 +99,7 @@ def test_connection_ends_if_the_handshake_times_out_during_a_stall() -> None:
 @pytest.mark.usefixtures("steady_clock")
 async def test_idle_connection_stays_open_after_type_byte() -> None:
     async with (
-        start_listener(Listener(rpc_protocols(), handshake_timeout=0.05)) as address,
+        start_listener(Listener(rpc_protocols(), handshake_timeout=0.05, tls=None, check_type=lambda _: None)) as address,
         RawConnection.open(address, bytes([RPC])) as connection,
     ):
         await asyncio.sleep(0.15)
@@ -108,7 +108,7 @@ async def test_idle_connection_stays_open_after_type_byte() -> None:
 
 
 async def test_connections_per_client_are_limited(caplog: pytest.LogCaptureFixture) -> None:
-    async with start_listener(Listener(rpc_protocols(), max_per_client=2)) as address:
+    async with start_listener(Listener(rpc_protocols(), max_per_client=2, tls=None, check_type=lambda _: None)) as address:
         call = bytes([RPC]) + msgpack_rpc.encode_request(1, "Status.Peers", b"\xc0")
         async with RawConnection.open(address, call) as first_connection, RawConnection.open(address, call) as second_connection:
             await first_connection.receive_reply()
@@ -124,7 +124,7 @@ async def test_connections_per_client_are_limited(caplog: pytest.LogCaptureFixtu
 
 
 async def test_closing_listener_closes_all_connections() -> None:
-    listener = Listener(rpc_protocols())
+    listener = Listener(rpc_protocols(), tls=None, check_type=lambda _: None)
     host, port = await listener.start("127.0.0.1", 0)
     address = f"{host}:{port}"
     async with RawConnection.open(address, bytes([RPC])) as rpc_connection, RawConnection.open(address) as idle_connection:
@@ -137,7 +137,7 @@ async def test_closing_listener_closes_all_connections() -> None:
 
 
 async def test_listener_supports_ipv6() -> None:
-    listener = Listener(rpc_protocols())
+    listener = Listener(rpc_protocols(), tls=None, check_type=lambda _: None)
     host, port = await listener.start("::1", 0)
     async with open_pool() as pool:
         assert await pool.call(f"[{host}]:{port}", helpers.STATUS_PEERS, v.Empty()) == []
@@ -166,7 +166,10 @@ def malformed_data(rng: random.Random) -> bytes:
 @pytest.mark.parametrize("seed", range(4))
 async def test_malformed_data_causes_no_crash_and_little_memory(seed: int, caplog: pytest.LogCaptureFixture) -> None:
     rng = random.Random(seed)
-    async with start_listener(Listener(rpc_protocols(), max_per_client=500)) as address, open_pool() as pool:
+    async with (
+        start_listener(Listener(rpc_protocols(), max_per_client=500, tls=None, check_type=lambda _: None)) as address,
+        open_pool() as pool,
+    ):
         await pool.call(address, helpers.STATUS_PEERS, v.Empty())
         tracemalloc.start()
         try:
@@ -187,7 +190,7 @@ async def test_malformed_data_causes_no_crash_and_little_memory(seed: int, caplo
 )
 async def test_connection_without_complete_call_is_closed(first: bytes) -> None:
     async with (
-        start_listener(Listener(rpc_protocols(), first_message_timeout=0.05)) as address,
+        start_listener(Listener(rpc_protocols(), first_message_timeout=0.05, tls=None, check_type=lambda _: None)) as address,
         RawConnection.open(address, first) as connection,
     ):
         await connection.read_until_closed()
@@ -196,7 +199,10 @@ async def test_connection_without_complete_call_is_closed(first: bytes) -> None:
 async def test_client_at_its_limit_can_connect_if_others_are_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("discovery.transport.listener._MIN_SILENCE_SECONDS", 0.0)
     call = bytes([RPC]) + msgpack_rpc.encode_request(1, "Status.Peers", b"\xc0")
-    async with start_listener(Listener(rpc_protocols(), max_per_client=3)) as address, contextlib.AsyncExitStack() as stack:
+    async with (
+        start_listener(Listener(rpc_protocols(), max_per_client=3, tls=None, check_type=lambda _: None)) as address,
+        contextlib.AsyncExitStack() as stack,
+    ):
         active = await stack.enter_async_context(RawConnection.open(address, call))
         await active.receive_reply()
         silent = [await stack.enter_async_context(RawConnection.open(address, first)) for first in (b"", bytes([RPC]))]
@@ -219,7 +225,9 @@ async def start_together(hosts: list[str], server: str) -> list[tuple[str, int]]
             super().connection_made(transport)
             started.append((self.peer_host, iteration))
 
-    listener = Listener({RPC: Recorded}, is_server=lambda host: host == server, handshake_timeout=60)
+    listener = Listener(
+        {RPC: Recorded}, is_server=lambda host: host == server, handshake_timeout=60, tls=None, check_type=lambda _: None
+    )
     async with start_listener(listener) as address, asyncio.timeout(60):
         with contextlib.ExitStack() as sockets:
             for host in hosts:

@@ -243,7 +243,7 @@ def test_back_off_applies_to_one_server_and_ends_with_a_success(run: Run, tls: T
                     await dialer.dial(address, RPC, Connection())
             (await dialer.dial(other, RPC, Connection())).transport.abort()
             assert runtime.monotonic() - server.closed[-1] < 0.1
-        port, listener = int(address.rpartition(":")[2]), Listener({RPC: Connection}, tls)
+        port, listener = int(address.rpartition(":")[2]), Listener({RPC: Connection}, tls, check_type=lambda _: None)
         await listener.start("127.0.0.1", port)
         await dialer.dial(address, RPC, Connection())
         await listener.close()
@@ -261,7 +261,7 @@ def test_attempt_without_callers_ends_once_another_server_has_accepted(run: Run,
     async def check() -> None:
         async with (
             (slow := BusyServer(60)).listen() as address,
-            start_listener(Listener({RPC_MULTIPLEXED: Connection}, tls)) as other,
+            start_listener(Listener({RPC_MULTIPLEXED: Connection}, tls, check_type=lambda _: None)) as other,
             open_pool(dialer=Dialer(tls)) as pool,
         ):
             call = asyncio.create_task(pool.call(address, helpers.STATUS_PEERS, v.Empty(), wait_seconds))

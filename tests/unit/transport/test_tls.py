@@ -256,7 +256,7 @@ def test_server_does_not_start_with_certificate_that_others_refuse(certificates:
 async def test_snapshot_is_saved_and_restored_over_tls(certificates: Certificates) -> None:
     delegate, archive = FakeSnapshotDelegate(), gzip.compress(b"other")
     protocols = {SNAPSHOT: SnapshotServer(delegate).accept}
-    async with start_listener(Listener(protocols, certificates.tls(certificates.server))) as address:
+    async with start_listener(Listener(protocols, certificates.tls(certificates.server), check_type=lambda _: None)) as address:
         dialer = Dialer(certificates.tls(None, verify_outgoing=True))
         await restore_snapshot(dialer, address, iterate(archive), datacenter="dc1", token="")
         await save_snapshot(dialer, address, sink := MemorySink(), datacenter="dc1", token="", stale=False)
@@ -417,7 +417,10 @@ def test_handshakes_are_spread_when_their_first_messages_arrive_together(certifi
 
     async def connect_all() -> None:
         nonlocal iteration
-        async with start_listener(Listener({}, tls, handshake_timeout=60)) as address, asyncio.timeout(60):
+        async with (
+            start_listener(Listener({}, tls, handshake_timeout=60, check_type=lambda _: None)) as address,
+            asyncio.timeout(60),
+        ):
             with ExitStack() as stack:
                 target = ("127.0.0.1", int(address.rpartition(":")[2]))
                 clients = [stack.enter_context(socket.create_connection(target)) for _ in range(count)]

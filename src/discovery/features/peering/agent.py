@@ -61,7 +61,7 @@ async def run(agent: AgentContext) -> AsyncIterator[None]:
         name = re.compile(re.escape(f"server.{options.datacenter}.peering.").encode() + rb"[!-~]{1,200}\.consul")
         certificate = _LateCertificate(agent, server)
         agent.start_task(certificate.run)
-        connections = Connections(router, _OPTIONS, quota)
+        connections = Connections(router, _OPTIONS, quota, find_refusal=lambda _: None)
         agent.grpc.named = NamedRouter(NamedService(name, certificate.get_context, connections.accept), connections.abort)
     yield
 

@@ -129,13 +129,13 @@ class ConnectionFactory:
         fast_path: FastPath,
         limits: ConnectionLimits,
         guard: RequestGuard,
-        log: RequestLog | None = None,
+        log: RequestLog,
     ) -> None:
         self.respond = respond
         self.fast_path = fast_path
         self.limits = limits
         self.guard = guard
-        self.log = log or RequestLog()
+        self.log = log
         self.key_requests: KeyRequests | None = None
         self.clock = runtime.current().clock
         self.parser = RequestParser()

@@ -91,7 +91,7 @@ class FastPath(msgspec.Struct):
     confirm_consistency: Callable[[], Awaitable[bool]]
     leader_contact: Callable[[], LeaderContact | None]
     wait_seconds: Callable[[int], float]
-    permissions: RequestPermissions | None = None
+    permissions: RequestPermissions | None
     repeated: BoundedMap[bytes, "RepeatedRequest"] = msgspec.field(default_factory=lambda: BoundedMap(_MAX_REPEATED))
     """Maps the raw bytes of recent requests to their token and cache key. Used only with ACLs.
 

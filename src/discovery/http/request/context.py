@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery.acl.identity import Identity, PermissionDenied
 from discovery.acl.permissions import Access
-from discovery.acl.resolver import UNRESTRICTED, Identities
+from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.acl.sharing import is_decided_locally
 from discovery.base.errors import DiscoveryError, InvalidRequest, TooLarge
@@ -81,8 +81,8 @@ class ApiServices:
         metrics: Metrics,
         options: HttpOptions,
         *,
-        identities: Identities = UNRESTRICTED,
-        access: AccessOptions | None = None,
+        identities: Identities,
+        access: AccessOptions,
     ) -> None:
         self.schema = schema
         self.delegate = delegate
@@ -91,7 +91,7 @@ class ApiServices:
         self.metrics = metrics
         self.options = options
         self.identities = identities
-        self.access = access or AccessOptions()
+        self.access = access
         self.receiver = name_receiver(agent.node_name, agent.datacenter)
         self.clock = runtime.current().clock
         self.cache = ReadCache(delegate, identities, datacenter=agent.datacenter, clock=self.clock.monotonic)

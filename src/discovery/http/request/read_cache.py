@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.acl.identity import is_refusal
-from discovery.acl.resolver import UNRESTRICTED, Identities
+from discovery.acl.resolver import Identities
 from discovery.acl.sharing import is_decided_locally
 from discovery.base.bounded_map import BoundedMap
 from discovery.base.errors import DiscoveryError, NotFound
@@ -90,7 +90,7 @@ class ReadCache:
     def __init__(
         self,
         delegate: Delegate,
-        identities: Identities = UNRESTRICTED,
+        identities: Identities,
         clock: Callable[[], float] = runtime.monotonic,
         *,
         datacenter: str = "",

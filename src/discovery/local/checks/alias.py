@@ -54,11 +54,11 @@ class Alias(NamedTuple):
     check_id: str
     target: str
     publish: Publish
+    may_read: Callable[[], bool]
+    """Returns False if a local target's ID now belongs to a service that the alias may not read. It then counts as missing."""
     name: str = ""
     service_id: str = ""
     """ID of the service to which the alias itself belongs."""
-    may_read: Callable[[], bool] = lambda: True
-    """Returns False if a local target's ID now belongs to a service that the alias may not read. It then counts as missing."""
 
 
 class AliasRunner(NamedTuple):

@@ -55,7 +55,7 @@ class CheckEnvironment(msgspec.Struct):
     tls: Callable[[], TlsContexts]
     """Returns the current TLS contexts, which a reload replaces."""
     spawn: Spawn
-    may_read_locally: Callable[[], bool] = lambda: True
+    may_read_locally: Callable[[], bool]
     """Returns whether an alias may read its service on this agent. Otherwise it reads the catalog with its own token."""
     reroute: Callable[[CheckSpec], CheckSpec] = lambda spec: spec
     """Returns a check's definition with its current target.

@@ -28,7 +28,7 @@ class GrpcServer:
 
     def __init__(self, quota: ClientQuota, router: Router) -> None:
         add_health_service(router)
-        self._connections = Connections(router, _OPTIONS, quota)
+        self._connections = Connections(router, _OPTIONS, quota, find_refusal=lambda _: None)
         self._named = router.named
         self._listeners = ListenerSet("gRPC TLS", router.named.service if router.named else None)
 
@@ -62,7 +62,8 @@ class Connections:
         options: GrpcOptions,
         quota: ClientQuota,
         create_http: Callable[[MemoryBudget], asyncio.Protocol] | None = None,
-        find_refusal: Callable[[asyncio.Transport], str | None] = lambda _: None,
+        *,
+        find_refusal: Callable[[asyncio.Transport], str | None],
     ) -> None:
         self.budget = MemoryBudget(options.budget_bytes)
         self.quota = quota

@@ -71,7 +71,7 @@ class RaftPeers:
         receive_snapshot: ReceiveSnapshot,
         rng: random.Random,
         cluster: str = "",
-        dialer: Dialer | None = None,
+        dialer: Dialer,
         dial_timeout: float = 1.0,
         hello_timeout: float = 5.0,
         max_back_off: float = 0.25,
@@ -86,7 +86,7 @@ class RaftPeers:
         self._receive_snapshot = receive_snapshot
         self._rng = rng
         self._cluster = cluster
-        self._dialer = dialer or Dialer()
+        self._dialer = dialer
         self._dial_timeout = dial_timeout
         self._hello_timeout = hello_timeout
         self._refusals = RateLimitedLog(log)

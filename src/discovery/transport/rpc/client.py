@@ -123,14 +123,8 @@ class _Dial:
 class RpcPool:
     """Connections to servers, by address. `max_reply` is in bytes, and `keep_alive` is the time between pings in seconds."""
 
-    def __init__(
-        self,
-        dialer: Dialer | None = None,
-        *,
-        max_reply: int = MAX_REPLY_BYTES,
-        keep_alive: float = KEEP_ALIVE_SECONDS,
-    ) -> None:
-        self._dialer = dialer or Dialer()
+    def __init__(self, dialer: Dialer, *, max_reply: int = MAX_REPLY_BYTES, keep_alive: float = KEEP_ALIVE_SECONDS) -> None:
+        self._dialer = dialer
         self._max_reply = max_reply
         self._keep_alive = keep_alive
         self._connections: dict[str, ServerConnection] = {}

@@ -153,7 +153,7 @@ class RpcServer:
         keep_alive: float = KEEP_ALIVE_SECONDS,
         buffers: RpcBuffers | None = None,
         is_server: Callable[[str], bool] = lambda _host: False,
-        admit: Callable[[str, str], Awaitable[None]] | None = None,
+        admit: Callable[[str, str], Awaitable[None]] | None,
     ) -> None:
         self._admit = admit
         self._dispatch = dispatch

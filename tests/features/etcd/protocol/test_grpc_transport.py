@@ -55,7 +55,9 @@ class RawClient:
 class Server(EchoService):
     async def start(self, stack: AsyncExitStack, options: EtcdOptions) -> "Server":
         self._stack = stack
-        self.connections = Connections(self.router, options.for_grpc(), options.create_quota(), lambda _: EchoProtocol())
+        self.connections = Connections(
+            self.router, options.for_grpc(), options.create_quota(), lambda _: EchoProtocol(), find_refusal=lambda _: None
+        )
         listener = await asyncio.get_running_loop().create_server(self.connections.accept, "127.0.0.1", 0)
         stack.callback(listener.close)
         stack.push_async_callback(self.connections.close)

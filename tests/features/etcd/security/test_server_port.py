@@ -52,7 +52,7 @@ async def servers(tmp_path: Path) -> AsyncIterator[Cluster]:
 @pytest.fixture
 async def pool(servers: Cluster) -> AsyncIterator[RpcPool]:
     """Yield the connections of another process on the machine of a server."""
-    created = RpcPool(Dialer(bind_address=servers.nodes[0].host))
+    created = RpcPool(Dialer(bind_address=servers.nodes[0].host, tls=None))
     yield created
     await created.close()
 
@@ -96,7 +96,7 @@ async def test_only_the_cluster_id_opens_the_port(servers: Cluster) -> None:
     leader, follower = await servers.leader(), (await servers.followers())[0]
     secret = leader.server.replica.configuration.cluster_id
     presented = mock.Mock()
-    pool = RpcPool(Dialer(choose_cluster_id=presented))
+    pool = RpcPool(Dialer(choose_cluster_id=presented, tls=None))
     request = r.RaftRemovePeerRequest(datacenter="dc1", address=follower.address)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(pool.close)

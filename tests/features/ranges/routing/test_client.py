@@ -36,7 +36,7 @@ class Agent:
     def __init__(self) -> None:
         self.options = SimpleNamespace(datacenter="dc1", node_name="c", performance=SimpleNamespace(rpc_hold_timeout=0))
         self.access = SimpleNamespace(tokens=SimpleNamespace(node_token=""))
-        self.dialer = Dialer()
+        self.dialer = Dialer(None)
         self.key_router: Any = None
         self.forwarded: list[object] = []
 

@@ -20,7 +20,7 @@ from tests.features.ranges.rig import rig as rig
 
 async def test_port_of_a_missing_process_counts_as_closed(rig: Rig) -> None:
     del rig.running[1]
-    assert [await Dialer().is_port_closed(each, timeout=30) for each in rig.addresses] == [False, True, False]
+    assert [await Dialer(None).is_port_closed(each, timeout=30) for each in rig.addresses] == [False, True, False]
 
 
 async def test_passed_connections_do_not_count_at_the_server(rig: Rig) -> None:

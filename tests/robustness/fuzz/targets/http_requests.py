@@ -16,6 +16,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.http_parser import HttpRequestParser
 
 from discovery.__main__ import load_schema
+from discovery.acl.settings import AccessOptions
 from discovery.base.errors import RequestFailed
 from discovery.http.connection.connection import ConnectionFactory
 from discovery.http.options import HttpOptions
@@ -29,6 +30,7 @@ from tests.robustness.fuzz.connections import Loop
 from tests.robustness.fuzz.target import Target
 from tests.unit.http.conftest import encode_request
 from tests.unit.http.fakes import FakeAgent, FakeDelegate, FakeMetrics, FakeServices
+from tests.unit.http.identities import UNRESTRICTED
 
 _LONGEST_QUERY_SECONDS: Final = 0.01
 _MAX_LINE_BYTES: Final = 64 * 1024
@@ -59,7 +61,17 @@ class Server:
         # The shortest possible wait, so that blocking queries respond at once.
         self._options = HttpOptions(limits=Limits(http_max_conns_per_client=0), default_query_time=1e-9, max_query_time=1e-9)
         self._server = HttpServer(
-            load_schema(), delegate, FakeServices(), FakeAgent(), FakeMetrics(), self._options, direct_keys=direct_keys
+            load_schema(),
+            delegate,
+            FakeServices(),
+            FakeAgent(),
+            FakeMetrics(),
+            self._options,
+            direct_keys=direct_keys,
+            identities=UNRESTRICTED,
+            access=AccessOptions(),
+            request_limit=None,
+            write_audit_event=None,
         )
         self.loop.run_until_complete(self._server.start([Listener(host="127.0.0.1", port=8500)]))
         # An exchange ends after some loop iterations, and would not wait for the thread that loads aiohttp.

@@ -22,6 +22,7 @@ from discovery.http.fastpath.response_cache import ResponseCache
 from discovery.http.guard import RequestGuard
 from discovery.http.options import HttpOptions
 from discovery.http.request.http_request import HttpRequest
+from discovery.http.request_log import RequestLog
 from discovery.telemetry import Counter
 from tests.unit.http.fakes import FakeDelegate
 
@@ -110,9 +111,14 @@ async def understood_by_connection(pieces: list[bytes]) -> tuple[list[Understood
         confirm_consistency=delegate.confirm_consistency,
         leader_contact=delegate.leader_contact,
         wait_seconds=lambda _requested: 1.0,
+        permissions=None,
     )
     connections = ConnectionFactory(
-        lambda request: partial(respond, request), fast_path, ConnectionLimits(Counter()), RequestGuard(HttpOptions())
+        lambda request: partial(respond, request),
+        fast_path,
+        ConnectionLimits(Counter()),
+        RequestGuard(HttpOptions(), limit=None, audit=None),
+        log=RequestLog(),
     )
     # `feed` would not wait for the thread that loads aiohttp.
     await connections.aiohttp.load()

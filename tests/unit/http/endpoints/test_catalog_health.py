@@ -26,6 +26,7 @@ from discovery.model.rpc.requests import (
 )
 from tests.unit.http.conftest import ApiHarness
 from tests.unit.http.fakes import META, FakeDelegate
+from tests.unit.http.identities import UNRESTRICTED
 
 
 def build_instance(node: str, *statuses: str) -> CheckServiceNode:
@@ -321,7 +322,7 @@ async def test_cached_reply_ages_only_after_refresh_fails() -> None:
 
     delegate = FakeDelegate()
     delegate.replies[methods.HEALTH_SERVICE_NODES] = reply
-    cache = ReadCache(delegate, clock=lambda: now)
+    cache = ReadCache(delegate, clock=lambda: now, identities=UNRESTRICTED)
 
     async def age() -> int | None:
         return (await cache.get_refreshed(methods.HEALTH_SERVICE_NODES, ServiceSpecificRequest(service_name="w"))).age

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 from discovery.__main__ import load_schema
+from discovery.acl.settings import AccessOptions
 from discovery.http.options import HttpOptions
 from discovery.http.server import HttpServer
 from discovery.model.settings.sections import Limits
@@ -19,6 +20,7 @@ from tests.framework.server_rig import Node, start_cluster
 from tests.framework.waiting import wait_until
 from tests.unit.http.conftest import Client, Response, encode_request
 from tests.unit.http.fakes import FakeAgent, FakeMetrics, FakeServices
+from tests.unit.http.identities import UNRESTRICTED
 
 KEYS = ("a", "b/c.d", "b/", "missing", "empty", "long", "b%2Fc.d", "b//c.d", "b/../a", "a#b", "")
 QUERIES = (
@@ -50,7 +52,19 @@ class Paths:
         self.node = node
         self.keys = mock.Mock(wraps=node.server.direct_keys, key_router=None)
         self.short, self.normal = (
-            HttpServer(load_schema(), node.server, FakeServices(), FakeAgent(), FakeMetrics(), HttpOptions(), direct_keys=keys)
+            HttpServer(
+                load_schema(),
+                node.server,
+                FakeServices(),
+                FakeAgent(),
+                FakeMetrics(),
+                HttpOptions(),
+                direct_keys=keys,
+                identities=UNRESTRICTED,
+                access=AccessOptions(),
+                request_limit=None,
+                write_audit_event=None,
+            )
             for keys in (self.keys, None)
         )
 

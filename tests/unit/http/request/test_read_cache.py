@@ -20,7 +20,7 @@ from discovery.model.rpc import requests as r
 from tests.framework.waiting import wait_until
 from tests.unit.http.conftest import ApiHarness
 from tests.unit.http.fakes import META, FakeDelegate
-from tests.unit.http.identities import FakeIdentities
+from tests.unit.http.identities import UNRESTRICTED, FakeIdentities
 from tests.unit.local.helpers import run_ready_tasks, simulate
 
 TOKENS = ("", "a", "b", "c")
@@ -282,7 +282,7 @@ def test_options_of_the_caller_share_one_stale_read(fields: Any) -> None:
 )
 async def test_reply_of_ten_seconds_is_used_only_if_the_request_allows(fields: Any, reply: Any, expected: str | None) -> None:
     delegate, method, times = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE, [100.0]
-    cache, request = ReadCache(delegate, clock=lambda: times[-1]), r.PreparedQueryExecuteRequest()
+    cache, request = ReadCache(delegate, clock=lambda: times[-1], identities=UNRESTRICTED), r.PreparedQueryExecuteRequest()
     delegate.replies[method] = "old"
     await cache.get_simple(method, request)
     times.append(110)
@@ -293,7 +293,7 @@ async def test_reply_of_ten_seconds_is_used_only_if_the_request_allows(fields: A
 
 async def test_oldest_reply_leaves_a_full_cache() -> None:
     delegate, method = FakeDelegate(), methods.PREPARED_QUERY_EXECUTE
-    cache, delegate.replies[method] = ReadCache(delegate), "reply"
+    cache, delegate.replies[method] = ReadCache(delegate, identities=UNRESTRICTED), "reply"
     for number in (*range(MAX_ENTRIES + 1), 1, 0):
         await cache.get_simple(method, r.PreparedQueryExecuteRequest(query_id_or_name=str(number)))
     assert [request.query_id_or_name for _, request in delegate.calls[-2:]] == [str(MAX_ENTRIES), "0"]

@@ -53,8 +53,8 @@ async def serve(requests: list[KeyRequest], rows: list[DirEntry] = ROWS) -> Asyn
         requests.append(request)
         return IndexedDirEntries(index=1, entries=list(rows) if request.key == LARGE.key else ROWS[:100])
 
-    server = RpcServer(dispatch, {methods.KVS_LIST: methods.KVS_LIST})
-    listener = Listener({connection_types.RPC_MULTIPLEXED: server.accept_multiplexed})
+    server = RpcServer(dispatch, {methods.KVS_LIST: methods.KVS_LIST}, admit=None)
+    listener = Listener({connection_types.RPC_MULTIPLEXED: server.accept_multiplexed}, tls=None, check_type=lambda _: None)
     async with start_listener(listener) as address, open_pool() as pool:
         yield address, pool
 
@@ -98,8 +98,8 @@ async def test_equal_queries_are_cancelled_with_the_first_that_has_no_memory() -
             await release.wait()
         return IndexedDirEntries(index=1, entries=list(ROWS))
 
-    server = RpcServer(dispatch, {methods.KVS_LIST: methods.KVS_LIST})
-    listener = Listener({connection_types.RPC_MULTIPLEXED: server.accept_multiplexed})
+    server = RpcServer(dispatch, {methods.KVS_LIST: methods.KVS_LIST}, admit=None)
+    listener = Listener({connection_types.RPC_MULTIPLEXED: server.accept_multiplexed}, tls=None, check_type=lambda _: None)
     async with start_listener(listener) as address, open_pool() as pool:
         with reserve_all("app"):
             calls = asyncio.gather(*(call_for_app(pool.call(address, methods.KVS_LIST, LARGE)) for _ in range(3)))

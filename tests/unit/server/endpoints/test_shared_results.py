@@ -20,6 +20,7 @@ from discovery.model.rpc.methods import Method
 from discovery.server.execution import shared_results
 from discovery.state import store as state_store
 from discovery.state.watches import Watches
+from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from discovery.wire import consul_forms, go_msgpack
 from tests.framework.server_rig import Cluster, Node
@@ -56,7 +57,7 @@ class Fleet:
         await self.cluster.wait_for_replication()
         index, calls = self.leader.server.store.index, []
         for number, request in enumerate(requests):
-            self.pools.append(pool := RpcPool())
+            self.pools.append(pool := RpcPool(Dialer(None)))
             blocking = replace(request, min_query_index=index, max_query_time=(500 + number) * 10**9)
             calls.append(asyncio.create_task(pool.call(self.server.address, method, blocking, None)))
         await wait_until(lambda: self.server.server.blocking_queries.waiting == len(requests), "the queries to wait")

@@ -18,6 +18,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.settings import sections
 from discovery.server.subscriptions import publisher, rpc_stream, topics
+from discovery.transport.dialer import Dialer
 from discovery.transport.rpc import forwarder, subscriptions
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.forwarder import Forwarder
@@ -35,7 +36,7 @@ class Client:
     """Forwarder that tries the servers in the given order."""
 
     def __init__(self, addresses: list[str], stack: AsyncExitStack) -> None:
-        self.pool, self.servers, self.stack = RpcPool(), ServerList(random.Random(0)), stack
+        self.pool, self.servers, self.stack = RpcPool(Dialer(None)), ServerList(random.Random(0)), stack
         self.servers.update(addresses[:1])
         self.servers.update(addresses)
         self.forwarder = Forwarder(self.pool, self.servers, random.Random(0), datacenter="dc1", hold_time=1)

@@ -13,6 +13,7 @@ import pytest
 
 from discovery.base.identifiers import Address, ServerId
 from discovery.transport.connection_types import RAFT
+from discovery.transport.dialer import Dialer
 from discovery.transport.listener import Listener
 from discovery.transport.raft.hello import FORMAT, Hello, PeerRefused
 from discovery.transport.raft.peers import RaftPeers
@@ -71,6 +72,7 @@ class Server:
             report_unreachable=self._report,
             receive_snapshot=self._receive_snapshot,
             rng=random.Random(1),
+            dialer=options.pop("dialer", Dialer(None)),
             **options,
         )
 
@@ -111,7 +113,7 @@ class Server:
 @asynccontextmanager
 async def start_server(server: Server) -> AsyncIterator[str]:
     """Listen for the peers of a server, and yield its address."""
-    async with start_listener(Listener({RAFT: server.peers.accept})) as address:
+    async with start_listener(Listener({RAFT: server.peers.accept}, tls=None, check_type=lambda _: None)) as address:
         try:
             yield address
         finally:
@@ -164,7 +166,7 @@ async def test_message_to_unreachable_peer_is_dropped_and_reported() -> None:
 async def test_restarted_peer_is_reached_after_back_off() -> None:
     sender, receiver = Server("sender", max_back_off=0.1), Server("receiver")
     async with AsyncExitStack() as stack:
-        first = Listener({RAFT: receiver.peers.accept})
+        first = Listener({RAFT: receiver.peers.accept}, tls=None, check_type=lambda _: None)
         host, port = await first.start("127.0.0.1", 0)
         address = f"{host}:{port}"
         sender.peers.send(Address(address), b"before")
@@ -174,7 +176,7 @@ async def test_restarted_peer_is_reached_after_back_off() -> None:
         for _ in range(8):
             sender.peers.send(Address(address), b"while down")
             await asyncio.sleep(0.02)
-        second = Listener({RAFT: receiver.peers.accept})
+        second = Listener({RAFT: receiver.peers.accept}, tls=None, check_type=lambda _: None)
         await second.start(host, port)
         stack.push_async_callback(second.close)
         started = asyncio.get_running_loop().time()

@@ -32,8 +32,8 @@ class Server:
         self.requests: list[tuple[str, Any]] = []
         self.arrivals: asyncio.Queue[str] = asyncio.Queue()
         self._handler = handler
-        rpc = RpcServer(self._dispatch, METHODS)
-        self._listener = Listener({connection_types.RPC_MULTIPLEXED: rpc.accept_multiplexed}, tls)
+        rpc = RpcServer(self._dispatch, METHODS, admit=None)
+        self._listener = Listener({connection_types.RPC_MULTIPLEXED: rpc.accept_multiplexed}, tls, check_type=lambda _: None)
         self.address = ""
 
     async def start(self) -> None:
@@ -82,7 +82,7 @@ class Cluster:
         return server
 
     def pool(self) -> RpcPool:
-        pool = RpcPool()
+        pool = RpcPool(Dialer(None))
         self._stack.push_async_callback(pool.close)
         return pool
 
@@ -97,7 +97,7 @@ class Cluster:
         return Forwarder(self.pool(), known, random.Random(1), datacenter="dc1", hold_time=hold_time)
 
     def datacenter_forwarder(self, dialer: Dialer | None = None, **servers: list[Server]) -> DatacenterForwarder:
-        forwarder = DatacenterForwarder(dialer or Dialer(), random.Random(1))
+        forwarder = DatacenterForwarder(dialer or Dialer(None), random.Random(1))
         forwarder.update({name: [server.address for server in members] for name, members in servers.items()})
         self._stack.push_async_callback(forwarder.close)
         return forwarder

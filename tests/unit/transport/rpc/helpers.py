@@ -16,6 +16,7 @@ from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import QueryMeta
 from discovery.transport import connection_types
 from discovery.transport.connection_types import RAFT, RPC, RPC_MULTIPLEXED
+from discovery.transport.dialer import Dialer
 from discovery.transport.listener import Listener
 from discovery.transport.rpc.client import RpcPool
 from discovery.transport.rpc.server import RpcServer
@@ -41,9 +42,9 @@ SERVER = "server.dc1.consul"
 @asynccontextmanager
 async def start_rpc_server(dispatch: Dispatch, **options: Any) -> AsyncIterator[str]:
     """Run an RPC server on a free port, and yield its address."""
-    server = RpcServer(dispatch, METHODS, **options)
+    server = RpcServer(dispatch, METHODS, admit=None, **options)
     protocols = {connection_types.RPC: server.accept_single_stream, connection_types.RPC_MULTIPLEXED: server.accept_multiplexed}
-    async with start_listener(Listener(protocols)) as address:
+    async with start_listener(Listener(protocols, tls=None, check_type=lambda _: None)) as address:
         yield address
 
 
@@ -58,8 +59,8 @@ async def start_listener(listener: Listener) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def open_pool(**options: Any) -> AsyncIterator[RpcPool]:
-    pool = RpcPool(**options)
+async def open_pool(dialer: Dialer | None = None, **options: Any) -> AsyncIterator[RpcPool]:
+    pool = RpcPool(dialer or Dialer(None), **options)
     try:
         yield pool
     finally:
@@ -162,7 +163,7 @@ class Certificates:
 
 @asynccontextmanager
 async def start_tls_server(tls: Tls | None, **options: Any) -> AsyncIterator[str]:
-    server = RpcServer(return_large_list, METHODS)
+    server = RpcServer(return_large_list, METHODS, admit=None)
     protocols = {RPC: server.accept_single_stream, RPC_MULTIPLEXED: server.accept_multiplexed, RAFT: server.accept_single_stream}
-    async with start_listener(Listener(protocols, tls, **options)) as address:
+    async with start_listener(Listener(protocols, tls, check_type=lambda _: None, **options)) as address:
         yield address

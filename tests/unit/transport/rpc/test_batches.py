@@ -68,8 +68,10 @@ class Peers:
 async def connect(*, knows_batches: bool = True) -> AsyncIterator[Peers]:
     async with open_pool() as pool:
         peers = Peers(pool)
-        server = RpcServer(peers.dispatch, {**METHODS, BATCH: BATCH} if knows_batches else METHODS)
-        async with start_listener(Listener({RPC_MULTIPLEXED: server.accept_multiplexed}, None)) as peers.address:
+        server = RpcServer(peers.dispatch, {**METHODS, BATCH: BATCH} if knows_batches else METHODS, admit=None)
+        async with start_listener(
+            Listener({RPC_MULTIPLEXED: server.accept_multiplexed}, None, check_type=lambda _: None)
+        ) as peers.address:
             yield peers
 
 

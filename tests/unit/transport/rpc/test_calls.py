@@ -211,8 +211,13 @@ async def test_half_closed_stream_still_gets_reply() -> None:
 
 async def test_stopping_server_closes_blocking_queries_without_a_reset() -> None:
     store = Store()
-    server = RpcServer(store, helpers.METHODS)
-    async with helpers.start_listener(Listener({RPC_MULTIPLEXED: server.accept_multiplexed})) as address, open_pool() as pool:
+    server = RpcServer(store, helpers.METHODS, admit=None)
+    async with (
+        helpers.start_listener(
+            Listener({RPC_MULTIPLEXED: server.accept_multiplexed}, tls=None, check_type=lambda _: None)
+        ) as address,
+        open_pool() as pool,
+    ):
         call = asyncio.create_task(pool.call(address, helpers.KVS_GET, v.KeyRequest(key="blocked", min_query_index=1)))
         await store.call_blocked.wait()
         await server.drain(30)

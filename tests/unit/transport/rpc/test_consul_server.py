@@ -164,7 +164,12 @@ async def test_client_works_with_consul_server_over_tls(tmp_path: Path) -> None:
         async with open_pool(dialer=Dialer(tls(client))) as pool:
             await wait_until_registered(pool, address)
             assert await pool.call(address, helpers.STATUS_LEADER, v.Empty()) == address
-        for dialer in (Dialer(), Dialer(tls(None)), Dialer(tls(other_authority_pair)), Dialer(tls(client)).for_datacenter("dc2")):
+        for dialer in (
+            Dialer(None),
+            Dialer(tls(None)),
+            Dialer(tls(other_authority_pair)),
+            Dialer(tls(client)).for_datacenter("dc2"),
+        ):
             async with open_pool(dialer=dialer) as pool:
                 with pytest.raises(NoReply):
                     await pool.call(address, helpers.STATUS_LEADER, v.Empty(), timeout=10)

@@ -9,6 +9,7 @@ from discovery.base.errors import DiscoveryError, RequestFailed
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import DCSpecificRequest, KVSRequest
+from discovery.transport.dialer import Dialer
 from discovery.transport.rpc.batches import BATCH, BatchClient, BatchServer
 from discovery.transport.rpc.client import RpcError, RpcPool
 from discovery.transport.rpc.forwarder import convert_error
@@ -21,7 +22,7 @@ class DirectPool(RpcPool):
     """Pool whose calls reach a batch server that fails each request with `error`."""
 
     def __init__(self, error: DiscoveryError) -> None:
-        super().__init__()
+        super().__init__(Dialer(None))
 
         async def execute(method: Method[Any, Any], request: Any) -> object:
             raise AssertionError("the request must arrive in a batch")

@@ -28,14 +28,16 @@ ARGUMENTS: dict[str, Any] = {"datacenter": "dc3", "token": "t"}
 @asynccontextmanager
 async def start_snapshot_server(delegate: FakeSnapshotDelegate, **options: Any) -> AsyncIterator[str]:
     """Run a server that transfers snapshots, and yield its address."""
-    async with start_listener(Listener({SNAPSHOT: SnapshotServer(delegate, **options).accept})) as address:
+    async with start_listener(
+        Listener({SNAPSHOT: SnapshotServer(delegate, **options).accept}, tls=None, check_type=lambda _: None)
+    ) as address:
         yield address
 
 
 async def test_save_returns_archive_and_metadata() -> None:
     delegate = FakeSnapshotDelegate()
     async with start_snapshot_server(delegate) as address:
-        await save_snapshot(Dialer(), address, sink := MemorySink(), stale=True, **ARGUMENTS)
+        await save_snapshot(Dialer(None), address, sink := MemorySink(), stale=True, **ARGUMENTS)
     assert sink.data == ARCHIVE
     assert (sink.meta.index, sink.meta.known_leader) == (35, True)
     assert delegate.requests == [ARGUMENTS | {"stale": True}]
@@ -44,7 +46,7 @@ async def test_save_returns_archive_and_metadata() -> None:
 async def test_restore_transfers_archive() -> None:
     delegate, archive = FakeSnapshotDelegate(), gzip.compress(b"other")
     async with start_snapshot_server(delegate) as address:
-        await restore_snapshot(Dialer(), address, iterate(archive), **ARGUMENTS)
+        await restore_snapshot(Dialer(None), address, iterate(archive), **ARGUMENTS)
     assert delegate.archive == archive
     assert delegate.requests == [ARGUMENTS]
 
@@ -54,7 +56,7 @@ async def test_error_of_save_is_returned() -> None:
     delegate.archive = b""
     async with start_snapshot_server(delegate) as address:
         with pytest.raises(RpcError, match="No cluster leader") as caught:
-            await save_snapshot(Dialer(), address, MemorySink(), stale=False, **ARGUMENTS)
+            await save_snapshot(Dialer(None), address, MemorySink(), stale=False, **ARGUMENTS)
     assert caught.value.sent_kind == "no_leader"
 
 
@@ -117,7 +119,7 @@ async def test_save_from_closed_port_fails() -> None:
     async with start_snapshot_server(FakeSnapshotDelegate()) as address:
         pass
     with pytest.raises(NoReply):
-        await save_snapshot(Dialer(), address, MemorySink(), stale=False, **ARGUMENTS)
+        await save_snapshot(Dialer(None), address, MemorySink(), stale=False, **ARGUMENTS)
 
 
 @pytest.mark.usefixtures("steady_clock")
@@ -139,7 +141,7 @@ async def test_refused_restore_is_reported_while_the_archive_is_sent() -> None:
 
     async with start_snapshot_server(Refusing()) as address:
         with pytest.raises(RpcError, match="No cluster leader"):
-            await restore_snapshot(Dialer(), address, iterate(gzip.compress(bytes(40 << 20), 0)), **ARGUMENTS)
+            await restore_snapshot(Dialer(None), address, iterate(gzip.compress(bytes(40 << 20), 0)), **ARGUMENTS)
 
 
 @pytest.mark.usefixtures("steady_clock")
@@ -150,7 +152,7 @@ async def test_restore_without_reply_times_out() -> None:
 
     async with start_snapshot_server(Hanging()) as address:
         with pytest.raises(NoReply, match="no data within"):
-            await restore_snapshot(Dialer(), address, iterate(gzip.compress(b"x")), reply_timeout=0.05, **ARGUMENTS)
+            await restore_snapshot(Dialer(None), address, iterate(gzip.compress(b"x")), reply_timeout=0.05, **ARGUMENTS)
 
 
 async def test_archive_is_not_received_faster_than_it_is_stored() -> None:
@@ -191,7 +193,7 @@ async def test_restore_may_take_longer_than_the_reply_timeout(monkeypatch: pytes
     delegate = Slow()
     delegate.archive = b""
     async with start_snapshot_server(delegate) as address:
-        await restore_snapshot(Dialer(), address, iterate(ARCHIVE), reply_timeout=1, **ARGUMENTS)
+        await restore_snapshot(Dialer(None), address, iterate(ARCHIVE), reply_timeout=1, **ARGUMENTS)
     assert delegate.archive == ARCHIVE
 
 
@@ -200,7 +202,7 @@ async def test_save_that_ends_early_fails() -> None:
     delegate.archive = ARCHIVE[:-1]
     async with start_snapshot_server(delegate) as address:
         with pytest.raises(RequestFailed, match=f"the transfer of the snapshot from {address} failed: .* unexpected EOF"):
-            await save_snapshot(Dialer(), address, MemorySink(), stale=False, **ARGUMENTS)
+            await save_snapshot(Dialer(None), address, MemorySink(), stale=False, **ARGUMENTS)
 
 
 async def test_archive_is_not_sent_faster_than_it_is_read() -> None:
@@ -225,6 +227,6 @@ async def test_archive_is_not_sent_faster_than_it_is_read() -> None:
 
     async with start_snapshot_server(Endless()) as address:
         with pytest.raises(ConnectionResetError):
-            await save_snapshot(Dialer(), address, Slow(), stale=False, **ARGUMENTS)
+            await save_snapshot(Dialer(None), address, Slow(), stale=False, **ARGUMENTS)
         await ended.wait()
     assert sent < 50 << 20

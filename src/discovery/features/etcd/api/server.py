@@ -46,7 +46,7 @@ class EtcdServer:
         self._listeners = ListenerSet("etcd")
         gateway = Gateway(router if options.has_gateway else Router(), options)
         self._clients: Connections = Connections(
-            router, options.for_grpc(), options.create_quota(), partial(HttpConnection, gateway), guard.find_refusal
+            router, options.for_grpc(), options.create_quota(), partial(HttpConnection, gateway), find_refusal=guard.find_refusal
         )
         watches = WatchService(context)
         health = Health(backend)
@@ -88,4 +88,6 @@ def _create_monitoring_connections(pages: dict[str, PageHandler], options: EtcdO
     limits = replace(options, max_connections=_MAX_MONITORING_CONNECTIONS, max_request_bytes=0)
     gateway = Gateway(router, limits)
     gateway.pages = pages
-    return Connections(router, limits.for_grpc(), limits.create_quota(), partial(HttpConnection, gateway))
+    return Connections(
+        router, limits.for_grpc(), limits.create_quota(), partial(HttpConnection, gateway), find_refusal=lambda _: None
+    )

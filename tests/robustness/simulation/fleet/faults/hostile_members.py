@@ -139,6 +139,7 @@ class Hostile(Part):
             port=SERF_PORT,
             tags=self._draw_tags(rng, victim),
             keyring=[base64.b64decode(victim.config["encrypt"])],
+            merge_check=lambda _: None,
         )
         target = victim if victim.is_server else rng.choice(fleet.servers)
         relayed = target if rng.random() < 0.5 else None
