@@ -151,6 +151,8 @@ class SerfOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Time of day at which this node is created. The limit of Lamport times depends on it."""
     timing: Timing = LAN
     merge_check: Callable[[Sequence[Member]], None]
+    diagnose: Callable[[], tuple[int, str]] = lambda: (0, "")
+    """Source of `Ack.unix_seconds` and `Ack.problem`. The protocol does not depend on them."""
     identity_tag: str = ""
     """Name of the tag that identifies a member in addition to its name.
 
@@ -264,6 +266,7 @@ class Serf:
             timing=options.timing,
             protection=protection,
             delegate=self,
+            diagnose=options.diagnose,
             timers=self._timers,
             rng=rng,
             now=now,

@@ -340,6 +340,7 @@ class Swim:
         timing: Timing,
         protection: Protection,
         delegate: Delegate,
+        diagnose: Callable[[], tuple[int, str]],
         timers: Timers,
         rng: random.Random,
         now: float,
@@ -350,8 +351,7 @@ class Swim:
         self.counters: Counter[str] = Counter()
         self.probes_without_udp = 0
         """Number of probes that were acknowledged only over TCP since the last ack over UDP."""
-        self.diagnose: Callable[[], tuple[int, str]] = lambda: (0, "")
-        """Source of `Ack.unix_seconds` and `Ack.problem`. The protocol does not depend on them."""
+        self._diagnose = diagnose
         self.rejected_peers = RejectedPeers()
         self.is_leaving = False
         self._timing = timing
@@ -758,7 +758,7 @@ class Swim:
             raise MalformedMessage(f"ping is for a different node: {ping.node:.100}")
         ack = Ack(ping.seq_no, self._delegate.ack_payload())
         if not ping.node:
-            ack = Ack(ack.seq_no, ack.payload, *self.diagnose())
+            ack = Ack(ack.seq_no, ack.payload, *self._diagnose())
         self._send(ack, _ack_address(ping, source), now)
         if ping.source_node and self.members.get(ping.source_node) is None and not self.is_leaving:
             # The sender may know an earlier node of this name and address, which was in a different cluster.

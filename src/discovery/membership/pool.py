@@ -282,15 +282,14 @@ class GossipPool:
             unix_time=runtime.time(),
             timing=options.timing,
             merge_check=self._check_members,
+            diagnose=lambda: (int(runtime.time()), self.describe_problem()),
             identity_tag=options.identity_tag,
             has_join_addresses=options.has_join_addresses,
             reconnect_timeout=options.reconnect_timeout,
             tombstone_timeout=options.tombstone_timeout,
             leave_propagate_delay=options.leave_propagate_delay,
         )
-        serf = Serf(serf_options, protection, self._rng, runtime.monotonic())
-        serf.swim.diagnose = lambda: (int(runtime.time()), self.describe_problem())
-        return serf
+        return Serf(serf_options, protection, self._rng, runtime.monotonic())
 
     def _check_members(self, members: Sequence[Member]) -> None:
         self._options.merge_check(members)
