@@ -17,7 +17,8 @@ from typing import Any
 import msgpack
 from tests.framework.agents import SERF_PORT, Agent, fresh_address
 
-from discovery.gossip import lzw
+from discovery.gossip.codec import decompress_message
+from discovery.gossip.messages import Compressed
 
 PING, ACK, SUSPECT, ALIVE, DEAD, PUSH_PULL, COMPOUND, COMPRESSED, CHECKSUM = 0, 2, 3, 4, 5, 6, 7, 9, 12
 VERSIONS = bytes([1, 5, 2, 2, 5, 4])
@@ -43,7 +44,7 @@ def split_packet(packet: bytes) -> Iterator[tuple[int, dict[bytes, Any]]]:
     if packet[0] == CHECKSUM:
         yield from split_packet(packet[5:])
     elif packet[0] == COMPRESSED:
-        yield from split_packet(lzw.decompress(msgpack.unpackb(packet[1:], raw=True)[b"Buf"], 1 << 20))
+        yield from split_packet(decompress_message(Compressed(0, msgpack.unpackb(packet[1:], raw=True)[b"Buf"]), 1 << 20))
     elif packet[0] == COMPOUND:
         offset = 2 + 2 * packet[1]
         for length in struct.unpack_from(f">{packet[1]}H", packet, 2):

@@ -86,21 +86,10 @@ def compress(data: bytes) -> bytes:
     return out.finish()
 
 
-def decompress(data: bytes, limit: int) -> bytes:
-    """Decompress a whole stream. Raises `CorruptLzw` if it is invalid or the result exceeds `limit` bytes."""
-    steps = decompress_in_steps(data, limit)
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            result: bytes = end.value
-            return result
-
-
 def decompress_in_steps(data: bytes, limit: int) -> Generator[None, None, bytes]:
-    """Decompress like `decompress`, but in steps of about a millisecond, between which the caller can pause.
+    """Decompress a stream in steps of about a millisecond, between which the caller can pause.
 
-    Raises `CorruptLzw`.
+    Raises `CorruptLzw` if the stream is invalid or the result exceeds `limit` bytes.
     """
     out: list[bytes] = []
     size = 0

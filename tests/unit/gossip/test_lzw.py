@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.gossip.codec import unpack
-from discovery.gossip.lzw import CorruptLzw, compress, decompress
+from discovery.gossip.codec import MalformedMessage, decompress_message, unpack
+from discovery.gossip.lzw import compress
 from discovery.gossip.messages import Compressed
 
 from . import vectors
@@ -39,8 +39,8 @@ SAMPLES = {
 @pytest.mark.parametrize("data", SAMPLES.values(), ids=SAMPLES)
 def test_lzw_round_trips_with_and_without_clear_code(data: bytes) -> None:
     stream = compress(data)
-    assert decompress(stream, LIMIT) == data
-    assert decompress(add_clear_code(stream), LIMIT) == data
+    assert decompress_message(Compressed(0, stream), LIMIT) == data
+    assert decompress_message(Compressed(0, add_clear_code(stream)), LIMIT) == data
 
 
 @pytest.mark.parametrize("size", [*range(250, 264), *range(3830, 3845), *range(7670, 7690)])
@@ -48,19 +48,19 @@ def test_lzw_round_trips_near_code_width_changes(size: int) -> None:
     """Random data needs about one code per byte, so these streams end near 512 and 4096 codes."""
     data = bytes(range(256)) * 40
     data = bytes(byte ^ (index // 256 * 7 & 0xFF) for index, byte in enumerate(data))[:size]
-    assert decompress(compress(data), LIMIT) == data
+    assert decompress_message(Compressed(0, compress(data)), LIMIT) == data
 
 
 @settings(max_examples=60)
 @given(st.binary(max_size=2000), st.integers(1, 8))
 def test_lzw_round_trips_any_data(data: bytes, times: int) -> None:
-    assert decompress(compress(data * times), LIMIT) == data * times
+    assert decompress_message(Compressed(0, compress(data * times)), LIMIT) == data * times
 
 
 def test_captured_lzw_stream_recompresses_to_same_bytes() -> None:
     packed = unpack(vectors.COMPRESSED[6:], Compressed)
     assert len(packed.buf) == 141
-    plain = decompress(packed.buf, LIMIT)
+    plain = decompress_message(Compressed(0, packed.buf), LIMIT)
     assert len(plain) == 160
     assert compress(plain) == packed.buf
 
@@ -68,20 +68,20 @@ def test_captured_lzw_stream_recompresses_to_same_bytes() -> None:
 def test_lzw_decompression_stops_at_size_limit() -> None:
     bomb = compress(bytes(200_000))
     assert len(bomb) < 1000
-    assert len(decompress(bomb, 200_000)) == 200_000
-    with pytest.raises(CorruptLzw, match="exceeds 199999 bytes"):
-        decompress(bomb, 199_999)
+    assert len(decompress_message(Compressed(0, bomb), 200_000)) == 200_000
+    with pytest.raises(MalformedMessage, match="exceeds 199999 bytes"):
+        decompress_message(Compressed(0, bomb), 199_999)
 
 
 @settings(max_examples=300)
 @given(st.binary(max_size=400))
 def test_lzw_decompression_of_random_data_terminates(data: bytes) -> None:
     try:
-        assert len(decompress(data, 10_000)) <= 10_000
-    except CorruptLzw:
+        assert len(decompress_message(Compressed(0, data), 10_000)) <= 10_000
+    except MalformedMessage:
         pass
 
 
 def test_lzw_stream_without_end_code_is_corrupt() -> None:
-    with pytest.raises(CorruptLzw, match="has no end code"):
-        decompress(compress(b"cut off")[:-2], LIMIT)
+    with pytest.raises(MalformedMessage, match="has no end code"):
+        decompress_message(Compressed(0, compress(b"cut off")[:-2]), LIMIT)

@@ -1,25 +1,27 @@
 """LZW compression of gossip messages.
 
 - Decompressing compressed data returns the data.
-- Invalid data, and data that exceeds the limit when it is decompressed, raises `CorruptLzw`.
+- Invalid data, and data that exceeds the limit when it is decompressed, raises `MalformedMessage`.
 """
 
 from typing import Final
 
-from discovery.gossip.lzw import CorruptLzw, compress, decompress
+from discovery.gossip.codec import MalformedMessage, decompress_message
+from discovery.gossip.lzw import compress
+from discovery.gossip.messages import Compressed
 from tests.robustness.fuzz.target import Target
 
 _LIMIT: Final = 5000
 
 
 def _check(data: bytes) -> None:
-    assert decompress(compress(data), len(data)) == data
+    assert decompress_message(Compressed(0, compress(data)), len(data)) == data
     try:
-        decompressed = decompress(data, _LIMIT)
-    except CorruptLzw:
+        decompressed = decompress_message(Compressed(0, data), _LIMIT)
+    except MalformedMessage:
         return
     assert len(decompressed) <= _LIMIT
-    assert decompress(compress(decompressed), len(decompressed)) == decompressed
+    assert decompress_message(Compressed(0, compress(decompressed)), len(decompressed)) == decompressed
 
 
 _TEXT: Final = b"".join(b"%d green bottles, " % number for number in range(40))
