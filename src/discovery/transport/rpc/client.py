@@ -121,11 +121,10 @@ class _Dial:
 
 
 class RpcPool:
-    """Connections to servers, by address. `max_reply` is in bytes, and `keep_alive` is the time between pings in seconds."""
+    """Connections to servers, by address. `keep_alive` is the time between pings in seconds."""
 
-    def __init__(self, dialer: Dialer, *, max_reply: int = MAX_REPLY_BYTES, keep_alive: float = KEEP_ALIVE_SECONDS) -> None:
+    def __init__(self, dialer: Dialer, *, keep_alive: float = KEEP_ALIVE_SECONDS) -> None:
         self._dialer = dialer
-        self._max_reply = max_reply
         self._keep_alive = keep_alive
         self._connections: dict[str, ServerConnection] = {}
         self._dials: dict[str, _Dial] = {}
@@ -384,7 +383,7 @@ class RpcPool:
                 cancel_task(dial.task)
 
     async def _dial(self, address: str) -> "ServerConnection":
-        connection = ServerConnection(address, self._max_reply, self._keep_alive, self._remove, self._dialer.choose_cluster_id)
+        connection = ServerConnection(address, self._keep_alive, self._remove, self._dialer.choose_cluster_id)
         await self._dialer.dial(address, RPC_MULTIPLEXED, connection)
         self._connections[address] = connection
         if connection.closing:
@@ -408,8 +407,8 @@ class _Stream:
 
     __slots__ = ("parser", "query", "reply", "share")
 
-    def __init__(self, max_reply: int) -> None:
-        self.parser = msgpack_rpc.MessageParser(max_reply)
+    def __init__(self) -> None:
+        self.parser = msgpack_rpc.MessageParser(MAX_REPLY_BYTES)
         self.reply: asyncio.Future[msgpack_rpc.Message] | None = None
         self.share: Share | None = None
         self.query: tuple[str, bytes] | None = None
@@ -424,11 +423,11 @@ class ReplyReader(Generic[Reply]):
     The server may send more replies only as the earlier ones are read. `close` ends the call.
     """
 
-    def __init__(self, connection: "ServerConnection", stream_id: int, reply_type: type[Reply], max_reply: int) -> None:
+    def __init__(self, connection: "ServerConnection", stream_id: int, reply_type: type[Reply]) -> None:
         self._connection = connection
         self._stream_id = stream_id
         self._reply_type = reply_type
-        self._parser = msgpack_rpc.MessageParser(max_reply)
+        self._parser = msgpack_rpc.MessageParser(MAX_REPLY_BYTES)
         self._chunks: deque[bytes] = deque()
         self._messages: deque[msgpack_rpc.Message] = deque()
         self._error: RpcError | NoReply | None = None
@@ -482,7 +481,6 @@ class ServerConnection(MultiplexedConnection):
     def __init__(
         self,
         address: str,
-        max_reply: int,
         keep_alive: float,
         on_unusable: Callable[["ServerConnection"], None],
         choose_cluster_id: Callable[[str], str],
@@ -501,7 +499,6 @@ class ServerConnection(MultiplexedConnection):
         self.abort_reason = ""
         """Why this agent has ended the connection."""
         self._readers: dict[int, ReplyReader[Any]] = {}
-        self._max_reply = max_reply
         self._on_unusable = on_unusable
         self._choose_cluster_id = choose_cluster_id
         self._refusal_hint = _REFUSAL_HINT
@@ -539,7 +536,7 @@ class ServerConnection(MultiplexedConnection):
         if self.closing or not self.session.can_open_stream:
             raise NoReply(self.address, sent=False, reason="connection closed" + self._refusal_hint)
         stream_id = self._open_stream()
-        reader = self._readers[stream_id] = ReplyReader(self, stream_id, method.reply_type, self._max_reply)
+        reader = self._readers[stream_id] = ReplyReader(self, stream_id, method.reply_type)
         self._send_request(stream_id, 0, method, go_msgpack.encode(request))
         return reader
 
@@ -560,7 +557,7 @@ class ServerConnection(MultiplexedConnection):
 
     def _open_stream(self) -> int:
         stream_id = self.session.open_stream()
-        self._streams[stream_id] = _Stream(self._max_reply)
+        self._streams[stream_id] = _Stream()
         if not self.session.can_open_stream:
             self._on_unusable(self)
         return stream_id
