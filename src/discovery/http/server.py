@@ -199,10 +199,7 @@ class HttpServer:
 
     def _renew_key_requests(self) -> None:
         """Replace the fast path for keys, whose templates depend on the configuration."""
-        if self._connections is None:
-            return
-        self._connections.key_requests = None
-        if self._direct_keys is not None:
+        if self._connections is not None and self._direct_keys is not None:
             self._connections.key_requests = KeyRequests(
                 self.api,
                 self._direct_keys,

@@ -11,7 +11,6 @@ parsers cannot disagree about where a request ends.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from discovery.http.request.http_request import HttpRequest
@@ -149,9 +148,6 @@ class AiohttpBridge(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not self._is_closing:
             self.connection.write(bytes(data))
-
-    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        self.write(b"".join(list_of_data))
 
     def pause_reading(self) -> None:
         self.is_reading_paused = True

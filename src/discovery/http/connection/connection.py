@@ -256,7 +256,9 @@ class Connection(BaseConnection):
     @property
     def owes_response(self) -> bool:
         """Whether a client waits for a response. A stream does not count once it has started, because it may have no end."""
-        return self.exchange is not None and not self.exchange.is_streaming and not self._transport.is_closing()
+        if self.exchange is None or self._transport.is_closing():
+            return False
+        return not self.exchange.uses_aiohttp or self.exchange.state is ResponseState.PENDING
 
     def _on_deadline(self) -> None:
         is_incomplete = bool(self._unread) if self.exchange is None else self.exchange.body is not None
@@ -579,7 +581,18 @@ class Connection(BaseConnection):
         finally:
             share.close()
             exchange.share_response(None, self._fast_path)
-        return self._end_response(exchange, bool(response.keep_alive))
+        if not response.keep_alive:
+            # aiohttp closes the connection itself, after the rest of the body has arrived.
+            if not exchange.uses_aiohttp:
+                self.close()
+            return False
+        exchange.state = ResponseState.SENT
+        if exchange.body is None:
+            self._end_request()
+        else:
+            # The request ends only after the rest of its body has arrived.
+            self._release_body(exchange)
+        return True
 
     async def _write_body(self, share: Share, parts: Sequence[bytes] | LazyParts) -> None:
         """Write a response body.
@@ -597,23 +610,6 @@ class Connection(BaseConnection):
     def _on_stall(self) -> None:
         if not self.is_writable:
             self.abort("the client reads a large response too slowly, and other responses need the memory")
-
-    def _end_response(self, exchange: Exchange, keep_alive: bool) -> bool:
-        """Finish the request whose response was just sent. Return whether the connection remains open.
-
-        If the request's body is still arriving, the request ends only after the body.
-        """
-        if not keep_alive:
-            # aiohttp closes the connection itself, after the rest of the body has arrived.
-            if not exchange.uses_aiohttp:
-                self.close()
-            return False
-        exchange.state = ResponseState.SENT
-        if exchange.body is None:
-            self._end_request()
-        else:
-            self._release_body(exchange)
-        return True
 
     def restart_request(self, data: bytes) -> None:
         self.exchange = None

@@ -43,10 +43,6 @@ class Exchange(msgspec.Struct):
     subscribers: Subscribers | None = None
     """Blocking queries of other connections that wait for the same data, and will share the response."""
 
-    @property
-    def is_streaming(self) -> bool:
-        return self.uses_aiohttp and self.state is not ResponseState.PENDING
-
     def decode_body(self, data: bytes) -> tuple[bytes, int]:
         """Return the next part of the body, and the number of bytes of `data` consumed. Raise `MalformedRequest`."""
         assert self.body is not None
