@@ -299,7 +299,7 @@ def decompress_message(compressed: Compressed, limit: int) -> bytes:
             return result
 
 
-def decompress_message_in_steps(compressed: Compressed, limit: int) -> Generator[None, None, bytes]:
+def decompress_message_in_steps(compressed: Compressed, limit: int) -> Generator[bool, None, bytes]:
     """Decompress like `decompress_message`, but in steps of about a millisecond, between which the caller can pause.
 
     Raises `MalformedMessage`.

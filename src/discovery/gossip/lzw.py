@@ -86,8 +86,8 @@ def compress(data: bytes) -> bytes:
     return out.finish()
 
 
-def decompress_in_steps(data: bytes, limit: int) -> Generator[None, None, bytes]:
-    """Decompress a stream in steps of about a millisecond, between which the caller can pause.
+def decompress_in_steps(data: bytes, limit: int) -> Generator[bool, None, bytes]:
+    """Decompress a stream in steps of about a millisecond, and yield True wherever the caller can pause.
 
     Raises `CorruptLzw` if the stream is invalid or the result exceeds `limit` bytes.
     """
@@ -135,4 +135,4 @@ def decompress_in_steps(data: bytes, limit: int) -> Generator[None, None, bytes]
             if len(table) == overflow and width < _MAX_WIDTH:
                 width = width + 1
                 overflow = overflow << 1
-        yield
+        yield True

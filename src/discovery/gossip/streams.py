@@ -177,12 +177,7 @@ class StreamParser:
         if size > _INLINE_BYTES:
             yield True
         steps = decompress_message_in_steps(compressed, self._limits.stream_bytes)
-        while True:
-            try:
-                next(steps)
-            except StopIteration as end:
-                return self._replace_input(end.value)
-            yield True
+        self._replace_input((yield from steps))
 
     def _decrypt(self, kind: int) -> Generator[bool, None, int]:
         keyring = self._protection.keyring
