@@ -86,21 +86,10 @@ def compress(data: bytes) -> bytes:
     return out.finish()
 
 
-def decompress(data: bytes, limit: int) -> bytes:
-    """Decompress a whole stream. Raises `CorruptLzw` if it is invalid or the result exceeds `limit` bytes."""
-    steps = decompress_in_steps(data, limit)
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            result: bytes = end.value
-            return result
+def decompress_in_steps(data: bytes, limit: int) -> Generator[bool, None, bytes]:
+    """Decompress a stream in steps of about a millisecond, and yield True wherever the caller can pause.
 
-
-def decompress_in_steps(data: bytes, limit: int) -> Generator[None, None, bytes]:
-    """Decompress like `decompress`, but in steps of about a millisecond, between which the caller can pause.
-
-    Raises `CorruptLzw`.
+    Raises `CorruptLzw` if the stream is invalid or the result exceeds `limit` bytes.
     """
     out: list[bytes] = []
     size = 0
@@ -146,4 +135,4 @@ def decompress_in_steps(data: bytes, limit: int) -> Generator[None, None, bytes]
             if len(table) == overflow and width < _MAX_WIDTH:
                 width = width + 1
                 overflow = overflow << 1
-        yield
+        yield True

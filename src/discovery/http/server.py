@@ -14,10 +14,11 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from discovery.acl.identity import TokenUnknown
-from discovery.acl.resolver import UNRESTRICTED, Identities
+from discovery.acl.resolver import Identities
 from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError
-from discovery.http.connection.connection import Answer, ConnectionFactory, ConnectionLimits, EncodedResponse, Response
+from discovery.http.connection.connection import Answer, ConnectionFactory, EncodedResponse, Response
+from discovery.http.connection.limits import ConnectionLimits
 from discovery.http.fastpath.cached_queries import FastPath, RequestPermissions
 from discovery.http.fastpath.response_cache import CachedResponse, ResponseCache
 from discovery.http.request.context import ApiServices, RequestContext
@@ -86,11 +87,11 @@ class HttpServer:
         metrics: Metrics,
         options: HttpOptions,
         *,
-        identities: Identities = UNRESTRICTED,
-        access: AccessOptions | None = None,
+        identities: Identities,
+        access: AccessOptions,
         direct_keys: DirectKeys | None = None,
-        request_limit: RequestLimit | None = None,
-        write_audit_event: WriteRecord | None = None,
+        request_limit: RequestLimit | None,
+        write_audit_event: WriteRecord | None,
         report_slow: ReportSlowRequest | None = None,
     ) -> None:
         """Create the server, with the routes of the features of `schema`. `request_limit` is the limit of `delegate`."""
@@ -198,10 +199,7 @@ class HttpServer:
 
     def _renew_key_requests(self) -> None:
         """Replace the fast path for keys, whose templates depend on the configuration."""
-        if self._connections is None:
-            return
-        self._connections.key_requests = None
-        if self._direct_keys is not None:
+        if self._connections is not None and self._direct_keys is not None:
             self._connections.key_requests = KeyRequests(
                 self.api,
                 self._direct_keys,

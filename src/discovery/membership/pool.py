@@ -44,7 +44,6 @@ from discovery.gossip.serf import (
     SerfOptions,
     UnknownMember,
     UserEventTooLarge,
-    accept_all_members,
 )
 from discovery.gossip.serf_messages import TagsTooLarge
 from discovery.gossip.swim import GossipWarning, OutboundStream
@@ -170,7 +169,7 @@ class PoolOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Compress sent messages. Received messages may always be compressed."""
     snapshot_path: Path | None = None
     rejoin_after_leave: bool = False
-    merge_check: Callable[[Sequence[Member]], None] = accept_all_members
+    merge_check: Callable[[Sequence[Member]], None]
     """Check that raises `RefusedMerge` for members that may not be in this pool.
 
     It is called with all members of a cluster before a join, and with each new member.
@@ -283,15 +282,14 @@ class GossipPool:
             unix_time=runtime.time(),
             timing=options.timing,
             merge_check=self._check_members,
+            diagnose=lambda: (int(runtime.time()), self.describe_problem()),
             identity_tag=options.identity_tag,
             has_join_addresses=options.has_join_addresses,
             reconnect_timeout=options.reconnect_timeout,
             tombstone_timeout=options.tombstone_timeout,
             leave_propagate_delay=options.leave_propagate_delay,
         )
-        serf = Serf(serf_options, protection, self._rng, runtime.monotonic())
-        serf.swim.diagnose = lambda: (int(runtime.time()), self.describe_problem())
-        return serf
+        return Serf(serf_options, protection, self._rng, runtime.monotonic())
 
     def _check_members(self, members: Sequence[Member]) -> None:
         self._options.merge_check(members)
