@@ -17,7 +17,7 @@ class Identities(IdentityResolver, Protocol):
     def find(self, secret: str) -> Identity:
         """Return the identity for a secret, using only what this agent already knows.
 
-        Raises `TokenUnknown` if the token does not exist, or if only a call to a server could find it.
+        Raises `TokenUnknown` if the token does not exist, or if the agent would have to wait for a server or for its store.
         """
 
     def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:

@@ -14,12 +14,15 @@ function.
 A read lock would let readers await, but one slow reader could then stop the log. Here, the log never waits for a reader.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from types import CoroutineType, GeneratorType
 from typing import Final, Protocol, TypeVar, TypeVarTuple
 
+from discovery.model.query_results import Topic
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
+from discovery.state.watches import Watch
 from discovery.tasks import STEP_SECONDS, Pauses, runtime
 
 T = TypeVar("T")
@@ -64,6 +67,15 @@ class StoreReader:
         None means "unknown", so never treat it as an empty result.
         """
         return None if self._progress.is_applying else function(self._store, *arguments)
+
+    def read_on_change(self, topics: Iterable[Topic], function: Callable[[StateStore], None]) -> Watch:
+        """Call `function` once when one of the topics changes: after the entry's commands, and before any waiting read.
+
+        Unlike with `on_applied`, the replica pauses between such calls, so there can be thousands of them.
+        """
+        watch = self.watches.watch(topics)
+        watch.on_fire(partial(function, self._store))
+        return watch
 
     async def read_in_steps(self, function: Callable[[StateStore, *Arguments], Steps[T]], *arguments: *Arguments) -> T:
         """Run the generator `function(store, *arguments)` with pauses, and return its result.

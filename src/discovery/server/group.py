@@ -103,8 +103,7 @@ class Group(Generic[IdentitiesT]):
         self.identities = create_identities(replica)
         guard = Guard(
             self.identities,
-            store,
-            finish_entry=replica.finish_entry,
+            replica.reader,
             is_called_by_server=is_called_by_server,
             members=members,
             requires_key_list=options.access.requires_key_list,
@@ -112,15 +111,15 @@ class Group(Generic[IdentitiesT]):
         )
         self.guard = guard if options.access.enabled else None
         self.blocking_queries = BlockingQueries(
-            store,
+            replica.reader,
             rng,
             default_wait=options.default_query_time,
             max_wait=options.max_query_time,
-            finish_entry=replica.finish_entry,
             catch_up=self._catch_up,
             is_frozen=lambda: replica.condition.is_frozen,
         )
-        self.lock_delays = LockDelays(store)
+        self.lock_delays = LockDelays()
+        replica.reader.on_applied.append(self.lock_delays.update)
         self.dispatcher = Dispatcher(
             datacenter=options.datacenter,
             replica=replica,
@@ -169,7 +168,6 @@ class Group(Generic[IdentitiesT]):
         return self.replica.explain_condition() or self._explain_no_leader()
 
     def _on_applied(self) -> None:
-        self.lock_delays.update()
         for callback in self._context.on_applied:
             callback()
 

@@ -203,8 +203,6 @@ class Server:
         self.holds_lease: Callable[[], bool] = partial(dispatcher.may_read, "leader")
         self.context = self._create_context(agent_options)
         self.context.on_applied += (self._announce_cluster_id, self._features.notice_changes, self._apply_restriction)
-        if self.identities.missing_copies is not None:
-            self.context.on_applied.append(self.identities.missing_copies.drop_copied)
         self.raft_node.peer_access.is_removed = lambda peer: any(each.is_removed(peer) for each in self.context.protections)
         self._add_endpoints()
         self.publisher = publisher = Publisher(self.context)
@@ -263,9 +261,9 @@ class Server:
                 metrics=self._metrics,
                 log=self._log,
             )
-            missing = MissingCopies(self.store, self._primary.call)
+            missing = MissingCopies(replica.reader, self._primary.call)
         return ServerIdentityResolver(
-            self.store,
+            replica.reader,
             options.access,
             datacenter=options.datacenter,
             log=DecisionLog(runtime.time),

@@ -95,7 +95,7 @@ async def count_filtered_lists(*tokens: str) -> int:
 
     shared = _SharedResult(_Cache(), "entries")
     for token in tokens:
-        call = Call(IDENTITIES[token], r.KeyRequest(key="a", token=token), cast(Any, None), cast(Any, None))
+        call = Call(IDENTITIES[token], r.KeyRequest(key="a", token=token), cast(Any, None), False, tuple)
         await _filter_once(filter_reply, call, r.IndexedDirEntries(entries=[]), shared)
     return len(filtered)
 

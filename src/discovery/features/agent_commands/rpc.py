@@ -17,6 +17,7 @@ from discovery.server.access.call import OPEN, Call, Rule
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
 from discovery.server.execution.blocking_queries import BlockingQueries
+from discovery.state.store import StateStore
 from discovery.tasks import authors, runtime
 
 from . import schema as a
@@ -66,7 +67,7 @@ class _Commands:
         self._build_reply = server.build_reply
         # Every agent waits for commands all the time, which must not count in the metric of blocking queries.
         self._blocking_queries = BlockingQueries(
-            server.store, server.rng, finish_entry=server.replica.finish_entry, catch_up=server.dispatcher.confirm_consistency
+            server.reader, server.rng, catch_up=server.dispatcher.confirm_consistency, is_frozen=lambda: False
         )
         self._pending: dict[str, _PendingCommand] = {}
 
@@ -138,26 +139,26 @@ class _Commands:
 # --- Rules: a command needs the same permission as the request to the agent itself ---
 
 
-def _check_node(call: Call) -> None:
-    require_on_node(call, NODE, Access.WRITE, call.request.node)
+def _check_node(store: StateStore, call: Call) -> None:
+    require_on_node(store, call, NODE, Access.WRITE, call.request.node)
 
 
-def _check_send(call: Call) -> None:
-    if owner := _find_owner(call):
+def _check_send(store: StateStore, call: Call) -> None:
+    if owner := _find_owner(store, call):
         call.require_stored(SERVICE, Access.WRITE, owner, call.request.command.service_id)
     else:
-        _check_node(call)
+        _check_node(store, call)
 
 
-def _add_owner(call: Call) -> a.SendRequest:
+def _add_owner(store: StateStore, call: Call) -> a.SendRequest:
     """Tell the agent what `_check_send` has permitted, because the catalog may differ from the agent's own services."""
     request: a.SendRequest = call.request
-    return replace(request, owner=_find_owner(call))
+    return replace(request, owner=_find_owner(store, call))
 
 
-def _find_owner(call: Call) -> str:
+def _find_owner(store: StateStore, call: Call) -> str:
     """Return the name of the service that the command applies to. Empty: the catalog has none."""
     request: a.SendRequest = call.request
-    check = call.store.catalog.find_check(request.node, request.command.check_id)
-    service = call.store.catalog.find_service(request.node, (check or request.command).service_id)
+    check = store.catalog.find_check(request.node, request.command.check_id)
+    service = store.catalog.find_service(request.node, (check or request.command).service_id)
     return service.service if service is not None else ""

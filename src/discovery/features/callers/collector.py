@@ -24,6 +24,7 @@ from discovery.base.identifiers import Address, fold
 from discovery.model.server_members import ALIVE, Member, parse_server
 from discovery.server.access.call import SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.tasks import keep_running, runtime
 from discovery.tasks.ticks import sleep_until_tick
 from discovery.telemetry import fields
@@ -282,7 +283,7 @@ def _encode_notes(members: list[Member], now: int) -> list[bytes]:
     return [r.encode(r.Record(one.name, now, first=now if r.TAG in one.tags else start, unverified_until=now)) for one in members]
 
 
-def check_report(call: Call) -> None:
+def check_report(_store: StateStore, call: Call) -> None:
     call.require("node", WRITE, call.request.node)
 
 

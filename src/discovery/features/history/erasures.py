@@ -22,6 +22,7 @@ from discovery.acl.permissions import KEY, NODE, OPERATOR
 from discovery.base.errors import InvalidRequest, NotFound
 from discovery.server.access.call import READ, SERVERS_ONLY, WRITE, Call, Rule
 from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.syntax.go_text import go_quote
 from discovery.tasks import runtime
 
@@ -102,24 +103,24 @@ class _Endpoints:
             raise InvalidRequest(f"the leader does not know {go_quote(request.node)} as a member of the cluster yet")
 
 
-def _check_report(call: Call) -> None:
+def _check_report(_store: StateStore, call: Call) -> None:
     require_recorder(call)
     for prefix in call.request.prefixes:
         require_tree(call, READ, prefix)
 
 
-def _keep_unreadable(call: Call) -> s.ErasuresRequest:
+def _keep_unreadable(store: StateStore, call: Call) -> s.ErasuresRequest:
     """Return the request with `kept` set to the node's earlier reports whose prefixes the token may not read.
 
     These reports stay stored. If the token could withdraw them, an erasure would no longer list the node as pending.
     """
     request: s.ErasuresRequest = call.request
-    reports = (recorder.prefixes for recorder in call.store.feature(State).list_recorders(request.node))
+    reports = (recorder.prefixes for recorder in store.feature(State).list_recorders(request.node))
     allows_tree = call.identity.authorizer.allows_tree
     return replace(request, kept=[prefixes for prefixes in reports if not all(allows_tree(READ, each) for each in prefixes)])
 
 
-def _check_erase(call: Call) -> None:
+def _check_erase(_store: StateStore, call: Call) -> None:
     """Require `operator:write` and write access to the keys, or read access to both for a request that only reads the status.
 
     Write access to the keys is not enough, because an application could then hide its changes and prevent their rollback.

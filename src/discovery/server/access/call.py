@@ -1,6 +1,7 @@
 """The types `Rule`, which says what an RPC method requires of a token, and `Call`, the request that a rule examines."""
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
@@ -9,8 +10,11 @@ from msgspec.structs import replace
 from discovery.acl.identity import Identity
 from discovery.acl.instances import authorize_imports
 from discovery.acl.permissions import OPERATOR, Access, Permission
+from discovery.base.errors import NoLeader, OutcomeUnknown
 from discovery.model.rpc.requests import QueryMeta, QueryOptions, QuerySource
 from discovery.model.server_members import Member
+from discovery.replication.store_reader import StoreReader
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches
 from discovery.wire import go_msgpack
@@ -39,18 +43,16 @@ def identify_query(request: Any) -> bytes:
 
 
 class Call(msgspec.Struct, frozen=True):
-    """A request with the identity of its valid token, and the store against which its permissions are checked.
+    """A request with the identity of its valid token.
 
-    `requires_key_list` says whether listing keys needs the access `list` (`enable_key_list_policy`). A filter must await
-    `finish_entry` before it reads the store.
+    `requires_key_list` says whether listing keys needs the access `list` (`enable_key_list_policy`).
     """
 
     identity: Identity
     request: Any
-    store: StateStore
-    finish_entry: Callable[[], Awaitable[None]]
-    requires_key_list: bool = False
-    members: Callable[[], Iterable[Member]] = tuple
+    reader: StoreReader
+    requires_key_list: bool
+    members: Callable[[], Iterable[Member]]
     """Returns the members of the LAN pool."""
 
     def for_imports(self) -> "Call":
@@ -89,7 +91,7 @@ class Call(msgspec.Struct, frozen=True):
         return reply if reply.results_filtered_by_acls == is_reported else replace(reply, results_filtered_by_acls=is_reported)
 
 
-def _allow(_call: Call) -> None:
+def _allow(_store: StateStore, _call: Call) -> None:
     """Accept every request with a valid token."""
 
 
@@ -97,10 +99,10 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     """Access rule for one RPC method.
 
     - `check` raises `PermissionDenied` if the token may not make the request.
-    - `find_refusals` checks long requests, and pauses while it does. It may raise `PermissionDenied` too. If single operations
+    - `find_refusals` checks long requests in steps. It may raise `PermissionDenied` too. If single operations
       are refused, it returns the reply that lists them. Otherwise it returns None.
     - `prepare` returns the request to execute, if `filter` or the endpoint needs a different one than the client sent.
-    - `filter` removes from a reply what the token may not see.
+    - `filter` removes from a reply what the token may not see. It can await, so it reads through `Call.reader`.
     - `may_hide` is for queries that select by a name or value. Reporting that `filter` has removed something would confirm that
       the guessed name exists. So the reply reports what `may_hide` returns instead: whether the token's rules could hide a
       result. It returns None if the query cannot be used for such a guess.
@@ -114,11 +116,11 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
       or belongs to another Raft group.
     """
 
-    check: Callable[[Call], None] = _allow
-    find_refusals: Callable[[Call], Awaitable[Any]] | None = None
+    check: Callable[[StateStore, Call], None] = _allow
+    find_refusals: Callable[[StateStore, Call], Steps[Any]] | None = None
     filter: Callable[[Call, Any], Awaitable[Any]] | None = None
-    prepare: Callable[[Call], Any] | None = None
-    may_hide: Callable[[Call], bool | None] | None = None
+    prepare: Callable[[StateStore, Call], Any] | None = None
+    may_hide: Callable[[StateStore, Call], bool | None] | None = None
     redact: Callable[[Call, str], str] | None = None
     is_open: bool = False
     servers_only: bool = False
@@ -126,10 +128,12 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     keeps_index: bool = False
 
 
-def requires(resource: str, access: Access, name_of: Callable[[Any], str] = lambda request: "") -> Callable[[Call], None]:
+def requires(
+    resource: str, access: Access, name_of: Callable[[Any], str] = lambda request: ""
+) -> Callable[[StateStore, Call], None]:
     """Return a function for `Rule.check` that requires one permission. `name_of` gets the object's name from the request."""
 
-    def check(call: Call) -> None:
+    def check(_store: StateStore, call: Call) -> None:
         call.require(resource, access, name_of(call.request))
 
     return check
@@ -142,13 +146,13 @@ OPERATOR_READ: Final = Rule(check=requires(OPERATOR, READ))
 OPERATOR_WRITE: Final = Rule(check=requires(OPERATOR, WRITE))
 
 
-def when_selecting(has_selector: Callable[[Any], object], *resources: str) -> Callable[[Call], bool | None]:
+def when_selecting(has_selector: Callable[[Any], object], *resources: str) -> Callable[[StateStore, Call], bool | None]:
     """Return a function for `Rule.may_hide`, for a method that lists objects of the types `resources`.
 
     `has_selector` returns whether a request asks for only a part of the list, for example by node metadata. For such a request,
     the returned function says whether the token lacks read access to any such object. For other requests, it returns None.
     """
-    return lambda call: not call.sees_all(resources) if has_selector(call.request) else None
+    return lambda _store, call: not call.sees_all(resources) if has_selector(call.request) else None
 
 
 def keep(field: str, is_visible: Callable[[Call, Any], bool], *resources: str) -> Callable[[Call, Any], Awaitable[Any]]:
@@ -170,3 +174,21 @@ def keep(field: str, is_visible: Callable[[Call, Any], bool], *resources: str) -
 async def select(call: Call, items: Any, is_visible: Callable[[Call, T], bool]) -> list[T]:
     """Return the items for which `is_visible` is true. In a long list, pause so that other tasks can run."""
     return [item async for batch in in_batches(items) for item in batch if is_visible(call, item)]
+
+
+async def select_with_store(call: Call, items: Sequence[T], is_visible: Callable[[StateStore, Call, T], bool]) -> list[T]:
+    """Select items like `select`, with a predicate that reads the store."""
+
+    def select_batch(store: StateStore, batch: Iterable[T]) -> list[T]:
+        return [item for item in batch if is_visible(store, call, item)]
+
+    return [item async for batch in in_batches(items) for item in await call.reader.read(select_batch, batch)]
+
+
+@contextmanager
+def after_write() -> Iterator[None]:
+    """Keep a read that completes the reply to a write from raising `NoLeader`, after which the caller would write again."""
+    try:
+        yield
+    except NoLeader as error:
+        raise OutcomeUnknown from error

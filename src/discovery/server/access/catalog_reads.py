@@ -13,7 +13,10 @@ from discovery.acl.permissions import NODE, SERVICE
 from discovery.model.records import CheckServiceNode, HealthCheck, Node, NodeCoordinate, NodeService, ServiceNode, ServiceSummary
 from discovery.model.rpc import requests as r
 from discovery.model.service_summaries import SummaryBuilder
-from discovery.tasks import Pauses, run_in_steps
+from discovery.state.containers.chunks import Chunks
+from discovery.state.containers.tables import Steps
+from discovery.state.store import StateStore
+from discovery.tasks import Pauses
 
 from .call import READ, Call, ReplyT, select
 
@@ -38,7 +41,7 @@ def sees_check(call: Call, check: HealthCheck) -> bool:
     return call.allows(NODE, READ, check.node) and (not check.service_name or call.allows(SERVICE, READ, check.service_name))
 
 
-def check_instances(call: Call) -> None:
+def check_instances(_store: StateStore, call: Call) -> None:
     """Raise `PermissionDenied` for a health query for the proxies or gateways of a service that the token may not read.
 
     Returning an empty list instead would look like an outage.
@@ -69,7 +72,7 @@ async def _filter_service_query(call: Call, reply: ReplyT, field: str, is_visibl
     return reply if len(visible) == len(rows) else call.mark_filtered(reply, **{field: visible})
 
 
-def may_hide_instances(call: Call) -> bool | None:
+def may_hide_instances(_store: StateStore, call: Call) -> bool | None:
     """Return whether the token's rules could hide instances or checks of the requested service (see `Rule.may_hide`)."""
     return instances.may_hide_instances(call.identity.authorizer, call.request)
 
@@ -77,7 +80,7 @@ def may_hide_instances(call: Call) -> bool | None:
 # --- Nodes with their services ----------------------------------------------------------------------------------------
 
 
-def may_hide_on_node(call: Call) -> bool | None:
+def may_hide_on_node(store: StateStore, call: Call) -> bool | None:
     """Return the value of `results_filtered_by_acls` for a query about one node, without revealing whether a hidden node exists.
 
     The request may name the node by a prefix of its ID. Return None if it is safe to report whether the filter has really removed
@@ -86,7 +89,7 @@ def may_hide_on_node(call: Call) -> bool | None:
     name: str = call.request.node
     if not call.allows(NODE, READ, name):
         return True
-    return None if call.sees_all((NODE,)) or call.store.catalog.find_node(name) is not None else False
+    return None if call.sees_all((NODE,)) or store.catalog.find_node(name) is not None else False
 
 
 def _sees_service(call: Call, service: NodeService) -> bool:
@@ -187,12 +190,15 @@ async def filter_summaries(call: Call, reply: r.IndexedServiceSummaries) -> r.In
     return call.mark_filtered(reply, services=list(visible.values()))
 
 
+def _list_instances(store: StateStore) -> Steps[Chunks[CheckServiceNode]]:
+    yield from store.catalog.node_rows.build_outdated()
+    return store.catalog_reads.service_dump(None).value
+
+
 async def _add_instances(call: Call, summaries: dict[str, SummaryBuilder]) -> None:
     """Add the visible instances to the summaries of their services."""
-    await run_in_steps(call.store.catalog.node_rows.build_outdated())
-    await call.finish_entry()
     pauses = Pauses()
-    for chunk in call.store.catalog_reads.service_dump(None).value:
+    for chunk in await call.reader.read_in_steps(_list_instances):
         await pauses.pause_if_due()
         for row in chunk:
             summary = summaries.get(row.service.service)

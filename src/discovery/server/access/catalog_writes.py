@@ -14,7 +14,6 @@ from discovery.model.rpc import requests as r
 from discovery.model.server_members import ALIVE, id_of
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses
 
 from .call import WRITE, Call
 
@@ -45,14 +44,14 @@ class _Catalog:
         return [entry for kind, name in names if (entry := self._store.config_entries.get(kind, name).value) is not None]
 
 
-def create_rules(call: Call) -> RegistrationRules:
-    return RegistrationRules(call.identity, _Catalog(call.store))
+def create_rules(store: StateStore, call: Call) -> RegistrationRules:
+    return RegistrationRules(call.identity, _Catalog(store))
 
 
-def require_on_node(call: Call, resource: str, access: Access, name: str) -> None:
+def require_on_node(store: StateStore, call: Call, resource: str, access: Access, name: str) -> None:
     """Require a permission for a node, or for the sessions on it."""
     call.require(resource, access, name)
-    stored = call.store.catalog.find_node(name)
+    stored = store.catalog.find_node(name)
     if stored is not None and stored.node != name:
         call.require_stored(resource, access, stored.node)
 
@@ -60,37 +59,31 @@ def require_on_node(call: Call, resource: str, access: Access, name: str) -> Non
 # --- Registration -----------------------------------------------------------------------------------------------------
 
 
-async def check_registration(call: Call) -> None:
+def check_registration(store: StateStore, call: Call) -> Steps[None]:
     """Require the permissions for a registration, which may have thousands of checks."""
-    pauses = Pauses()
-    for _ in _require_registration(call, create_rules(call), call.request):
-        await pauses.pause_if_due()
-        await call.finish_entry()
+    return _require_registration(store, call, create_rules(store, call), call.request)
 
 
-async def find_refused_registrations(call: Call) -> r.RegisterManyResponse | None:
+def find_refused_registrations(store: StateStore, call: Call) -> Steps[r.RegisterManyResponse | None]:
     """Return an error for each registration of a bulk request that the token may not make, or None."""
-    rules = create_rules(call)
+    rules = create_rules(store, call)
     errors: list[r.TxnError] = []
-    pauses = Pauses()
     for number, registration in enumerate(call.request.registrations):
         try:
-            for _ in _require_registration(call, rules, registration):
-                await pauses.pause_if_due()
-                await call.finish_entry()
+            yield from _require_registration(store, call, rules, registration)
         except PermissionDenied as error:
             errors.append(r.TxnError(op_index=number, what=error.text))
+            yield
     return r.RegisterManyResponse(errors=errors) if errors else None
 
 
-def _require_registration(call: Call, rules: RegistrationRules, request: r.RegisterRequest) -> Steps[None]:
+def _require_registration(store: StateStore, call: Call, rules: RegistrationRules, request: r.RegisterRequest) -> Steps[None]:
     """Raise `PermissionDenied` unless the token may make this registration. Yields between checks, so that the caller can pause.
 
-    Write access to the node is needed only if the registration changes the node. After a pause, the caller must await
-    `finish_entry`: a check whose owner is missing in a half-applied state would count as free.
+    Write access to the node is needed only if the registration changes the node.
     """
-    if call.store.catalog.changes_node(request):
-        require_node_change(call, request.node, request.id)
+    if store.catalog.changes_node(request):
+        require_node_change(store, call, request.node, request.id)
     if request.service is not None:
         rules.require_service(request.node, request.service)
     yield
@@ -99,18 +92,18 @@ def _require_registration(call: Call, rules: RegistrationRules, request: r.Regis
         yield
 
 
-def require_node_change(call: Call, name: str, node_id: str) -> None:
+def require_node_change(store: StateStore, call: Call, name: str, node_id: str) -> None:
     """Require write access to the node `name`, and to the node that currently has `node_id`, which the write would remove."""
-    present = call.store.catalog.nodes.find_by_id(node_id) if node_id else None
-    if present is not None and present.node != name and _is_renamed(call, present, name):
+    present = store.catalog.nodes.find_by_id(node_id) if node_id else None
+    if present is not None and present.node != name and _is_renamed(store, call, present, name):
         call.require(NODE, WRITE, name)
         return
-    require_on_node(call, NODE, WRITE, name)
+    require_on_node(store, call, NODE, WRITE, name)
     if present is not None:
         call.require_stored(NODE, WRITE, present.node)
 
 
-def _is_renamed(call: Call, node: Node, name: str) -> bool:
+def _is_renamed(store: StateStore, call: Call, node: Node, name: str) -> bool:
     """Return whether gossip shows that the agent of `node` has restarted under the unused name `name`.
 
     Such a rename needs no permission for the old name, because the agent's token may cover only the new name.
@@ -118,7 +111,7 @@ def _is_renamed(call: Call, node: Node, name: str) -> bool:
     Forged gossip could thus make a node lose its services. But a forger can already achieve that with a false report that the
     agent has left. Only servers are protected against such reports, so the result is always False for a server.
     """
-    catalog = call.store.catalog
+    catalog = store.catalog
     if not isinstance(call.request, r.RegisterRequest) or catalog.find_service(node.node, CONSUL_SERVICE) is not None:
         return False
     if catalog.find_node(name) not in (None, node) or catalog.find_check(node.node, SERF_CHECK_ID) is None:
@@ -130,7 +123,7 @@ def _is_renamed(call: Call, node: Node, name: str) -> bool:
 # --- Deregistration ---------------------------------------------------------------------------------------------------
 
 
-def check_deregistration(call: Call) -> None:
+def check_deregistration(store: StateStore, call: Call) -> None:
     """Require the permissions for a deregistration. Raises `PermissionDenied` and `InvalidRequest`.
 
     If the token may not write the node, an unknown service or check raises `InvalidRequest`. Agents expect that error for a
@@ -139,19 +132,19 @@ def check_deregistration(call: Call) -> None:
     request: r.DeregisterRequest = call.request
     if not call.allows(NODE, WRITE, request.node):
         if request.service_id:
-            if call.store.catalog.find_service(request.node, request.service_id) is None:
+            if store.catalog.find_service(request.node, request.service_id) is None:
                 raise InvalidRequest(f"Unknown service '{request.service_id}'", kind=ErrorKind.NOT_REGISTERED)
-        elif request.check_id and call.store.catalog.find_check(request.node, request.check_id) is None:
+        elif request.check_id and store.catalog.find_check(request.node, request.check_id) is None:
             raise InvalidRequest(f"Unknown check '{request.check_id}'", kind=ErrorKind.NOT_REGISTERED)
-    require_deregistration(call, request.node, request.service_id, request.check_id)
+    require_deregistration(store, call, request.node, request.service_id, request.check_id)
 
 
-def require_deregistration(call: Call, node: str, service_id: str, check_id: str = "") -> None:
+def require_deregistration(store: StateStore, call: Call, node: str, service_id: str, check_id: str = "") -> None:
     """Require the permission to remove a node, a service or a check.
 
     Write access to the node is always enough. For a service or one of its checks, write access to the service is enough too.
     """
-    check = call.store.catalog.find_check(node, check_id) if check_id and not service_id else None
-    service = call.store.catalog.find_service(node, check.service_id if check is not None else service_id)
+    check = store.catalog.find_check(node, check_id) if check_id and not service_id else None
+    service = store.catalog.find_service(node, check.service_id if check is not None else service_id)
     if service is None or not call.allows(SERVICE, WRITE, service.service):
-        require_on_node(call, NODE, WRITE, node)
+        require_on_node(store, call, NODE, WRITE, node)

@@ -5,6 +5,7 @@ from typing import Final
 from discovery.acl.permissions import INTENTION, MESH, OPERATOR, SERVICE, Access
 from discovery.model.mesh.config_entries import SERVICE_INTENTIONS
 from discovery.model.rpc import requests as r
+from discovery.state.store import StateStore
 
 from .call import READ, Call
 
@@ -14,7 +15,7 @@ OPERATOR_KINDS: Final = frozenset({"control-plane-request-limit", "rate-limit"})
 PUBLIC_KINDS: Final = frozenset({"proxy-defaults", "mesh"})
 
 
-def check_entry_read(call: Call) -> None:
+def check_entry_read(_store: StateStore, call: Call) -> None:
     request: r.ConfigEntryQuery = call.request
     if request.kind not in PUBLIC_KINDS:
         call.require(*find_read_permission(request.kind, request.name))

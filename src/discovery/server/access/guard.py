@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from discovery.acl.identity import UNKNOWN_ACCESSOR, Identity, PermissionDenied
+from discovery.acl.instances import may_hide_instances
 from discovery.acl.permissions import Access
 from discovery.acl.resolver import Identities
 from discovery.base.errors import DiscoveryError, InvalidRequest
@@ -16,11 +17,12 @@ from discovery.model.rpc.delegate import ROW_BYTES, SharedResult, WatchedReply
 from discovery.model.rpc.methods import PEER_READS, Method
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions, ServiceSpecificRequest
 from discovery.model.server_members import Member
+from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
 from discovery.tasks import authors, interrupted_by, release_in_steps
 
 from .call import Call, Rule, identify_query, select
-from .catalog_reads import may_hide_instances, sees_instance
+from .catalog_reads import sees_instance
 from .keys import sees_key
 
 
@@ -35,25 +37,22 @@ def refuse_caller(method: str) -> NoReturn:
 class Guard:
     """Checks requests before they are executed, and filters the replies.
 
-    `finish_entry` is awaited before each decision, because a log entry may be half applied. `is_called_by_server` returns whether
-    the current request comes from a server of this datacenter. `is_main_group` is True if `store` belongs to the Raft group that
-    stores the tokens, so that its indexes can be compared with theirs.
+    `is_called_by_server` returns whether the current request comes from a server of this datacenter. `is_main_group` is True if
+    `reader` belongs to the Raft group that stores the tokens, so that its indexes can be compared with theirs.
     """
 
     def __init__(
         self,
         resolver: Identities,
-        store: StateStore,
+        reader: StoreReader,
         *,
-        finish_entry: Callable[[], Awaitable[None]],
         is_called_by_server: Callable[[], bool],
-        members: Callable[[], Iterable[Member]] = tuple,
-        requires_key_list: bool = False,
-        is_main_group: bool = True,
+        members: Callable[[], Iterable[Member]],
+        requires_key_list: bool,
+        is_main_group: bool,
     ) -> None:
         self._resolver = resolver
-        self._store = store
-        self._finish_entry = finish_entry
+        self._reader = reader
         self._is_called_by_server = is_called_by_server
         self._requires_key_list = requires_key_list
         self._members = members
@@ -73,9 +72,12 @@ class Guard:
         call = await self._check(rule, method, request)
         if method.write:
             authors.set_token(call.identity.known_accessor, call.identity.description)
-        if rule.find_refusals is not None and (refusals := await rule.find_refusals(call)) is not None:
+        if (
+            rule.find_refusals is not None
+            and (refusals := await self._reader.read_in_steps(rule.find_refusals, call)) is not None
+        ):
             return WatchedReply(refusals)
-        prepared = rule.prepare(call) if rule.prepare is not None else request
+        prepared = await self._reader.read(rule.prepare, call) if rule.prepare is not None else request
         # This index is taken before the read, so that the result has all changes up to it.
         lowest_index = self._find_lowest_index(rule, call)
         if getattr(request, "min_query_index", 0):
@@ -106,7 +108,7 @@ class Guard:
             filtered, shared = await _filter_once(rule.filter, call, watched.reply, watched.shared)
         if filtered is not watched.reply:
             await release_in_steps(watched.reply, keep=filtered)
-        if rule.may_hide is not None and (may_hide := rule.may_hide(call)) is not None:
+        if rule.may_hide is not None and (may_hide := await self._reader.read(rule.may_hide, call)) is not None:
             filtered = call.report_filtering(filtered, may_hide)
         if lowest_index and lowest_index > filtered.index:
             filtered = replace(filtered, index=lowest_index, data_index=filtered.index or 1)
@@ -120,23 +122,23 @@ class Guard:
         is_raised = self._is_main_group and rule.filter and not rule.keeps_index and isinstance(call.request, QueryOptions)
         return call.identity.changed_index if is_raised else 0
 
-    def check_now(self, rule: Rule, request: Any) -> Identity | None:
+    def check_now(self, store: StateStore, rule: Rule, request: Any) -> Identity | None:
         """Check a request without waiting, and return the identity of its token. Raises `PermissionDenied`.
 
-        The rule must have no filter, and no log entry may be half applied. Return None if the caller must use `execute` instead,
+        The rule must have no filter. Return None if the caller must use `execute` instead,
         because another datacenter may know the token, or because the rule changes the request.
         """
         call = self._identify_now(request.token, request)
         if call is None:
             return None
-        rule.check(call)
-        return call.identity if rule.prepare is None or rule.prepare(call) is request else None
+        rule.check(store, call)
+        return call.identity if rule.prepare is None or rule.prepare(store, call) is request else None
 
-    def hide_entries(self, entries: list[DirEntry | None], token: str) -> list[DirEntry | None]:
-        """Replace the entries that a token may not read by None. No log entry may be half applied."""
+    def hide_entries(self, store: StateStore, entries: list[DirEntry | None], token: str) -> list[DirEntry | None]:
+        """Replace the entries that a token may not read by None."""
         call = self._identify_now(token)
         keys = {entry.key for entry in entries if entry is not None}
-        hidden = keys if call is None else {key for key in keys if not sees_key(call, key)}
+        hidden = keys if call is None else {key for key in keys if not sees_key(store, call, key)}
         if not hidden:
             return entries
         return [None if entry is None or entry.key in hidden else entry for entry in entries]
@@ -152,19 +154,18 @@ class Guard:
             return None
         if identity.accessor_id == UNKNOWN_ACCESSOR:
             return None
-        return Call(identity, request, self._store, self._finish_entry, self._requires_key_list, self._members)
+        return Call(identity, request, self._reader, self._requires_key_list, self._members)
 
     async def _check(self, rule: Rule, method: Method[Any, Any], request: Any) -> Call:
         call = await self._identify(getattr(request, "token", ""), request)
         if method in PEER_READS and request.peer_name:
             call = call.for_imports()
-        rule.check(call)
+        await self._reader.read(rule.check, call)
         return call
 
     async def _identify(self, token: str, request: Any = None) -> Call:
         identity = await self._resolver.resolve(token)
-        await self._finish_entry()
-        return Call(identity, request, self._store, self._finish_entry, self._requires_key_list, self._members)
+        return Call(identity, request, self._reader, self._requires_key_list, self._members)
 
     async def require(self, token: str, resource: str, access: Access) -> None:
         """Require one permission of a token, for a request that is not an RPC method and so has no rule.
@@ -181,7 +182,7 @@ class Guard:
         if request.peer_name:
             call = call.for_imports()
         visible = await select(call, instances, sees_instance)
-        may_hide = may_hide_instances(call)
+        may_hide = may_hide_instances(call.identity.authorizer, request)
         is_filtered = len(visible) < len(instances) if may_hide is None else may_hide
         return call.report_filtering(IndexedCheckServiceNodes(nodes=visible), is_filtered)
 

@@ -13,9 +13,10 @@ from discovery.acl.permissions import KEY, NODE, Access
 from discovery.model.deregister_everywhere import build_limited_value, build_marker_prefix, has_marker_value, parse_marker_key
 from discovery.model.records import DirEntry
 from discovery.model.rpc import requests as r
+from discovery.state.store import StateStore
 from discovery.tasks import in_batches, runtime
 
-from .call import READ, WRITE, Call, select
+from .call import READ, WRITE, Call, select_with_store
 from .catalog_writes import require_deregistration, require_on_node
 
 _DELETIONS: Final = ("delete", "delete-cas")
@@ -24,122 +25,122 @@ _MAX_UNKNOWN_ID_LENGTH: Final = 256
 _MAX_CLOCK_ERROR_SECONDS: Final = 3600
 
 
-def sees_key(call: Call, key: str) -> bool:
-    return call.allows(KEY, READ, key) or _owns_marker(call, key)
+def sees_key(store: StateStore, call: Call, key: str) -> bool:
+    return call.allows(KEY, READ, key) or _owns_marker(store, call, key)
 
 
-def _owns_marker(call: Call, key: str) -> bool:
+def _owns_marker(store: StateStore, call: Call, key: str) -> bool:
     """Return whether `key` is a deregistration marker for a node that the token may write.
 
     Other tokens must not see the marker, because its key contains the ID of one of the node's services.
     """
-    marker = _parse_marker(call, key)
+    marker = _parse_marker(store, call, key)
     return marker is not None and call.allows(NODE, WRITE, marker[0])
 
 
-def _parse_marker(call: Call, key: str) -> tuple[str, str] | None:
+def _parse_marker(store: StateStore, call: Call, key: str) -> tuple[str, str] | None:
     """Return the node and the service id that a deregistration marker's key names, or None for an ordinary key.
 
     For the prefix that all markers of a node share, the service id is empty.
     """
     marker = parse_marker_key(key)
-    node = call.store.catalog.find_node(marker[0]) if marker is not None else None
+    node = store.catalog.find_node(marker[0]) if marker is not None else None
     return marker if marker is None or node is None else (node.node, marker[1])
 
 
-def sees_entry(call: Call, entry: DirEntry) -> bool:
-    return sees_key(call, entry.key)
+def sees_entry(store: StateStore, call: Call, entry: DirEntry) -> bool:
+    return sees_key(store, call, entry.key)
 
 
-def require_key_read(call: Call, key: str) -> None:
-    if not sees_key(call, key):
+def require_key_read(store: StateStore, call: Call, key: str) -> None:
+    if not sees_key(store, call, key):
         call.refuse(KEY, READ, key)
 
 
-def require_key_write(call: Call, verb: str, entry: DirEntry, *, is_in_transaction: bool = False) -> None:
+def require_key_write(store: StateStore, call: Call, verb: str, entry: DirEntry, *, is_in_transaction: bool = False) -> None:
     """Raise `PermissionDenied` unless the token may execute the operation `verb` on a key."""
     marker = parse_marker_key(entry.key)
     if marker is None:
         call.require(KEY, WRITE, entry.key)
         return
-    if not _owns_marker(call, entry.key):
-        require_deregistration(call, *marker)
+    if not _owns_marker(store, call, entry.key):
+        require_deregistration(store, call, *marker)
     # `limit_marker` does not apply to transactions.
-    is_allowed = verb in ("set", "cas") and _is_valid_marker(call, entry, *marker)
-    if verb not in _DELETIONS and not (is_allowed and not (is_in_transaction and _find_limit(call, entry))):
+    is_allowed = verb in ("set", "cas") and _is_valid_marker(store, call, entry, *marker)
+    if verb not in _DELETIONS and not (is_allowed and not (is_in_transaction and _find_limit(store, call, entry))):
         raise PermissionDenied(
             "Permission denied: this key is reserved for a marker of /v1/catalog/deregister-everywhere. Choose another key. "
             "If you have used that endpoint, check the service ID and the clock of the agent."
         )
 
 
-def _is_valid_marker(call: Call, entry: DirEntry, node: str, service_id: str) -> bool:
+def _is_valid_marker(store: StateStore, call: Call, entry: DirEntry, node: str, service_id: str) -> bool:
     return (
         has_marker_value(entry)
         and entry.key.startswith(build_marker_prefix(node))
         and entry.flags / 1000 <= runtime.time() + _MAX_CLOCK_ERROR_SECONDS
-        and (0 < len(service_id) <= _MAX_UNKNOWN_ID_LENGTH or call.store.catalog.find_service(node, service_id) is not None)
+        and (0 < len(service_id) <= _MAX_UNKNOWN_ID_LENGTH or store.catalog.find_service(node, service_id) is not None)
     )
 
 
-def _find_limit(call: Call, entry: DirEntry) -> str:
+def _find_limit(store: StateStore, call: Call, entry: DirEntry) -> str:
     """Return the name of the only service that the deregistration marker `entry` may remove.
 
     Return an empty string if there is no such limit, for example because the token may write the node or `entry` is not a marker.
     """
-    marker = _parse_marker(call, entry.key)
-    service = call.store.catalog.find_service(*marker) if marker and not call.allows(NODE, WRITE, marker[0]) else None
+    marker = _parse_marker(store, call, entry.key)
+    service = store.catalog.find_service(*marker) if marker and not call.allows(NODE, WRITE, marker[0]) else None
     return service.service if service is not None else ""
 
 
-def require_tree_write(call: Call, prefix: str) -> None:
+def require_tree_write(store: StateStore, call: Call, prefix: str) -> None:
     """Require write access to all keys that can exist under `prefix`."""
     marker = parse_marker_key(prefix)
     if marker is not None:
-        if not _owns_marker(call, prefix):
-            require_on_node(call, NODE, WRITE, marker[0])
+        if not _owns_marker(store, call, prefix):
+            require_on_node(store, call, NODE, WRITE, marker[0])
     elif not call.identity.authorizer.allows_tree(WRITE, prefix):
         call.refuse(KEY, WRITE, prefix, is_prefix=True)
 
 
-def require_list(call: Call, prefix: str) -> None:
+def require_list(store: StateStore, call: Call, prefix: str) -> None:
     """Require the `list` permission for a key prefix, if `enable_key_list_policy` is set."""
-    if call.requires_key_list and not call.allows(KEY, Access.LIST, prefix) and not _owns_marker(call, prefix):
+    if call.requires_key_list and not call.allows(KEY, Access.LIST, prefix) and not _owns_marker(store, call, prefix):
         call.refuse(KEY, Access.LIST, prefix)
 
 
 # --- Rules of the methods ---------------------------------------------------------------------------------------------
 
 
-def check_get(call: Call) -> None:
-    require_key_read(call, call.request.key)
+def check_get(store: StateStore, call: Call) -> None:
+    require_key_read(store, call, call.request.key)
 
 
-def check_apply(call: Call) -> None:
+def check_apply(store: StateStore, call: Call) -> None:
     request: r.KVSRequest = call.request
     if request.op == "delete-tree":
-        require_tree_write(call, request.dir_ent.key)
+        require_tree_write(store, call, request.dir_ent.key)
     else:
-        require_key_write(call, request.op, request.dir_ent)
+        require_key_write(store, call, request.op, request.dir_ent)
 
 
-def limit_marker(call: Call) -> r.KVSRequest:
+def limit_marker(store: StateStore, call: Call) -> r.KVSRequest:
     """Return the request to execute. If it writes a deregistration marker, add the service name that the token may remove.
 
     A marker tells an agent to remove the service with a certain ID. On the agent, that ID may belong to a service with a
     different name, for which the token has no permission. The added name keeps the agent from removing that service.
     """
     request: r.KVSRequest = call.request
-    service = _find_limit(call, request.dir_ent)
+    service = _find_limit(store, call, request.dir_ent)
     return replace(request, dir_ent=replace(request.dir_ent, value=build_limited_value(service))) if service else request
 
 
-def check_list(call: Call) -> None:
-    require_list(call, call.request.key)
+def check_list(store: StateStore, call: Call) -> None:
+    require_list(store, call, call.request.key)
 
 
-def check_list_keys(call: Call) -> None:
-    require_list(call, call.request.prefix)
+def check_list_keys(store: StateStore, call: Call) -> None:
+    require_list(store, call, call.request.prefix)
 
 
 def may_hide_below(call: Call, prefix: str) -> bool | None:
@@ -150,11 +151,11 @@ def may_hide_below(call: Call, prefix: str) -> bool | None:
 async def filter_entries(call: Call, reply: r.IndexedDirEntries) -> r.IndexedDirEntries:
     if not reply.entries or call.identity.authorizer.allows_all(KEY, READ):
         return reply
-    visible = await select(call, reply.entries, sees_entry)
+    visible = await select_with_store(call, reply.entries, sees_entry)
     return reply if len(visible) == len(reply.entries) else call.mark_filtered(reply, entries=visible or None)
 
 
-def prepare_list_keys(call: Call) -> Any:
+def prepare_list_keys(_store: StateStore, call: Call) -> Any:
     """Return the request without its separator, unless the token may read all keys.
 
     The filter needs the whole keys, because a token sees a folder only if it may read a key in that folder.
@@ -169,7 +170,7 @@ async def filter_keys(call: Call, reply: r.IndexedKeyList) -> r.IndexedKeyList:
     request: r.KeyListRequest = call.request
     if not reply.keys or call.identity.authorizer.allows_all(KEY, READ):
         return reply
-    visible = await select(call, reply.keys, sees_key)
+    visible = await select_with_store(call, reply.keys, sees_key)
     is_complete = len(visible) == len(reply.keys)
     if request.seperator:
         visible = await _cut_keys(visible, request.prefix, request.seperator)

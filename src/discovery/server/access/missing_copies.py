@@ -27,6 +27,7 @@ from discovery.base.errors import DiscoveryError
 from discovery.model import acl as a
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply, Request
+from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
 
 from .sources import NO_ORIGINALS, Originals
@@ -40,11 +41,12 @@ class MissingCopies:
     They are stored by the secret of the token that needs them. `call_primary` executes a request in the primary datacenter.
     """
 
-    def __init__(self, store: StateStore, call_primary: Callable[[Method[Any, Any], Any], Awaitable[Any]]) -> None:
-        self._store = store
+    def __init__(self, reader: StoreReader, call_primary: Callable[[Method[Any, Any], Any], Awaitable[Any]]) -> None:
+        self._reader = reader
         self._call_primary = call_primary
         self._originals: BoundedMap[str, Originals] = BoundedMap(_CAPACITY)
-        self._version = store.acl.version
+        self._version: object = None
+        reader.on_applied.append(self._drop_copied)
 
     def get(self, secret: str) -> Originals:
         return self._originals.get(secret, NO_ORIGINALS)
@@ -59,12 +61,9 @@ class MissingCopies:
             await self._fetch_originals(a.build_token_row(reply.token))
         return reply
 
-    def drop_copied(self) -> None:
-        """Forget the fetched policies and roles that replication has now copied, so that a deletion of the copy takes effect.
-
-        Call this method whenever log entries have been applied.
-        """
-        acl = self._store.acl
+    def _drop_copied(self, store: StateStore) -> None:
+        """Forget the fetched policies and roles that now have a copy, so that a deletion of the copy takes effect."""
+        acl = store.acl
         if acl.version is not self._version:
             self._version = acl.version
             for originals in self._originals.values():
@@ -81,11 +80,14 @@ class MissingCopies:
             request = a.PolicyBatchRequest(token=token.secret, policy_ids=ids)
             return (await self._call_primary(methods.ACL_POLICY_RESOLVE, request)).policies or ()
 
-        roles = await _read_own(read_roles, [key for key in token.roles if key not in self._store.acl.roles.rows])
-        acl = self._store.acl
-        all_roles = [*roles.values(), *acl.linked(token.roles, acl.roles)]
-        linked = {*token.policies, *(link.id for role in all_roles for link in role.policies or ())}
-        policies = await _read_own(read_policies, sorted(key for key in linked if key not in acl.policies.rows))
+        def list_missing_policies(store: StateStore) -> list[str]:
+            all_roles = [*roles.values(), *store.acl.linked(token.roles, store.acl.roles)]
+            linked = {*token.policies, *(link.id for role in all_roles for link in role.policies or ())}
+            return sorted(key for key in linked if key not in store.acl.policies.rows)
+
+        missing_roles = await self._reader.read(lambda store: [key for key in token.roles if key not in store.acl.roles.rows])
+        roles = await _read_own(read_roles, missing_roles)
+        policies = await _read_own(read_policies, await self._reader.read(list_missing_policies))
         if roles or policies:
             self._originals.put(token.secret, Originals(policies, roles))
             # Copies may have arrived meanwhile.

@@ -34,7 +34,9 @@ from discovery.model import acl as a
 from discovery.model.acl import TokenRow
 from discovery.model.rpc import methods
 from discovery.model.rpc.methods import Method, Reply, Request
-from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID, AccessControl
+from discovery.replication.store_reader import StoreReader
+from discovery.state.acl import ANONYMOUS_SECRET, GLOBAL_MANAGEMENT_ID
+from discovery.state.store import StateStore
 from discovery.tasks import runtime, start_task
 
 from .sources import list_sources
@@ -107,13 +109,13 @@ class RemoteTokens:
         known = self._compared.get(secret)
         return known is not None and self._is_fresh(known)
 
-    async def require_current_copies(self, token: TokenRow, acl: AccessControl) -> None:
-        """Raise `PermissionDenied` unless a token, its roles and its policies in `acl` equal those of the primary datacenter."""
+    async def require_current_copies(self, token: TokenRow, reader: StoreReader) -> None:
+        """Raise `PermissionDenied` unless a token, its roles and its stored policies equal those of the primary datacenter."""
         if self.has_current_copies(token.secret):
             return
         started = self._clock()
         try:
-            problem = "" if await self._compare(token, acl) else "they differ"
+            problem = "" if await self._compare(token, reader) else "they differ"
         except DiscoveryError as error:
             problem = error.text
         if problem:
@@ -123,19 +125,20 @@ class RemoteTokens:
             )
         self._compared.put(token.secret, _Known(token, started))
 
-    async def _compare(self, token: TokenRow, acl: AccessControl) -> bool:
+    async def _compare(self, token: TokenRow, reader: StoreReader) -> bool:
         primary = self._options.primary_datacenter
         secret = self._options.tokens.replication
         original = (await self._fetch(token.secret)).token if self._options.replicate_tokens and not token.local else token
         if original is None:
             return False
-        if _list_grants(original, acl, self._datacenter) != _list_grants(token, acl, self._datacenter):
+        if await reader.read(lambda store: self._list_grants(store, original) != self._list_grants(store, token)):
             return False
         policy_ids = {*token.policies, *original.policies}
         if role_ids := sorted({*token.roles, *original.roles}):
             roles_request = a.RoleBatchRequest(datacenter=primary, token=secret, role_ids=role_ids)
             roles = (await self._call(primary, methods.ACL_ROLE_BATCH_READ, roles_request)).roles or ()
-            if {role.id: role.hash for role in roles} != {role.id: role.hash for role in acl.linked(role_ids, acl.roles)}:
+            role_copies = await reader.read(lambda store: store.acl.linked(role_ids, store.acl.roles))
+            if {role.id: role.hash for role in roles} != {role.id: role.hash for role in role_copies}:
                 return False
             policy_ids.update(link.id for role in roles for link in role.policies or ())
         # The global management policy is not compared: its rules never change, and operators need it to repair the replication.
@@ -144,7 +147,8 @@ class RemoteTokens:
             return True
         request = a.PolicyBatchRequest(datacenter=primary, token=secret, policy_ids=wanted)
         policies = (await self._call(primary, methods.ACL_POLICY_BATCH_READ, request)).policies or ()
-        return {each.id: each.hash for each in policies} == {each.id: each.hash for each in acl.linked(wanted, acl.policies)}
+        copies = await reader.read(lambda store: store.acl.linked(wanted, store.acl.policies))
+        return {each.id: each.hash for each in policies} == {each.id: each.hash for each in copies}
 
     def _is_fresh(self, known: _Known) -> bool:
         return 0 <= self._clock() - known.fetched < self._options.cache_ttl
@@ -174,10 +178,9 @@ class RemoteTokens:
             return _Known(TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET), self._clock())
         raise error
 
+    def _list_grants(self, store: StateStore, token: TokenRow) -> set[str]:
+        """Return the texts of all rules that a token has, so that a replicated token can be compared with its original.
 
-def _list_grants(token: TokenRow, acl: AccessControl, datacenter: str) -> set[str]:
-    """Return the texts of all rules that a token has, so that a replicated token can be compared with its original.
-
-    Comparing their links would not work, because a copy keeps its links to deleted policies and roles.
-    """
-    return {source.rules for source in list_sources(acl, token, datacenter)}
+        Comparing their links would not work, because a copy keeps its links to deleted policies and roles.
+        """
+        return {source.rules for source in list_sources(store.acl, token, self._datacenter)}

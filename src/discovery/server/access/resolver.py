@@ -7,6 +7,7 @@ row and the version of the ACL data, so a lookup only has to compare those two. 
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -21,9 +22,11 @@ from discovery.acl.settings import AccessOptions
 from discovery.base.errors import DiscoveryError, NoLeader
 from discovery.model.acl import Permissions, TokenRow
 from discovery.replication import condition
-from discovery.state.acl import ANONYMOUS_SECRET
+from discovery.replication.store_reader import StoreReader
+from discovery.state.acl import ANONYMOUS_SECRET, POLICIES, ROLES, TOKENS, AccessControl
 from discovery.state.store import StateStore
-from discovery.tasks import runtime
+from discovery.state.watches import Watch
+from discovery.tasks import OrderedSet, runtime
 from discovery.telemetry import Sample
 
 from .missing_copies import MissingCopies
@@ -53,6 +56,10 @@ def is_expired(token: TokenRow, now: float) -> bool:
     return bool(token.expires) and token.expires <= now * 1e9
 
 
+def find_token(store: StateStore, secret: str) -> TokenRow | None:
+    return store.acl.find_token(secret)
+
+
 class ServerIdentityResolver:
     """Finds the token and the permissions for a secret on one server (`acl.identity.IdentityResolver`).
 
@@ -66,37 +73,52 @@ class ServerIdentityResolver:
 
     def __init__(
         self,
-        store: StateStore,
+        reader: StoreReader,
         options: AccessOptions,
         *,
         datacenter: str,
         log: DecisionLog,
-        uses: TokenUseLog | None = None,
-        wait_for_state: Callable[[], Awaitable[None]] | None = None,
-        find_source: Callable[[], condition.Source] = lambda: "own",
-        ask_leader: Callable[[str], Awaitable[Permissions]] | None = None,
-        primary: RemoteTokens | None = None,
+        uses: TokenUseLog,
+        wait_for_state: Callable[[], Awaitable[None]],
+        find_source: Callable[[], condition.Source],
+        ask_leader: Callable[[str], Awaitable[Permissions]],
+        primary: RemoteTokens | None,
         clock: Callable[[], float] | None = None,
-        missing_copies: MissingCopies | None = None,
-        duration: Sample | None = None,
+        missing_copies: MissingCopies | None,
+        duration: Sample,
     ) -> None:
         self.enabled = options.enabled
-        self._duration = duration or Sample()
+        self._duration = duration
         self.own_decisions = None
         self.log = log
         self.missing_copies = missing_copies
         self._clock = clock or runtime.current().clock.time
-        self.uses = uses or TokenUseLog(self._clock())
+        self.uses = uses
         self._primary = primary
         self._trusts_copies = options.replicate_tokens and not options.denies_in_outage
         self._find_source = find_source
         self._ask_leader = ask_leader
-        self._store = store
+        self._reader = reader
         self._options = options
         self._datacenter = datacenter
         self._wait_for_state = wait_for_state
         self._authorizers = AuthorizerCache(allow_by_default=options.allow_by_default)
         self._resolved: dict[str, _Resolved] = {}
+        self._found: dict[str, _Resolved] = {}
+        """Results of `find` since the last ACL change. With them, cached responses are served even during a long entry."""
+        self._unstarted: OrderedSet[_PermissionsWatch] = OrderedSet()
+        """Watches that were created during the current entry."""
+        if self.enabled:
+            self._forget_found()
+            reader.on_applied.append(self._start_watches)
+
+    def _forget_found(self) -> None:
+        self._found.clear()
+        self._reader.watches.watch((TOKENS, POLICIES, ROLES)).on_fire(self._forget_found)
+
+    def _start_watches(self, store: StateStore) -> None:
+        while self._unstarted:
+            next(iter(self._unstarted)).compare(store)
 
     async def resolve(self, secret: str) -> Identity:
         if not self.enabled:
@@ -104,37 +126,39 @@ class ServerIdentityResolver:
         started = runtime.monotonic()
         try:
             secret = secret or ANONYMOUS_SECRET
-            if self._ask_leader is not None and self._find_source() in _AT_LEADER:
+            if self._find_source() in _AT_LEADER:
                 with suppress(NoLeader):
                     return self._identify_reply(await self._ask_leader(secret))
-            return self._identify_valid(secret, await self.resolve_token(secret))
+            return await self._reader.read(self._identify_valid, secret, await self.resolve_token(secret))
         finally:
             self._duration.observe(runtime.monotonic() - started)
 
     def _identify_reply(self, reply: Permissions) -> Identity:
         if not reply.found:
-            return self._identify_unknown()
+            return self._identify_unknown(needs_bootstrap=bool(self._reader.try_read(self._needs_bootstrap)))
         authorizer = self.authorize(reply.accessor_id, [policy.rules for policy in reply.policies or ()])
         return Identity(authorizer, reply.accessor_id, reply.description, self.log, reply.changed_index)
 
-    def _identify_unknown(self) -> Identity:
+    def _identify_unknown(self, *, needs_bootstrap: bool) -> Identity:
         if self._options.report_only:
             # Clients may have sent any token before ACLs were enabled.
             return Identity(self.authorize(UNKNOWN_ACCESSOR, []), UNKNOWN_ACCESSOR, log=self.log)
-        raise TokenUnknown(needs_bootstrap=self._needs_bootstrap())
+        raise TokenUnknown(needs_bootstrap=needs_bootstrap)
 
     async def resolve_token(self, secret: str) -> TokenRow | None:
         """Return the token that has this secret, or None. The token may have expired.
 
-        After the call, the caller may read the store at once. Raises `DiscoveryError` if the token cannot be checked now.
+        Raises `DiscoveryError` if the token cannot be checked now.
         """
         await self._require_state()
-        stored = self._store.acl.find_token(secret)
+        stored = await self._reader.read(find_token, secret)
         if self._primary is None:
             return stored
         # The first copies include the anonymous token. Before them, an operator needs a token to set the replication token.
         uses_copy = self._options.replicate_tokens and (
-            stored is not None or secret == ANONYMOUS_SECRET or ANONYMOUS_ACCESSOR in self._store.acl.tokens.rows
+            stored is not None
+            or secret == ANONYMOUS_SECRET
+            or await self._reader.read(lambda store: ANONYMOUS_ACCESSOR in store.acl.tokens.rows)
         )
         if uses_copy and self._trusts_copies:
             return stored
@@ -142,15 +166,14 @@ class ServerIdentityResolver:
         token = await self._primary.find(ANONYMOUS_SECRET if uses_copy and (stored is None or stored.local) else secret)
         await self._require_state()
         if token is not None and uses_copy:
-            token = self._store.acl.find_token(secret)
+            token = await self._reader.read(find_token, secret)
         if token is not None and self._options.denies_in_outage:
-            await self._primary.require_current_copies(token, self._store.acl)
+            await self._primary.require_current_copies(token, self._reader)
             await self._require_state()
         return token
 
     async def _require_state(self) -> None:
-        if self._wait_for_state is not None:
-            await self._wait_for_state()
+        await self._wait_for_state()
         source = self._find_source()
         may_use_store = source == "own" or (source == "leader, or own" and not self._options.denies_in_outage)
         if not (may_use_store or self._options.report_only):
@@ -160,24 +183,42 @@ class ServerIdentityResolver:
             )
 
     def find(self, secret: str) -> Identity:
-        """Return the identity of a secret from this server's state, without waiting. No log entry may be half applied.
+        """Return the identity of a secret from this server's state, without waiting.
 
-        Raises `TokenUnknown` for an unknown secret, and whenever only the leader or the primary datacenter could decide.
+        Raises `TokenUnknown` for an unknown secret, and whenever only the leader or the primary datacenter could decide. It may
+        also do so while an entry is half applied.
         """
         if not self.enabled:
             return EVERYONE
         secret = secret or ANONYMOUS_SECRET
+        self._require_own_decision(secret)
+        now = self._clock()
+        if (known := self._found.get(secret)) is not None and now < known.expires:
+            self.uses.last_uses[known.token.accessor] = now
+            return known.identity
+        if (identity := self._reader.try_read(self._find_stored, secret)) is None:
+            raise TokenUnknown
+        return identity
+
+    def _require_own_decision(self, secret: str) -> None:
         primary = self._primary
         if self._find_source() in _AT_LEADER:
             raise TokenUnknown
         # Without replication, stored tokens are left over from a time with it.
         if primary and not (self._trusts_copies or (self._options.replicate_tokens and primary.has_current_copies(secret))):
             raise TokenUnknown
-        return self._identify_valid(secret, self._store.acl.find_token(secret))
 
-    def _identify_valid(self, secret: str, token: TokenRow | None) -> Identity:
+    def _find_stored(self, store: StateStore, secret: str) -> Identity:
+        # A permissions watch can run before `_forget_found`, and its callback must not find the old identity.
+        self._found.pop(secret, None)
+        identity = self._identify_valid(store, secret, store.acl.find_token(secret))
+        if secret in self._resolved and len(self._found) < _CAPACITY:
+            self._found[secret] = self._resolved[secret]
+        return identity
+
+    def _identify_valid(self, store: StateStore, secret: str, token: TokenRow | None) -> Identity:
         """Return the identity of a stored or fetched token. Raises `TokenUnknown` if it is None or has expired."""
-        acl = self._store.acl
+        acl = store.acl
         now = self._clock()
         known = self._resolved.get(secret)
         if known is not None and known.token is token and known.version is acl.version and now < known.expires:
@@ -188,8 +229,8 @@ class ServerIdentityResolver:
             token = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET)
         if token is None or is_expired(token, now):
             self._resolved.pop(secret, None)
-            return self._identify_unknown()
-        identity = self.identify(token)
+            return self._identify_unknown(needs_bootstrap=self._needs_bootstrap(store))
+        identity = self.identify(acl, token)
         self.uses.last_uses[token.accessor] = now
         # Entries of deleted tokens remain until they are the oldest, so the limit follows the number of existing tokens.
         if len(self._resolved) >= min(_CAPACITY, _MIN_CAPACITY + 2 * len(acl.tokens.rows)):
@@ -198,27 +239,41 @@ class ServerIdentityResolver:
         return identity
 
     def on_change(self, secret: str, callback: Callable[[], None]) -> Callable[[], None]:
-        if self.enabled and self._find_source() in _AT_LEADER:
+        if not self.enabled:
+            return lambda: None
+        if self._find_source() in _AT_LEADER:
             # A frozen state reports no changes, so the caller has to resolve the token again.
             return asyncio.get_running_loop().call_later(_FROZEN_RECHECK_SECONDS, callback).cancel
         secret = secret or ANONYMOUS_SECRET
-        known = self._resolved.get(secret) if self._primary and not self._options.replicate_tokens else None
-        find = partial(self.find, secret) if known is None else partial(self.identify, known.token)
-        return _PermissionsWatch(find, self._store, secret, callback).cancel
+        known = self._resolved.get(secret)
+        fetched = known.token if known and self._primary and not self._options.replicate_tokens else None
+        watch = _PermissionsWatch(self._reader, partial(self._find_key, secret, fetched), secret, callback, self._unstarted)
+        if self._reader.try_read(watch.start) is None:
+            watch.start_after_entry(None if known is None else known.identity.authorizer.key)
+        return watch.cancel
 
-    def _needs_bootstrap(self) -> bool:
+    def _find_key(self, secret: str, fetched: TokenRow | None, store: StateStore) -> str | None:
+        """Return the key of a token's permissions, or None if this server cannot resolve the token."""
+        with suppress(DiscoveryError):
+            if fetched is not None:
+                return self.identify(store.acl, fetched).authorizer.key
+            self._require_own_decision(secret)
+            return self._find_stored(store, secret).authorizer.key
+        return None
+
+    def _needs_bootstrap(self, store: StateStore) -> bool:
         """Return whether the ACLs still need a bootstrap. A secondary datacenter cannot tell, and returns False."""
-        return self._options.primary_datacenter in ("", self._datacenter) and not self._store.acl.bootstrap_index
+        return self._options.primary_datacenter in ("", self._datacenter) and not store.acl.bootstrap_index
 
-    def identify(self, token: TokenRow) -> Identity:
+    def identify(self, acl: AccessControl, token: TokenRow) -> Identity:
         """Return the identity of a token. Raises `InvalidRules` if one of its policies cannot be read."""
-        authorizer = self.authorize(token.accessor, [source.rules for source in self.list_sources(token)])
-        return Identity(authorizer, token.accessor, token.description, self.log, self._store.acl.find_last_change(token))
+        authorizer = self.authorize(token.accessor, [source.rules for source in self.list_sources(acl, token)])
+        return Identity(authorizer, token.accessor, token.description, self.log, acl.find_last_change(token))
 
-    def list_sources(self, token: TokenRow) -> list[Source]:
+    def list_sources(self, acl: AccessControl, token: TokenRow) -> list[Source]:
         """Return all rules that a token has in this datacenter."""
         originals = NO_ORIGINALS if self.missing_copies is None else self.missing_copies.get(token.secret)
-        return list(list_sources(self._store.acl, token, self._datacenter, originals))
+        return list(list_sources(acl, token, self._datacenter, originals))
 
     def authorize(self, accessor: str, rules: list[str]) -> Authorizer:
         """Return the authorizer that decides by `rules`, the texts of all rules of the token with this accessor."""
@@ -226,36 +281,39 @@ class ServerIdentityResolver:
         return ReportingAuthorizer(authorizer, accessor, self.log) if self._options.report_only else authorizer
 
 
+@dataclass(eq=False, repr=False)
 class _PermissionsWatch:
     """Watch that calls `callback` when a token's permissions change or the token is deleted.
 
     It is a class because a closure would refer to itself, and so form a reference cycle.
     """
 
-    def __init__(self, find: Callable[[], Identity], store: StateStore, secret: str, callback: Callable[[], None]) -> None:
-        self._find = find
-        self._store = store
-        self._secret = secret
-        self._callback = callback
-        self._permissions = self._find_permissions()
-        self._start()
+    reader: StoreReader
+    find_key: Callable[[StateStore], str | None]
+    secret: str
+    callback: Callable[[], None]
+    unstarted: "OrderedSet[_PermissionsWatch]"
+    _key: str | None = None
+    _watch: Watch | None = None
 
     def cancel(self) -> None:
-        self._watch.cancel()
+        self.unstarted.discard(self)
+        if self._watch is not None:
+            self._watch.cancel()
 
-    def _start(self) -> None:
-        acl = self._store.acl
-        self._watch = self._store.watches.watch(acl.permissions_topics(acl.find_token(self._secret)))
-        self._watch.on_fire(self._compare)
+    def start(self, store: StateStore) -> Watch:
+        self._key = self.find_key(store)
+        self._watch = self.reader.read_on_change(store.acl.permissions_topics(find_token(store, self.secret)), self.compare)
+        return self._watch
 
-    def _find_permissions(self) -> str | None:
-        try:
-            return self._find().authorizer.key
-        except DiscoveryError:
-            return None
+    def start_after_entry(self, last_key: str | None) -> None:
+        self._key = last_key
+        self.unstarted.add(self)
 
-    def _compare(self) -> None:
-        if self._find_permissions() == self._permissions:
-            self._start()
-        else:
-            self._callback()
+    def compare(self, store: StateStore) -> None:
+        self.unstarted.discard(self)
+        former = self._key
+        self.start(store)
+        if self._key != former:
+            self.cancel()
+            self.callback()

@@ -8,9 +8,10 @@ from discovery.acl.identity import PermissionDenied
 from discovery.acl.permissions import NODE, SERVICE, Access
 from discovery.acl.registrations import RegistrationRules
 from discovery.model.rpc import requests as r
-from discovery.tasks import Pauses
+from discovery.state.containers.tables import Steps
+from discovery.state.store import StateStore
 
-from .call import Call, select
+from .call import Call, after_write, select_with_store
 from .catalog_reads import sees_node, sees_service
 from .catalog_writes import create_rules, require_node_change
 from .keys import require_key_read, require_key_write, require_list, require_tree_write, sees_key
@@ -20,36 +21,34 @@ _DELETES: Final = ("delete", "delete-cas")
 _KEY_CHECKS: Final = ("check-index", "check-session")
 
 
-async def find_refusals(call: Call) -> r.TxnResponse | None:
-    errors = await _find_errors(call)
+def find_refusals(store: StateStore, call: Call) -> Steps[r.TxnResponse | None]:
+    errors = yield from _find_errors(store, call)
     return r.TxnResponse(errors=errors) if errors else None
 
 
-async def find_read_refusals(call: Call) -> r.TxnReadResponse | None:
-    errors = await _find_errors(call)
+def find_read_refusals(store: StateStore, call: Call) -> Steps[r.TxnReadResponse | None]:
+    errors = yield from _find_errors(store, call)
     return r.TxnReadResponse(errors=errors) if errors else None
 
 
-async def _find_errors(call: Call) -> list[r.TxnError]:
+def _find_errors(store: StateStore, call: Call) -> Steps[list[r.TxnError]]:
     errors: list[r.TxnError] = []
-    rules = create_rules(call)
-    pauses = Pauses()
+    rules = create_rules(store, call)
     for number, op in enumerate(call.request.ops):
-        await pauses.pause_if_due()
-        await call.finish_entry()
+        yield
         try:
-            _check(call, op, rules)
+            _check(store, call, op, rules)
         except PermissionDenied as error:
             errors.append(r.TxnError(op_index=number, what=error.text))
     return errors
 
 
-def _check(call: Call, op: r.TxnOp, rules: RegistrationRules) -> None:
+def _check(store: StateStore, call: Call, op: r.TxnOp, rules: RegistrationRules) -> None:
     """Check the permission for one operation of a transaction. The results of `get` operations are filtered afterwards."""
     if op.kv is not None:
-        _check_key(call, op.kv)
+        _check_key(store, call, op.kv)
     elif op.node is not None and op.node.verb != "get":
-        require_node_change(call, op.node.node.node, op.node.node.id)
+        require_node_change(store, call, op.node.node.node, op.node.node.id)
     elif op.service is not None and op.service.verb != "get":
         rules.require_service(op.service.node, op.service.service, is_removal=op.service.verb in _DELETES)
     elif op.check is not None and op.check.verb != "get":
@@ -57,43 +56,46 @@ def _check(call: Call, op: r.TxnOp, rules: RegistrationRules) -> None:
         rules.require_check(check.node, check.check_id or check.name, check.service_id)
 
 
-def _check_key(call: Call, op: r.TxnKVOp) -> None:
+def _check_key(store: StateStore, call: Call, op: r.TxnKVOp) -> None:
     key = op.dir_ent.key
     if op.verb == "get-tree":
-        require_list(call, key)
+        require_list(store, call, key)
     elif op.verb == "delete-tree":
-        require_tree_write(call, key)
+        require_tree_write(store, call, key)
     elif op.verb in _KEY_CHECKS:
-        require_key_read(call, key)
+        require_key_read(store, call, key)
     elif op.verb not in _GETS:
-        require_key_write(call, op.verb, op.dir_ent, is_in_transaction=True)
+        require_key_write(store, call, op.verb, op.dir_ent, is_in_transaction=True)
 
 
 async def filter_results(call: Call, reply: r.TxnResponse) -> r.TxnResponse:
-    visible = await select(call, reply.results or (), _sees_result)
+    with after_write():
+        visible = await select_with_store(call, reply.results or (), _sees_result)
     return reply if len(visible) == len(reply.results or ()) else replace(reply, results=visible)
 
 
 async def filter_read_results(call: Call, reply: r.TxnReadResponse) -> r.TxnReadResponse:
-    visible = await select(call, reply.results or (), _sees_result)
+    visible = await select_with_store(call, reply.results or (), _sees_result)
     return reply if len(visible) == len(reply.results or ()) else call.mark_filtered(reply, results=visible)
 
 
-def may_hide(call: Call) -> bool:
+def may_hide(store: StateStore, call: Call) -> bool:
     """Return whether the token's rules could hide results of a read-only transaction (see `Rule.may_hide`)."""
-    return any(_may_hide_result(call, op) for op in call.request.ops)
+    return any(_may_hide_result(store, call, op) for op in call.request.ops)
 
 
-def _may_hide_result(call: Call, op: r.TxnOp) -> bool:
+def _may_hide_result(store: StateStore, call: Call, op: r.TxnOp) -> bool:
     if op.kv is None:
         return not call.sees_all((NODE, SERVICE))
     key = op.kv.dir_ent.key
-    return not (call.identity.authorizer.allows_tree(Access.READ, key) if op.kv.verb == "get-tree" else sees_key(call, key))
+    return not (
+        call.identity.authorizer.allows_tree(Access.READ, key) if op.kv.verb == "get-tree" else sees_key(store, call, key)
+    )
 
 
-def _sees_result(call: Call, result: r.TxnResult) -> bool:
+def _sees_result(store: StateStore, call: Call, result: r.TxnResult) -> bool:
     if result.kv is not None:
-        return sees_key(call, result.kv.key)
+        return sees_key(store, call, result.kv.key)
     if result.node is not None:
         return sees_node(call, result.node)
     if result.service is not None:

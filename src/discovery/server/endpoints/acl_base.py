@@ -19,13 +19,15 @@ from discovery.model.commands import AclDelete, AclSet
 from discovery.model.query_results import QueryResult
 from discovery.model.rpc.methods import Method, Reply
 from discovery.model.rpc.requests import QueryOptions, Request
-from discovery.server.access.call import READ, SELF_CHECKED, WRITE
+from discovery.replication.store_reader import Arguments
+from discovery.server.access.call import READ, SELF_CHECKED, WRITE, after_write
 from discovery.server.access.resolver import is_expired
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
 from discovery.tasks import authors, runtime
 
 T = TypeVar("T")
+Row = TypeVar("Row")
 RequestT = TypeVar("RequestT", bound=Request)
 
 StubT = TypeVar("StubT", bound=msgspec.Struct)
@@ -76,7 +78,7 @@ class AclService:
         """Add a blocking query whose result becomes the reply's field `field`. If `access` is None, it needs no permission."""
 
         async def handle(_: AclService, request: QueryT) -> Any:
-            result = await self.query(request, lambda _: read(self.acl, request), access)
+            result = await self.query(request, lambda acl, _: read(acl, request), access)
             return self.server.build_reply(method.reply_type, request, result.index, **{field: result.value})
 
         self.add(method, handle, allow_stale=True)
@@ -94,9 +96,14 @@ class AclService:
 
         self.add(method, handle)
 
-    @property
-    def acl(self) -> AccessControl:
-        return self.server.store.acl
+    async def read(self, function: Callable[[AccessControl, *Arguments], T], *arguments: *Arguments) -> T:
+        """Return `function(acl, *arguments)`, like `StoreReader.read`."""
+        return await self.server.reader.read(lambda store: function(store.acl, *arguments))
+
+    async def show_written(self, show: Callable[[AccessControl, Row], T], row: Row) -> T:
+        """Return the reply to the request that has written `row`."""
+        with after_write():
+            return await self.read(show, row)
 
     @property
     def primary(self) -> str:
@@ -158,9 +165,9 @@ class AclService:
         finally:
             self.server.acl_deletions -= keys
 
-    def find_caller(self, request: Request) -> TokenRow:
+    def find_caller(self, acl: AccessControl, request: Request) -> TokenRow:
         """Return the caller's token from this server's state. Raises `TokenUnknown`."""
-        token = self.acl.find_token(request.token or ANONYMOUS_SECRET)
+        token = acl.find_token(request.token or ANONYMOUS_SECRET)
         if token is None or is_expired(token, runtime.time()):
             raise TokenUnknown
         return token
@@ -177,14 +184,16 @@ class AclService:
         return reply
 
     async def query(
-        self, request: QueryOptions, read: Callable[[Identity | None], QueryResult[T]], access: Access | None = READ
+        self,
+        request: QueryOptions,
+        read: Callable[[AccessControl, Identity | None], QueryResult[T]],
+        access: Access | None = READ,
     ) -> QueryResult[T]:
         """Run a blocking query, and check the caller's `access` to the ACLs before each read, unless `access` is None."""
 
         async def run() -> QueryResult[T]:
             identity = None if access is None else await self.authorize(request, access)
-            await self.server.replica.finish_entry()
-            return read(identity)
+            return await self.read(read, identity)
 
         return await self.server.blocking_queries.run_long(run, request.min_query_index, request.max_query_time / 1e9)
 

@@ -62,8 +62,7 @@ async def _apply(service: AclService, request: a.LegacyApplyRequest) -> str:
             raise InvalidRequest("Invalid ACL Type")
         check_length(given.rules)
         await asyncio.to_thread(translate, given.rules)
-        await service.server.replica.finish_entry()
-    existing = service.acl.find_token(given.id) if given.id else None
+    existing = await service.read(AccessControl.find_token, given.id) if given.id else None
     if existing is not None and (request.op == "delete" or given.type == CLIENT):
         await service.server.access_duty.revocations.record(existing, is_deleted=request.op == "delete")
     if request.op == "delete":
@@ -92,7 +91,7 @@ def _get(acl: AccessControl, request: a.LegacyReadRequest) -> QueryResult[list[L
 
 
 async def _list(service: AclService, request: a.LegacyReadRequest) -> a.LegacyResponse:
-    result = await service.query(request, lambda _: service.acl.read(list(service.acl.tokens.rows.values()), TOKENS), WRITE)
+    result = await service.query(request, lambda acl, _: acl.read(list(acl.tokens.rows.values()), TOKENS), WRITE)
     now = runtime.time()
     shown = [_show(row) async for batch in in_batches(result.value) for row in batch if not is_expired(row, now)]
     tokens = sorted((token for token in shown if token is not None), key=lambda token: token.id)

@@ -50,22 +50,21 @@ def _list_policies(acl: AccessControl, _request: a.PolicyListRequest) -> QueryRe
 
 def _resolve_policies(service: AclService, acl: AccessControl, request: a.PolicyBatchRequest) -> QueryResult[list[AclPolicy]]:
     """Return the requested policies of the caller's own token. Agents use this to evaluate permissions themselves."""
-    token = service.find_caller(request)
+    token = service.find_caller(acl, request)
     own = {*token.policies, *(link.id for role in acl.linked(token.roles, acl.roles) for link in role.policies or ())}
     _require_own(service, token, request.policy_ids or (), own)
     return QueryResult(0, acl.linked(dict.fromkeys(request.policy_ids or ()), acl.policies), (POLICIES,))
 
 
 async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPolicy:
-    policy: AclPolicy = complete_policy(service.acl, request.policy)
-    existing = service.acl.policies.rows.get(policy.id)
+    policy = await service.read(complete_policy, request.policy)
+    existing = await service.read(lambda acl: acl.policies.rows.get(policy.id))
     if existing is None or existing.rules != policy.rules:
         await asyncio.to_thread(parse, policy.rules)
     if existing is not None:
         await service.server.access_duty.revocations.record_holders(existing, policy)
-    await service.server.replica.finish_entry()
     # It may have been deleted meanwhile.
-    policy = complete_policy(service.acl, request.policy)
+    policy = await service.read(complete_policy, request.policy)
     stored: AclPolicy = await service.write(AclSet(policies=[with_hash(policy)]))
     return stored
 
@@ -73,7 +72,7 @@ async def _set_policy(service: AclService, request: a.PolicySetRequest) -> AclPo
 async def _delete_policy(service: AclService, request: a.PolicyDeleteRequest) -> str:
     """Delete a policy, and return its name, or an empty text if it did not exist."""
     require_uuid(request.policy_id, "acl policy")
-    policy = service.acl.policies.rows.get(request.policy_id)
+    policy = await service.read(lambda acl: acl.policies.rows.get(request.policy_id))
     if policy is None:
         return ""
     check_policy_deletion(policy)
@@ -109,25 +108,25 @@ def _show_roles(acl: AccessControl, request: a.RoleBatchRequest) -> list[AclRole
 
 def _resolve_roles(service: AclService, acl: AccessControl, request: a.RoleBatchRequest) -> QueryResult[list[AclRole]]:
     """Return the requested roles of the caller's own token. Agents use this to evaluate permissions themselves."""
-    token = service.find_caller(request)
+    token = service.find_caller(acl, request)
     _require_own(service, token, request.role_ids or (), token.roles)
     return QueryResult(0, _show_roles(acl, request), (ROLES,))
 
 
 async def _set_role(service: AclService, request: a.RoleSetRequest) -> AclRole:
-    role = complete_role(service.acl, request.role)
-    if (existing := service.acl.roles.rows.get(role.id)) is not None:
+    role = await service.read(complete_role, request.role)
+    if (existing := await service.read(lambda acl: acl.roles.rows.get(role.id))) is not None:
         await service.server.access_duty.revocations.record_holders(existing, role)
         # It may have been deleted meanwhile.
-        role = complete_role(service.acl, request.role)
+        role = await service.read(complete_role, request.role)
     stored = await service.write(AclSet(roles=[with_hash(role)]))
-    return service.acl.show_role(stored)
+    return await service.show_written(AccessControl.show_role, stored)
 
 
 async def _delete_role(service: AclService, request: a.RoleDeleteRequest) -> str:
     """Delete a role, and return its name, or an empty text if it did not exist."""
     require_uuid(request.role_id, "acl role")
-    role = service.acl.roles.rows.get(request.role_id)
+    role = await service.read(lambda acl: acl.roles.rows.get(request.role_id))
     if role is None:
         return ""
     check_role_change(role)

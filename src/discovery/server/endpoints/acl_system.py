@@ -16,7 +16,7 @@ from discovery.model.commands import AclBootstrap
 from discovery.model.rpc import methods
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.tokens import create_token
-from discovery.state.acl import ANONYMOUS_SECRET
+from discovery.state.acl import ANONYMOUS_SECRET, AccessControl
 from discovery.tasks import DATA_THREADS, Pauses, runtime
 from discovery.telemetry import fields
 
@@ -43,18 +43,19 @@ async def _bootstrap(service: AclService, request: a.BootstrapTokensRequest) -> 
     await service.server.access_duty.wait_until_ready()
     await service.server.access_duty.close_bootstrap_if_set_up()
     file = service.server.options.bootstrap_reset_file
-    reset_index = await _read_reset_index(service, file) if file is not None and service.acl.bootstrap_index else 0
+    is_bootstrapped = await service.read(lambda acl: bool(acl.bootstrap_index))
+    reset_index = await _read_reset_index(service, file) if file is not None and is_bootstrapped else 0
     # A refused request must not enter the log, where it could follow the restore of a state without a bootstrap index.
-    service.acl.check_bootstrap(reset_index)
+    await service.read(AccessControl.check_bootstrap, reset_index)
     token = a.AclToken(secret_id=request.bootstrap_secret, description=_DESCRIPTION, policies=[a.AclLink(GLOBAL_MANAGEMENT.id)])
-    row = create_token(service.acl, token, runtime.time_ns())
+    row = await service.read(create_token, token, runtime.time_ns())
     (stored,) = await service.server.propose(AclBootstrap(row, reset_index))
     if reset_index and file is not None:
         # The caller must get the new token even if the disk hangs. The index in the file is no longer valid.
         with suppress(TimeoutError):
             await asyncio.wait_for(DATA_THREADS.run(file.unlink, missing_ok=True), _DISK_SECONDS)
     service.server.log.warning("management token created by ACL bootstrap", extra=fields(accessor=stored.accessor))
-    return service.acl.show_token(stored)
+    return await service.show_written(AccessControl.show_token, stored)
 
 
 async def _read_reset_index(service: AclService, file: Path) -> int:
@@ -87,14 +88,14 @@ async def _authorize(service: AclService, request: a.AuthorizeRequest) -> list[a
     permissions = [parse_permission(query) for query in queries]
     if request.accessor_id:
         await service.authorize(request, Access.READ)
-        token = service.acl.tokens.rows.get(request.accessor_id)
+        token = await service.read(lambda acl: acl.tokens.rows.get(request.accessor_id))
         if token is None or is_expired(token, runtime.time()):
             raise TokenUnknown
-        identity = service.resolver.identify(token)
+        identity = await service.read(service.resolver.identify, token)
     else:
         identity = await service.resolver.resolve(request.token)
-        token = service.acl.find_token(request.token or ANONYMOUS_SECRET)
-    sources = service.resolver.list_sources(token) if request.explain and token is not None else []
+        token = await service.read(AccessControl.find_token, request.token or ANONYMOUS_SECRET)
+    sources = await service.read(service.resolver.list_sources, token) if request.explain and token is not None else []
     authorizer = identity.authorizer.actual
     results = []
     pauses = Pauses()

@@ -18,7 +18,7 @@ from discovery.model.rpc import methods
 from discovery.server.access.call import READ, WRITE
 from discovery.server.access.resolver import is_expired
 from discovery.server.access.tokens import create_token, update_token
-from discovery.state.acl import ANONYMOUS_SECRET, TOKENS
+from discovery.state.acl import ANONYMOUS_SECRET, TOKENS, AccessControl
 from discovery.state.containers.chunks import Chunks
 from discovery.state.lookup import is_uuid, require_uuid
 from discovery.tasks import join_in_steps, runtime
@@ -48,12 +48,11 @@ async def _read(service: AclService, request: a.TokenReadRequest) -> a.TokenResp
     if is_own and not service.is_primary and await service.resolver.resolve_token(request.token_id) is None:
         return service.server.build_reply(a.TokenResponse, request, 1, source_datacenter=service.datacenter)
 
-    def read(identity: Identity | None) -> QueryResult[tuple[a.AclToken | None, bool]]:
+    def read(acl: AccessControl, identity: Identity | None) -> QueryResult[tuple[a.AclToken | None, bool]]:
         if not is_own:
             require_uuid(request.token_id, "acl token")
-        acl = service.acl
         row = acl.find_token(request.token_id) if is_own else acl.tokens.rows.get(request.token_id)
-        return acl.read(_show(service, row, identity), TOKENS)
+        return acl.read(_show(acl, row, identity), TOKENS)
 
     result = await service.query(request, read, None if is_own else READ)
     token, redacted = result.value
@@ -64,14 +63,14 @@ async def _read(service: AclService, request: a.TokenReadRequest) -> a.TokenResp
     )
 
 
-def _show(service: AclService, row: TokenRow | None, identity: Identity | None) -> tuple[a.AclToken | None, bool]:
+def _show(acl: AccessControl, row: TokenRow | None, identity: Identity | None) -> tuple[a.AclToken | None, bool]:
     """Return a token as the caller may see it, and whether its secret was hidden. A missing or expired token gives None.
 
     `identity` is None if the caller has looked the token up by its secret, which then need not be hidden.
     """
     if row is None or is_expired(row, runtime.time()):
         return None, False
-    token = service.acl.show_token(row)
+    token = acl.show_token(row)
     if identity is None or identity.authorizer.allows(ACL, WRITE):
         return token, False
     return replace(token, secret_id=HIDDEN), True
@@ -79,9 +78,9 @@ def _show(service: AclService, row: TokenRow | None, identity: Identity | None) 
 
 async def _read_batch(service: AclService, request: a.TokenBatchReadRequest) -> a.TokenBatchResponse:
 
-    def read(identity: Identity | None) -> QueryResult[list[tuple[a.AclToken | None, bool]]]:
-        rows = service.acl.tokens.rows
-        return service.acl.read([_show(service, rows.get(accessor), identity) for accessor in request.accessor_ids or ()], TOKENS)
+    def read(acl: AccessControl, identity: Identity | None) -> QueryResult[list[tuple[a.AclToken | None, bool]]]:
+        rows = acl.tokens.rows
+        return acl.read([_show(acl, rows.get(accessor), identity) for accessor in request.accessor_ids or ()], TOKENS)
 
     result = await service.query(request, read)
     found = [token for token, _ in result.value if token is not None]
@@ -116,15 +115,15 @@ async def _list(service: AclService, request: a.TokenListRequest) -> a.TokenList
             and not is_expired(row, now)
         )
 
-    def read(identity: Identity | None) -> QueryResult[Chunks[a.AclTokenStub]]:
+    def read(acl: AccessControl, identity: Identity | None) -> QueryResult[Chunks[a.AclTokenStub]]:
         if sum(map(bool, (request.policy, request.role, method, service_name))) > 1:
             # Consul 1.8 has no filter for services, and does not name it.
             names = "policy, role, serviceName," if service_name else "policy, role,"
             raise InvalidRequest(f"can only filter by one of {names} or methodName at a time")
         if not request.include_secrets:
-            return service.acl.list_tokens(matches)
+            return acl.list_tokens(matches)
         can_see_secrets = identity is not None and identity.authorizer.allows(ACL, WRITE)
-        return service.acl.list_tokens(matches, None if can_see_secrets else HIDDEN)
+        return acl.list_tokens(matches, None if can_see_secrets else HIDDEN)
 
     result = await service.query(request, read)
     tokens = await join_in_steps(result.value)
@@ -139,9 +138,9 @@ async def _read_permissions(service: AclService, request: a.PermissionsRequest) 
 
     secret = request.token or ANONYMOUS_SECRET
 
-    def read(_: Identity | None) -> QueryResult[None]:
-        row = service.acl.find_token(secret)
-        return QueryResult(service.acl.permissions_index(row), None, service.acl.permissions_topics(row))
+    def read(acl: AccessControl, _: Identity | None) -> QueryResult[None]:
+        row = acl.find_token(secret)
+        return QueryResult(acl.permissions_index(row), None, acl.permissions_topics(row))
 
     result = await service.query(request, read, None)
     row = await service.resolver.resolve_token(secret)
@@ -150,7 +149,7 @@ async def _read_permissions(service: AclService, request: a.PermissionsRequest) 
     if row is None or is_expired(row, runtime.time()):
         return service.server.build_reply(a.Permissions, request, result.index)
     service.resolver.uses.last_uses[row.accessor] = runtime.time()
-    sources = service.resolver.list_sources(row)
+    sources = await service.read(service.resolver.list_sources, row)
     return service.server.build_reply(
         a.Permissions,
         request,
@@ -160,7 +159,7 @@ async def _read_permissions(service: AclService, request: a.PermissionsRequest) 
         description=row.description,
         expiration_time=row.expires,
         policies=[a.PolicyText(source.policy, source.rules) for source in sources],
-        changed_index=service.acl.find_last_change(row),
+        changed_index=await service.read(AccessControl.find_last_change, row),
     )
 
 
@@ -173,17 +172,16 @@ async def _set(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
 
 
 async def _write(service: AclService, token: a.AclToken, *, is_new: bool) -> a.AclToken:
-    acl = service.acl
     now = int(runtime.time() * 1e9)
-    row = create_token(acl, token, now) if is_new else update_token(acl, token, now)
-    old = acl.tokens.rows.get(row.accessor)
+    row = await service.read(create_token if is_new else update_token, token, now)
+    old = await service.read(lambda acl: acl.tokens.rows.get(row.accessor))
     if old is not None:
         await service.server.access_duty.revocations.record_if_demoted(old, row)
         # The token may have been deleted meanwhile, and must not return.
-        row = update_token(service.acl, token, now)
+        row = await service.read(update_token, token, now)
     stored = await service.write(AclSet(tokens=[row]))
     await service.server.access_duty.revocations.allow(row)
-    return service.acl.show_token(stored)
+    return await service.show_written(AccessControl.show_token, stored)
 
 
 async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
@@ -192,7 +190,7 @@ async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
     if not service.has_local_tokens:
         return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
     await service.authorize(request, WRITE)
-    row = service.acl.tokens.rows.get(given.accessor_id)
+    row = await service.read(lambda acl: acl.tokens.rows.get(given.accessor_id))
     if row is None or is_expired(row, runtime.time()):
         if service.is_primary:
             raise DiscoveryError("token does not exist: ACL not found", status=403, kind=ErrorKind.ACL_OBJECT_MISSING)
@@ -201,7 +199,7 @@ async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
         raise InvalidRequest("Cannot clone a token created from an auth method")
     if not (row.local or service.is_primary):
         return await service.forward_to_primary(methods.ACL_TOKEN_CLONE, request)
-    token = service.acl.show_token(row)
+    token = await service.read(AccessControl.show_token, row)
     description = given.description or row.description
     copy = replace(token, accessor_id="", secret_id="", name=given.name or row.name, description=description)
     return await _write(service, copy, is_new=True)
@@ -210,14 +208,15 @@ async def _clone(service: AclService, request: a.TokenSetRequest) -> a.AclToken:
 async def _delete(service: AclService, request: a.TokenDeleteRequest) -> str:
     """Delete a token, and return its accessor, or an empty text if it did not exist."""
     # A local token from a time with token replication would be valid again after a promotion.
-    if not service.has_local_tokens and not ((own := service.acl.tokens.rows.get(request.token_id)) and own.local):
+    own = await service.read(lambda acl: acl.tokens.rows.get(request.token_id))
+    if not service.has_local_tokens and not (own and own.local):
         return await service.forward_to_primary(methods.ACL_TOKEN_DELETE, request)
     identity = await service.authorize(request, WRITE)
     if not is_uuid(request.token_id):
         raise InvalidRequest("Accessor ID is missing or an invalid UUID")
     if request.token_id == ANONYMOUS_ACCESSOR:
         raise InvalidRequest("Delete operation not permitted on the anonymous token")
-    row = service.acl.tokens.rows.get(request.token_id)
+    row = await service.read(lambda acl: acl.tokens.rows.get(request.token_id))
     if identity.accessor_id == request.token_id:
         raise InvalidRequest("Deletion of the request's authorization token is not permitted")
     if not service.is_primary and (row is None or not row.local):

@@ -54,7 +54,7 @@ from discovery.state.containers.chunks import Chunks
 from discovery.state.containers.tables import Steps
 from discovery.state.lookup import validate_node_id
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses, authors, run_in_steps
+from discovery.tasks import Pauses, authors
 from discovery.transport.filtering import filter_node_service_list, filter_node_services, list_matching_services
 
 CATALOG_TOPICS: Final = (NODES, SERVICES, CHECKS)
@@ -212,30 +212,35 @@ def install(server: ServerContext) -> None:
 
 async def _register(server: ServerContext, request: r.RegisterRequest) -> r.Empty:
     """Write a registration, unless it would change nothing: agents repeat theirs regularly."""
-    # A client of the HTTP API may have copied the metadata of an agent's node.
-    is_synced = is_registered_by_agent(request.node_meta) and bool(request.switched_by or not request.received_by)
-    command = _validate_register(server.store, request)
-    if refusal := judge_registration(server.store, request.node, command.request.service, is_synced=is_synced):
-        raise InvalidRequest(refusal)
+    command = await server.reader.read(_admit_registration, request)
     sender = authors.get_author()
     await _correct_author(server, request)
     # The comparison is a read.
     await server.dispatcher.wait_until_readable()
-    await server.replica.finish_entry()
-    _require_own_node(server.store, request)
     removals = await _list_removals(server, request)
-    if removals or not server.store.is_registered(command.request):
-        if sender and (request.switched_by or not request.received_by) and _changes_registration(server.store, command.request):
+    if removals or not await server.reader.read(StateStore.is_registered, command.request):
+        is_synced = request.switched_by or not request.received_by
+        if sender and is_synced and await server.reader.read(_changes_registration, command.request):
             # An agent syncs an instance or a check with the token that has registered it there.
             authors.set_author(replace(sender, agent=request.node if is_registered_by_agent(request.node_meta) else ""))
-        async with server.repeated_data.admit(server.store.catalog, command.request):
+        async with server.repeated_data.admit(server.reader, command.request):
             if removals:
-                await _try_registration(server, command, keeps_services=not isinstance(removals[0], c.Deregister))
+                server.replica.check_proposal(command)
+                await server.reader.read_in_steps(_try_registration, command.request, not isinstance(removals[0], c.Deregister))
             for removal in removals:
                 await server.propose(removal)
             await server.propose(command, server.metrics.catalog_register)
         await wait_for_virtual_ips(server, (request.service,))
     return r.Empty()
+
+
+def _admit_registration(store: StateStore, request: r.RegisterRequest) -> c.Register:
+    # A client of the HTTP API may have copied the metadata of an agent's node.
+    is_synced = is_registered_by_agent(request.node_meta) and bool(request.switched_by or not request.received_by)
+    command = _validate_register(store, request)
+    if refusal := judge_registration(store, request.node, command.request.service, is_synced=is_synced):
+        raise InvalidRequest(refusal)
+    return command
 
 
 def _changes_registration(store: StateStore, request: r.RegisterRequest) -> bool:
@@ -247,8 +252,8 @@ def _changes_registration(store: StateStore, request: r.RegisterRequest) -> bool
     return adds_check or not store.is_registered(replace(request, checks=None))
 
 
-def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
-    """Raise `InvalidRequest` if an agent adds services to a node that has the agent's name but a different address.
+def _find_own_node(store: StateStore, request: r.RegisterRequest) -> Node | None:
+    """Return the stored node. Raises `InvalidRequest` if an agent adds services to a node with its name but another address.
 
     Someone else may have taken the node: any gossip member after a false report that the agent has left, or a token for the same
     name in another letter case. The services would then be listed at the wrong address. The error makes the agent register its
@@ -256,11 +261,12 @@ def _require_own_node(store: StateStore, request: r.RegisterRequest) -> None:
     """
     node = store.catalog.find_node(request.node)
     if node is None or not request.skip_node_update or request.address in ("", node.address):
-        return
+        return node
     is_from_gossip = not is_registered_by_agent(node.meta) and store.catalog.find_check(node.node, SERF_CHECK_ID) is not None
     is_foreign = is_from_gossip or node.node != request.node
     if is_foreign and is_registered_by_agent(request.node_meta) and normalize_host(request.address) != node.address:
         raise InvalidRequest(f'Node "{request.node}" has another address than its agent. Register the node first.')
+    return node
 
 
 async def _list_removals(server: ServerContext, request: r.RegisterRequest) -> list[c.Deregister | c.SessionChange]:
@@ -269,31 +275,26 @@ async def _list_removals(server: ServerContext, request: r.RegisterRequest) -> l
     The stored node is deregistered if the request changes the letter case of its name, and the token may not write the old name.
     Otherwise a token for `WEB1` could take over the services of the node `web1`.
     """
-    node = server.store.catalog.find_node(request.node)
+    node = await server.reader.read(_find_own_node, request)
     if node is not None and node.node != request.node and not request.skip_node_update:
         identity = await server.identities.resolve(request.token)
-        await server.replica.finish_entry()
         if not identity.authorizer.allows(NODE, WRITE, node.node):
             return [c.Deregister(r.DeregisterRequest(datacenter=request.datacenter, node=node.node))]
-    sessions = _list_replaced_sessions(server.store, request)
+    sessions = await server.reader.read(_list_replaced_sessions, request)
     return [c.SessionChange(r.SessionRequest(op="destroy", session=Session(id=session.id))) for session in sessions]
 
 
-async def _try_registration(server: ServerContext, command: c.Register, *, keeps_services: bool) -> None:
-    """Raise the error that the log or the store would have for a registration, before its removals, which cannot be undone.
+def _try_registration(store: StateStore, request: r.RegisterRequest, keeps_services: bool) -> Steps[None]:
+    """Raise the error that the store would have for a registration, before its removals, which cannot be undone.
 
     The trial runs in an empty store, so that it can pause. With `keeps_services`, checks may refer to the node's stored services.
     """
-    server.replica.check_proposal(command)
-    request = command.request
-    trial = StateStore(server.store.schema).catalog
-    pauses = Pauses()
+    trial = StateStore(store.schema).catalog
     for service_id in {check.service_id for check in request.checks or () if keeps_services}:
-        await pauses.pause_if_due()
-        await server.replica.finish_entry()
-        stored = server.store.catalog.find_service(request.node, service_id)
-        await run_in_steps(trial.register(replace(request, service=stored, checks=None)))
-    await run_in_steps(trial.register(request))
+        yield
+        stored = store.catalog.find_service(request.node, service_id)
+        yield from trial.register(replace(request, service=stored, checks=None))
+    yield from trial.register(request)
 
 
 def _list_replaced_sessions(store: StateStore, request: r.RegisterRequest) -> list[Session]:
@@ -387,28 +388,17 @@ def validate_check_id(check: HealthCheck) -> None:
 
 async def _register_many(server: ServerContext, request: RegisterManyRequest) -> RegisterManyResponse:
     """Validate all registrations, then write those that change the catalog in one command."""
-    registrations: list[RegisterRequest] = []
-    errors: list[TxnError] = []
-    pauses = Pauses()
-    for number, registration in enumerate(request.registrations):
-        await pauses.pause_if_due()
-        try:
-            validated = _validate_register(server.store, registration).request
-        except RequestFailed as error:
-            errors.append(TxnError(op_index=number, what=error.text))
-            continue
-        if refusal := judge_registration(server.store, validated.node, validated.service):
-            errors.append(TxnError(op_index=number, what=refusal))
-        registrations.append(validated)
+    registrations, errors = await server.reader.read_in_steps(_validate_many, request)
     if errors:
         return RegisterManyResponse(errors=errors)
     await server.dispatcher.wait_until_readable()
-    positions = await _find_changes(server, registrations)
+    positions = await server.reader.read_in_steps(_find_changes, registrations)
     if not positions:
         return RegisterManyResponse()
     changes = [registrations[each] for each in positions]
-    async with server.repeated_data.admit(server.store.catalog, RegisterManyRequest(registrations=changes)):
+    async with server.repeated_data.admit(server.reader, RegisterManyRequest(registrations=changes)):
         encoded = []
+        pauses = Pauses()
         for each in changes:
             await pauses.pause_if_due()
             encoded.append(encode_registration(each))
@@ -419,34 +409,48 @@ async def _register_many(server: ServerContext, request: RegisterManyRequest) ->
     return RegisterManyResponse(changed=result.changed, errors=errors or None)
 
 
-async def _find_changes(server: ServerContext, registrations: Sequence[RegisterRequest]) -> Sequence[int]:
+def _validate_many(store: StateStore, request: RegisterManyRequest) -> Steps[tuple[list[RegisterRequest], list[TxnError]]]:
+    registrations: list[RegisterRequest] = []
+    errors: list[TxnError] = []
+    for number, registration in enumerate(request.registrations):
+        yield
+        try:
+            validated = _validate_register(store, registration).request
+        except RequestFailed as error:
+            errors.append(TxnError(op_index=number, what=error.text))
+            continue
+        if refusal := judge_registration(store, validated.node, validated.service):
+            errors.append(TxnError(op_index=number, what=refusal))
+        registrations.append(validated)
+    return registrations, errors
+
+
+def _find_changes(store: StateStore, registrations: Sequence[RegisterRequest]) -> Steps[Sequence[int]]:
     """Return the positions of the registrations that must be written.
 
     If the catalog changes during the comparison, repeat it. If it changes again and again, write all registrations.
     """
     for _ in range(_MAX_COMPARISONS):
-        watch = server.store.watches.watch(CATALOG_TOPICS)
-        positions = await _compare(server, registrations)
+        watch = store.watches.watch(CATALOG_TOPICS)
+        positions = yield from _compare(store, registrations)
         if not watch.fired:
             return positions
     return range(len(registrations))
 
 
-async def _compare(server: ServerContext, registrations: Sequence[RegisterRequest]) -> list[int]:
+def _compare(store: StateStore, registrations: Sequence[RegisterRequest]) -> Steps[list[int]]:
     """Return the positions of the registrations that must be written if the catalog does not change.
 
     These are the registrations that differ from the catalog, and those that follow a written registration of the same node. A
     registration with a node id may rename a node and thus affect any other node. Everything after it must be written.
     """
-    pauses = Pauses()
     positions: list[int] = []
     changed_nodes: set[str] = set()
     write_all = False
     for position, registration in enumerate(registrations):
-        await pauses.pause_if_due()
-        await server.replica.finish_entry()
+        yield
         node = fold(registration.node)
-        if write_all or node in changed_nodes or not server.store.is_registered(registration):
+        if write_all or node in changed_nodes or not store.is_registered(registration):
             positions.append(position)
             changed_nodes.add(node)
             write_all = write_all or bool(registration.id)

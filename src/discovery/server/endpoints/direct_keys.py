@@ -17,6 +17,7 @@ from discovery.replication.condition import Condition
 from discovery.server.access.guard import Guard
 from discovery.server.context import GroupContext
 from discovery.server.execution.dispatch import Consistency
+from discovery.state.store import StateStore
 from discovery.tasks import replace_outcomes, runtime
 from discovery.transport.rpc.batches import SendAlone
 
@@ -51,7 +52,7 @@ class ServerKeys:
     def __init__(self, server: GroupContext, guard: Guard | None, leader_link: BatchLink) -> None:
         self._server = server
         self._replica = server.replica
-        self._store = server.store
+        self._reader = server.reader
         self._dispatcher = server.dispatcher
         self._metrics = server.metrics
         self._guard = guard
@@ -64,11 +65,14 @@ class ServerKeys:
 
     def read_keys(self, keys: Sequence[str], token: str, *, needs_lease: bool) -> Sequence[DirEntry | None]:
         # The lease is checked after the requests have arrived, and the store cannot change before it is read.
-        if self._replica.is_applying or not self._dispatcher.may_read("leader" if needs_lease else "consistent"):
+        if not self._dispatcher.may_read("leader" if needs_lease else "consistent"):
             return ()
-        entries = self._store.kv.rows.get_all(keys)
+        return self._reader.try_read(self._read_keys, keys, token) or ()
+
+    def _read_keys(self, store: StateStore, keys: Sequence[str], token: str) -> Sequence[DirEntry | None]:
+        entries = store.kv.rows.get_all(keys)
         if self._guard is not None:
-            entries = self._guard.hide_entries(entries, token)
+            entries = self._guard.hide_entries(store, entries, token)
         count = sum(map(bool, entries))
         self._metrics.rpc_query.inc_many(1.0, count)
         self._metrics.client_rpc.inc_many(1.0, count)
@@ -146,7 +150,10 @@ class ServerKeys:
         """Execute the writes as the leader. Return the reply or the error of each, or None if the dispatcher must execute it."""
         if self._server.admit_write is not None:
             await self._server.admit_write(each.dir_ent for each in requests)
-        checked = list(map(self._check, requests))
+        try:
+            checked = await self._reader.read(lambda store: [self._check(store, each) for each in requests])
+        except NoLeader:
+            return [None] * len(requests)
         commands = [each for each in checked if type(each) is KV]
         if len(commands) == len(checked):
             return await self._execute(commands)
@@ -167,7 +174,7 @@ class ServerKeys:
         self._metrics.kvs_apply.observe_many(runtime.monotonic() - started, len(commands))
         return results
 
-    def _check(self, request: KVSRequest) -> KV | DiscoveryError | None:
+    def _check(self, store: StateStore, request: KVSRequest) -> KV | DiscoveryError | None:
         """Return the command for a write, its error, or None if the dispatcher must execute it."""
         # A lock may be subject to a lock-delay.
         if request.op == "lock" or len(request.dir_ent.value or b"") > _MAX_VALUE_BYTES:
@@ -175,11 +182,11 @@ class ServerKeys:
         try:
             if self._guard is None:
                 identity = EVERYONE
-            elif self._replica.is_applying or (checked := self._guard.check_now(self._write_rule, request)) is None:
+            elif (checked := self._guard.check_now(store, self._write_rule, request)) is None:
                 return None
             else:
                 identity = checked
-            require_writable(self._store, request.op, request.dir_ent)
+            require_writable(store, request.op, request.dir_ent)
             author = build_author(identity.accessor_id, identity.description, request.received_by, self._dispatcher.datacenter)
             return validate_kv(request, author)
         except DiscoveryError as error:

@@ -1,6 +1,7 @@
 """RPC methods that work through gossip (user events and encryption keys), and the method behind the HTTP event stream."""
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -21,9 +22,10 @@ from discovery.model.rpc.requests import (
     QueryMeta,
 )
 from discovery.server.access import keys
-from discovery.server.access.call import READ, WRITE, Call, Rule, requires, select, when_selecting
+from discovery.server.access.call import READ, WRITE, Call, Rule, requires, select_with_store, when_selecting
 from discovery.server.context import GroupContext, ServerContext
 from discovery.server.options import Gossip
+from discovery.state.store import StateStore
 from discovery.tasks import in_batches
 from discovery.validation.services import format_errors
 
@@ -98,17 +100,20 @@ async def _forward(server: ServerContext, datacenter: str, request: KeyringReque
     return reply.responses or []
 
 
-def _check_keyring(call: Call) -> None:
+def _check_keyring(_store: StateStore, call: Call) -> None:
     call.require(KEYRING, READ if call.request.operation == "list" else WRITE)
 
 
 async def _get_changes(server: GroupContext, request: ChangesRequest) -> ChangesReply:
     result = (await server.blocking_queries.run_request(request, lambda store: store.changes(request))).value
-    index = result.index or 1
-    former = server.store.feed.list_former_names(request.min_query_index, result.changes) if server.identities.enabled else None
-    excluded = server.store.kv.find_excluded(request.key_prefix) if r.selects_keys(request) else None
-    fields = {"changes": result.changes, "complete": result.complete, "former": former or None, "excluded": excluded or None}
-    return server.build_reply(ChangesReply, request, index, **fields)
+
+    def build_reply(store: StateStore) -> ChangesReply:
+        former = store.feed.list_former_names(request.min_query_index, result.changes) if server.identities.enabled else None
+        excluded = store.kv.find_excluded(request.key_prefix) if r.selects_keys(request) else None
+        reply = partial(ChangesReply, changes=result.changes, complete=result.complete)
+        return server.build_reply(reply, request, result.index or 1, former=former or None, excluded=excluded or None)
+
+    return await server.reader.read(build_reply)
 
 
 async def _filter_changes(call: Call, reply: ChangesReply) -> ChangesReply:
@@ -123,12 +128,12 @@ async def _filter_changes(call: Call, reply: ChangesReply) -> ChangesReply:
     if reply.excluded:
         readable = [each for each in reply.excluded if call.identity.authorizer.allows_part_of_tree(READ, each)]
         reply = msgspec.structs.replace(reply, excluded=readable or None)
-    deletions = {_identify(change): change for change in await select(call, former or (), _sees_change)}
-    visible = []
-    async for batch in in_batches(reply.changes):
-        for change in batch:
-            if shown := change if _sees_change(call, change) else deletions.get(_identify(change)):
-                visible.append(shown)
+    deletions = {_identify(change): change for change in await select_with_store(call, former or (), _sees_change)}
+
+    def show(store: StateStore, changes: Sequence[r.Change]) -> list[r.Change | None]:
+        return [change if _sees_change(store, call, change) else deletions.get(_identify(change)) for change in changes]
+
+    visible = [shown async for batch in in_batches(reply.changes) for shown in await call.reader.read(show, batch) if shown]
     return reply if visible == reply.changes else call.mark_filtered(reply, changes=visible)
 
 
@@ -136,13 +141,13 @@ def _identify(change: r.Change) -> tuple[str, str, str]:
     return change.kind, fold(change.node_name), change.id
 
 
-def _sees_change(call: Call, change: r.Change) -> bool:
+def _sees_change(store: StateStore, call: Call, change: r.Change) -> bool:
     """Return whether the token may see an event of the event stream.
 
     The event for a deleted object does not contain the object, so the names in the event decide.
     """
     if change.kind == "key":
-        return keys.sees_key(call, change.key)
+        return keys.sees_key(store, call, change.key)
     service = change.service_name
     if change.service is not None:
         service = change.service.service

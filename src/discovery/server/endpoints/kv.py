@@ -78,7 +78,9 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
             lambda items: items or None,
         ),
         rule=Rule(
-            check=keys.check_list, filter=keys.filter_entries, may_hide=lambda call: keys.may_hide_below(call, call.request.key)
+            check=keys.check_list,
+            filter=keys.filter_entries,
+            may_hide=lambda _store, call: keys.may_hide_below(call, call.request.key),
         ),
     )
     server.add_read(
@@ -95,7 +97,7 @@ def install(server: GroupContext, prepare: Prepare = _keep) -> None:
             check=keys.check_list_keys,
             prepare=keys.prepare_list_keys,
             filter=keys.filter_keys,
-            may_hide=lambda call: keys.may_hide_below(call, call.request.prefix),
+            may_hide=lambda _store, call: keys.may_hide_below(call, call.request.prefix),
         ),
     )
     server.add_endpoint(
@@ -122,27 +124,23 @@ async def _apply(server: GroupContext, prepare: Prepare, request: r.KVSRequest) 
     command = validate_kv(request)
     if server.admit_write is not None:
         await server.admit_write([request.dir_ent])
-    require_writable(server.store, request.op, request.dir_ent)
+    await server.reader.read(require_writable, request.op, request.dir_ent)
     if request.op == "lock":
-        await _wait_for_holders(server)
+        # The leader may refuse a lock without writing to the log, and must not do so on outdated data.
+        await server.dispatcher.wait_until_readable()
         prepared = await prepare(command)
-        if server.lock_delays.is_delayed(request.dir_ent.key) or _may_skip_delay(server, request.dir_ent, prepared is command):
+        if await server.reader.read(_must_refuse_lock, server, request.dir_ent, prepared is command):
             return False
         command = prepared
     is_written: bool = await server.propose(command, server.metrics.kvs_apply)
     return is_written
 
 
-async def _wait_for_holders(server: GroupContext) -> None:
-    """Wait until the store shows the current holders of locks. Raises `NoLeader`.
-
-    The leader may refuse a lock without writing to the log, and must not do so on outdated data.
-    """
-    await server.dispatcher.wait_until_readable()
-    await server.replica.finish_entry()
+def _must_refuse_lock(store: StateStore, server: GroupContext, wanted: DirEntry, has_all_sessions: bool) -> bool:
+    return server.lock_delays.is_delayed(store, wanted.key) or _may_skip_delay(store, server, wanted, has_all_sessions)
 
 
-def _may_skip_delay(server: GroupContext, wanted: DirEntry, has_all_sessions: bool) -> bool:
+def _may_skip_delay(store: StateStore, server: GroupContext, wanted: DirEntry, has_all_sessions: bool) -> bool:
     """Return whether a lock must be refused now, because proposing it could bypass a lock-delay.
 
     That is the case if another session holds the key while some writes are not applied yet. One of these writes may end that
@@ -150,11 +148,11 @@ def _may_skip_delay(server: GroupContext, wanted: DirEntry, has_all_sessions: bo
 
     The result is False if the requesting session is known not to exist. Such a lock is proposed, and fails with the proper error.
     """
-    entry = server.store.kv.rows.get(wanted.key)
+    entry = store.kv.rows.get(wanted.key)
     session = fold(wanted.session)
     if entry is None or entry.session in ("", session) or not session:
         return False
-    return server.replica.has_pending_writes and (not has_all_sessions or session in server.store.sessions.table.rows)
+    return server.replica.has_pending_writes and (not has_all_sessions or session in store.sessions.table.rows)
 
 
 def _may_free_locks(op: r.TxnOp) -> bool:
@@ -206,13 +204,12 @@ def _validate_operations(store: StateStore, request: r.TxnRequest | r.TxnReadReq
 
 
 async def _apply_transaction(server: GroupContext, prepare: Prepare, request: r.TxnRequest) -> r.TxnResponse:
-    _validate_operations(server.store, request)
+    await server.reader.read(_validate_operations, request)
     if all(map(is_read, request.ops)):
         # Reads need no permission to write, so they must not reach the log.
         await server.replica.read_barrier()
-        await server.replica.finish_entry()
-        return await _build_response(server.store.txn_read_in_chunks(request.ops))
-    async with server.repeated_data.admit(server.store.catalog, request):
+        return await _build_response(await server.reader.read(StateStore.txn_read_in_chunks, request.ops))
+    async with server.repeated_data.admit(server.reader, request):
         return await _write_transaction(server, prepare, request)
 
 
@@ -221,28 +218,32 @@ async def _write_transaction(server: GroupContext, prepare: Prepare, request: r.
         await server.admit_write(op.kv.dir_ent for op in request.ops if op.kv is not None)
     ops = [op if op.service is None else _without_server_fields(op, op.service) for op in request.ops]
     if any(op.kv is not None and op.kv.verb == "lock" for op in ops):
-        await _wait_for_holders(server)
+        await server.dispatcher.wait_until_readable()
     command = await prepare(c.Txn(replace(request, token="", ops=ops), current_time(), is_admitted=True))
-    errors = []
-    for number, op in enumerate(ops):
-        if op.check is not None and op.check.verb in ("set", "cas"):
-            validate_check_id(op.check.check)
-        if refusal := judge_operation(server.store, op.service):
-            errors.append(r.TxnError(op_index=number, what=refusal))
-        if op.kv is not None:
-            require_writable(server.store, op.kv.verb, op.kv.dir_ent)
-        if op.kv is None or op.kv.verb != "lock":
-            continue
-        wanted = op.kv.dir_ent
-        if server.lock_delays.is_delayed(wanted.key):
-            errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{wanted.key}" due to lock delay'))
-        elif _may_skip_delay(server, wanted, isinstance(command, c.Txn)) and not any(map(_may_free_locks, ops[:number])):
-            errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{wanted.key}", lock is already held'))
-    if errors:
+    if errors := await server.reader.read(_find_errors, server, ops, isinstance(command, c.Txn)):
         return r.TxnResponse(errors=errors)
     outcome: TxnOutcome = await server.propose(command, server.metrics.txn_apply)
     await wait_for_virtual_ips(server, (op.service.service for op in ops if op.service is not None))
     return await _build_response(outcome)
+
+
+def _find_errors(store: StateStore, server: GroupContext, ops: list[r.TxnOp], has_all_sessions: bool) -> list[r.TxnError]:
+    errors = []
+    for number, op in enumerate(ops):
+        if op.check is not None and op.check.verb in ("set", "cas"):
+            validate_check_id(op.check.check)
+        if refusal := judge_operation(store, op.service):
+            errors.append(r.TxnError(op_index=number, what=refusal))
+        if op.kv is not None:
+            require_writable(store, op.kv.verb, op.kv.dir_ent)
+        if op.kv is None or op.kv.verb != "lock":
+            continue
+        wanted = op.kv.dir_ent
+        if server.lock_delays.is_delayed(store, wanted.key):
+            errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{wanted.key}" due to lock delay'))
+        elif _may_skip_delay(store, server, wanted, has_all_sessions) and not any(map(_may_free_locks, ops[:number])):
+            errors.append(r.TxnError(op_index=number, what=f'failed to lock key "{wanted.key}", lock is already held'))
+    return errors
 
 
 async def _build_response(outcome: TxnOutcome) -> r.TxnResponse:
@@ -254,8 +255,8 @@ def _without_server_fields(op: r.TxnOp, change: r.TxnServiceOp) -> r.TxnOp:
 
 
 async def _read_transaction(server: GroupContext, request: r.TxnReadRequest) -> r.TxnReadResponse:
-    _validate_operations(server.store, request)
-    outcome = server.store.txn_read_in_chunks(request.ops)
+    await server.reader.read(_validate_operations, request)
+    outcome = await server.reader.read(StateStore.txn_read_in_chunks, request.ops)
     return r.TxnReadResponse(
         results=None if outcome.errors else await join_in_steps(outcome.results),
         errors=outcome.errors or None,

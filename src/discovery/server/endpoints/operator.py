@@ -18,6 +18,7 @@ from discovery.server.access.call import OPEN, OPERATOR_READ, OPERATOR_WRITE, RE
 from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext, answer
 from discovery.server.execution.store_reads import LongRead
+from discovery.state.store import StateStore
 from discovery.tasks import keep_running
 
 COORDINATE_BATCH_SIZE: Final = 640
@@ -128,7 +129,7 @@ def _require_peer(server: ServerContext, text: str) -> ServerId:
 
 
 async def _get_autopilot_configuration(server: ServerContext, _request: r.DCSpecificRequest) -> AutopilotConfig:
-    result = server.store.autopilot.get()
+    result = await server.reader.read(lambda store: store.autopilot.get())
     if result.value is None:
         # A new cluster has no configuration until its first leader writes one.
         result = await server.blocking_queries.run(
@@ -171,8 +172,8 @@ class _CoordinateUpdates:
         return r.Empty()
 
 
-def _check_coordinate_update(call: Call) -> None:
-    require_on_node(call, NODE, WRITE, call.request.node)
+def _check_coordinate_update(store: StateStore, call: Call) -> None:
+    require_on_node(store, call, NODE, WRITE, call.request.node)
 
 
 def _is_finite(coordinate: Coordinate) -> bool:

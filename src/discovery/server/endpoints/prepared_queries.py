@@ -7,7 +7,7 @@ Source: Consul documentation (prepared queries: `Failover`, `Near`, `Tags`), and
 
 import logging
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -23,6 +23,7 @@ from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.selection.distance import sort_by_distance
 from discovery.model.selection.panic_threshold import Selection, apply_panic_threshold
+from discovery.replication.store_reader import StoreReader
 from discovery.server.access.call import Call, Rule, select
 from discovery.server.access.guard import Guard
 from discovery.server.context import ServerContext
@@ -54,22 +55,19 @@ class PreparedQueryExecutor:
 
     `forward_to_datacenter` calls another datacenter. `reachable_datacenters` returns the other datacenters that can be called,
     nearest first. `guard` removes the instances that the token may not see. It is None if ACLs are disabled.
-    `finish_entry` waits until no log entry is half applied.
     """
 
     def __init__(
         self,
         *,
-        store: StateStore,
+        reader: StoreReader,
         datacenter: str,
         rng: random.Random,
         forward_to_datacenter: ForwardToDatacenter,
         reachable_datacenters: Callable[[], Sequence[str]],
-        finish_entry: Callable[[], Awaitable[None]],
-        guard: Guard | None = None,
+        guard: Guard | None,
     ) -> None:
-        self._finish_entry = finish_entry
-        self._store = store
+        self._reader = reader
         self._datacenter = datacenter
         self._rng = rng
         self._forward_to_datacenter = forward_to_datacenter
@@ -85,8 +83,9 @@ class PreparedQueryExecutor:
         healthy = filter_healthy(matching, query.service)
         nodes, is_panic = apply_panic_threshold(matching, healthy)
         # The nodes of a peer have no coordinates.
-        selection = Selection(nodes if query.service.peer else self._sort(nodes, query.service.near, request), is_panic)
-        local = self._response(query, selection, request.limit, is_filtered=is_filtered)
+        if not query.service.peer:
+            nodes = await self._reader.read(self._sort, nodes, query.service.near, request)
+        local = await self._response(query, Selection(nodes, is_panic), request.limit, is_filtered=is_filtered)
         return local if healthy else await self._fail_over(query, request, local)
 
     async def execute_remote(self, request: r.PreparedQueryExecuteRemoteRequest) -> r.PreparedQueryExecuteResponse:
@@ -97,9 +96,9 @@ class PreparedQueryExecutor:
         query = request.query
         matching, is_filtered = await self._find_instances(query, request)
         selection = apply_panic_threshold(matching, filter_healthy(matching, query.service))
-        return self._response(query, selection, request.limit, is_filtered=is_filtered)
+        return await self._response(query, selection, request.limit, is_filtered=is_filtered)
 
-    def _response(
+    async def _response(
         self, query: PreparedQuery, selection: Selection, limit: int, *, is_filtered: bool
     ) -> r.PreparedQueryExecuteResponse:
         peer = query.service.peer
@@ -109,7 +108,7 @@ class PreparedQueryExecutor:
             dns=query.dns,
             datacenter="" if peer else self._datacenter,
             peer_name=peer,
-            peer_last_contact=self._store.find_last_contact(peer) if peer else "",
+            peer_last_contact=await self._reader.read(StateStore.find_last_contact, peer) if peer else "",
             is_panic=selection.is_panic,
             results_filtered_by_acls=is_filtered,
         )
@@ -128,12 +127,7 @@ class PreparedQueryExecutor:
             # The template of the query has produced an empty name.
             return [], False
         connect = wanted.connect or request.connect
-        nodes = (
-            self._store.reads_of(wanted.peer)
-            .check_service_nodes(wanted.service, tags=[], connect=connect, ingress=False, meta=wanted.node_meta)
-            .value
-        )
-        matching = filter_matching(nodes, wanted)
+        matching = await self._reader.read(_find_matching, wanted, connect)
         is_filtered = False
         if self._guard is not None:
             # Templates and remote queries let the caller choose these, so they are guesses like those of a direct query.
@@ -150,7 +144,9 @@ class PreparedQueryExecutor:
         self._rng.shuffle(matching)
         return matching, is_filtered
 
-    def _sort(self, nodes: list[CheckServiceNode], near: str, request: r.PreparedQueryExecuteRequest) -> list[CheckServiceNode]:
+    def _sort(
+        self, store: StateStore, nodes: list[CheckServiceNode], near: str, request: r.PreparedQueryExecuteRequest
+    ) -> list[CheckServiceNode]:
         """Sort instances by their distance from the node that the request names, or else from the query's `near` node.
 
         An instance on that node itself comes first.
@@ -158,26 +154,22 @@ class PreparedQueryExecutor:
         source = request.source
         if source.datacenter not in ("", self._datacenter):
             return nodes
-        origin = self._find_origin(source.node or near, request)
+        origin = self._find_origin(store, source.node or near, request)
         if not origin or not nodes:
             return nodes
-        nodes = sort_by_distance(
-            nodes, lambda item: item.node.node, origin, join_result(self._store.coordinates.list_all()).value
-        )
+        nodes = sort_by_distance(nodes, lambda item: item.node.node, origin, join_result(store.coordinates.list_all()).value)
         for position, item in enumerate(nodes[:_MAX_SEARCHED]):
             if item.node.node == origin:
                 return [item, *nodes[:position], *nodes[position + 1 :]]
         return nodes
 
-    def _find_origin(self, name: str, request: r.PreparedQueryExecuteRequest) -> str:
+    def _find_origin(self, store: StateStore, name: str, request: r.PreparedQueryExecuteRequest) -> str:
         """Return the node for a value of `Near`: a node name, `_agent`, or `_ip` for the node with the client's address.
 
         If no node has that address, the agent that received the request is the origin.
         """
         if name == _NEAR_ADDRESS:
-            matching = (
-                node.node for node in join_result(self._store.catalog_reads.nodes()).value if node.address == request.source.ip
-            )
+            matching = (node.node for node in join_result(store.catalog_reads.nodes()).value if node.address == request.source.ip)
             return next(matching, request.agent.node)
         return request.agent.node if name == _NEAR_AGENT else name
 
@@ -218,7 +210,6 @@ class PreparedQueryExecutor:
     ) -> r.PreparedQueryExecuteResponse:
         if not target.peer:
             return await self._forward_to_datacenter(target.datacenter, methods.PREPARED_QUERY_EXECUTE_REMOTE, request)
-        await self._finish_entry()
         return await self.execute_remote(request)
 
     def _list_targets(self, wanted: QueryService) -> list[FailoverTarget]:
@@ -231,6 +222,11 @@ class PreparedQueryExecutor:
         nearest = [FailoverTarget(datacenter=name) for name in reachable[: max(failover.nearest_n, 0)]]
         known = (FailoverTarget(each.peer) if each.peer else each for each in named if each.peer or each.datacenter in reachable)
         return list(dict.fromkeys((*nearest, *known)))
+
+
+def _find_matching(store: StateStore, wanted: QueryService, connect: bool) -> list[CheckServiceNode]:
+    found = store.reads_of(wanted.peer).check_service_nodes(wanted.service, connect=connect, meta=wanted.node_meta)
+    return filter_matching(found.value, wanted)
 
 
 def _remote_request(
@@ -248,20 +244,14 @@ def _remote_request(
 
 def install(server: ServerContext, guard: Guard | None) -> None:
     executor = PreparedQueryExecutor(
-        store=server.store,
+        reader=server.reader,
         datacenter=server.options.datacenter,
         rng=server.rng,
         forward_to_datacenter=partial(server.datacenters.call, max_silence_seconds=_MAX_SILENCE_SECONDS),
         reachable_datacenters=server.datacenters.list_reachable_by_distance,
-        finish_entry=server.replica.finish_entry,
         guard=guard,
     )
-    server.add_write(
-        methods.PREPARED_QUERY_APPLY,
-        partial(_validate_change, server),
-        rule=Rule(check=_check_apply),
-        duration=server.metrics.prepared_query_apply,
-    )
+    server.add_endpoint(methods.PREPARED_QUERY_APPLY, partial(_apply, server), rule=Rule(check=_check_apply), is_write=True)
     server.add_read(methods.PREPARED_QUERY_LIST, "queries", lambda s, q: s.queries.list_all(), rule=Rule(filter=_filter_list))
     server.add_endpoint(methods.PREPARED_QUERY_GET, partial(_get, server), rule=Rule(filter=_filter_query), allow_stale=True)
     server.add_endpoint(
@@ -286,6 +276,10 @@ def install(server: ServerContext, guard: Guard | None) -> None:
     )
 
 
+async def _apply(server: ServerContext, request: r.PreparedQueryRequest) -> str:
+    return await server.propose(await server.reader.read(_validate_change, request), server.metrics.prepared_query_apply)
+
+
 async def _get(server: ServerContext, request: r.PreparedQuerySpecificRequest) -> r.IndexedPreparedQueries:
     require_uuid(request.query_id, "prepared query")
     result = await server.blocking_queries.run_request(request, lambda store: store.queries.get(request.query_id))
@@ -295,13 +289,13 @@ async def _get(server: ServerContext, request: r.PreparedQuerySpecificRequest) -
 
 
 async def _explain(server: ServerContext, request: r.PreparedQueryExecuteRequest) -> r.PreparedQueryExplainResponse:
-    return server.build_reply(r.PreparedQueryExplainResponse, request, 0, query=_resolve(server, request))
+    return server.build_reply(r.PreparedQueryExplainResponse, request, 0, query=await server.reader.read(_resolve, request))
 
 
 async def _execute(
     server: ServerContext, executor: PreparedQueryExecutor, request: r.PreparedQueryExecuteRequest
 ) -> r.PreparedQueryExecuteResponse:
-    query = _resolve(server, request)
+    query = await server.reader.read(_resolve, request)
     if len(query.dns.ttl) > MAX_DURATION_LENGTH:
         # An earlier release has stored it, and its agents would parse it for each DNS response.
         query = replace(query, dns=replace(query.dns, ttl=""))
@@ -316,18 +310,18 @@ async def _execute_remote(
     return server.build_reply(partial(replace, response), request, 0)
 
 
-def _resolve(server: ServerContext, request: r.PreparedQueryExecuteRequest) -> PreparedQuery:
+def _resolve(store: StateStore, request: r.PreparedQueryExecuteRequest) -> PreparedQuery:
     """Find a query by id or name, and fill in its template."""
-    found = server.store.queries.find(request.query_id_or_name)
+    found = store.queries.find(request.query_id_or_name)
     if found is not None and is_template(found):
         require_render_limits(found, request.query_id_or_name)
-    query = server.store.queries.resolve(request.query_id_or_name).value
+    query = store.queries.resolve(request.query_id_or_name).value
     if query is None:
         raise NotFound("Query not found", kind=ErrorKind.QUERY_NOT_FOUND)
     return query
 
 
-def _validate_change(server: ServerContext, request: r.PreparedQueryRequest) -> c.PreparedQueryChange:
+def _validate_change(store: StateStore, request: r.PreparedQueryRequest) -> c.PreparedQueryChange:
     query = request.query
     if query is None:
         raise InvalidRequest("Must provide a query")
@@ -336,12 +330,12 @@ def _validate_change(server: ServerContext, request: r.PreparedQueryRequest) -> 
             raise InvalidRequest("ID must be empty when creating a new prepared query")
         query = replace(query, id=runtime.create_uuid())
     else:
-        _require_existing_query(server, query.id)
+        _require_existing_query(store, query.id)
         query = replace(query, id=fold(query.id))
     if request.op in ("create", "update"):
         _validate_query(query)
         # A query without a name needs no token, so one that the state would refuse must not reach the log.
-        server.store.queries.validate(query)
+        store.queries.validate(query)
     elif request.op == "delete":
         query = PreparedQuery(id=query.id)
     else:
@@ -349,12 +343,12 @@ def _validate_change(server: ServerContext, request: r.PreparedQueryRequest) -> 
     return c.PreparedQueryChange(replace(request, token="", query=query))
 
 
-def _require_existing_query(server: ServerContext, query_id: str) -> None:
+def _require_existing_query(store: StateStore, query_id: str) -> None:
     try:
         require_uuid(query_id, "prepared query")
     except RequestFailed as error:
         raise InvalidRequest(f"Prepared Query lookup failed: {error.text}") from None
-    if server.store.queries.get(query_id).value is None:
+    if store.queries.get(query_id).value is None:
         raise InvalidRequest(f"Cannot modify non-existent prepared query: '{query_id}'")
 
 
@@ -398,12 +392,12 @@ def _is_named(query: PreparedQuery) -> bool:
     return bool(query.name or query.template.type)
 
 
-def _check_apply(call: Call) -> None:
+def _check_apply(store: StateStore, call: Call) -> None:
     """Require write access to the prepared query's new name and to its current name."""
     request: r.PreparedQueryRequest = call.request
     if request.query is None:
         return
-    present = call.store.queries.get(request.query.id).value if request.query.id else None
+    present = store.queries.get(request.query.id).value if request.query.id else None
     for query in (request.query, present):
         if query is not None and _is_named(query):
             call.require_stored(QUERY, Access.WRITE, query.name, request.query.name)

@@ -18,6 +18,7 @@ from discovery.model.rpc.requests import Empty, Request
 from discovery.server.access.call import OPEN, OPERATOR_READ, SELF_CHECKED, WRITE
 from discovery.server.context import ServerContext, answer
 from discovery.server.leader.primary import NotPrimary, list_token_marks
+from discovery.state.store import StateStore
 
 _PARTIAL: Final = "partial-"
 """Prefix of the mark that identifies a datacenter which was promoted to primary before it had copied all data.
@@ -42,15 +43,17 @@ async def _read_origin(server: ServerContext, _request: Request) -> Origin:
     """
     if server.primary is not None:
         raise NotPrimary(server.primary.name)
-    if (stored := server.store.origin.get()).is_partial:
+    stored, token_marks = await server.reader.read(_read_marks)
+    if stored.is_partial:
         await server.propose(OriginChange(Origin(marks=[_PARTIAL + _mark_cluster(server)])))
     elif not stored.marks:
-        await server.propose(OriginChange(Origin(marks=list_token_marks(server.store) or [_mark_cluster(server)])))
-    await server.replica.finish_entry()
-    marks = server.store.origin.get().marks
-    return Origin(
-        marks=[mark for mark in marks if mark.startswith(_PARTIAL)] or sorted({*marks, *list_token_marks(server.store)})
-    )
+        await server.propose(OriginChange(Origin(marks=token_marks or [_mark_cluster(server)])))
+    stored, token_marks = await server.reader.read(_read_marks)
+    return Origin(marks=[mark for mark in stored.marks if mark.startswith(_PARTIAL)] or sorted({*stored.marks, *token_marks}))
+
+
+def _read_marks(store: StateStore) -> tuple[Origin, list[str]]:
+    return store.origin.get(), list_token_marks(store)
 
 
 def _mark_cluster(server: ServerContext) -> str:

@@ -18,6 +18,7 @@ from discovery.server.access.catalog_writes import require_on_node
 from discovery.server.context import ServerContext
 from discovery.server.execution.store_reads import LongRead, as_list
 from discovery.server.leader.session_timers import SessionTimers
+from discovery.state.store import StateStore
 from discovery.syntax.duration import MAX_DURATION_LENGTH, Duration, InvalidDuration
 from discovery.tasks import runtime
 from discovery.validation.session_ttl import SESSION_TTL_MAX
@@ -46,7 +47,7 @@ def install(server: ServerContext, timers: SessionTimers) -> None:
         lambda s, q: s.sessions.list_for_node(q.node),
         rule=Rule(
             filter=keep("sessions", _sees_session, SESSION),
-            may_hide=lambda call: not call.allows(SESSION, READ, call.request.node),
+            may_hide=lambda _store, call: not call.allows(SESSION, READ, call.request.node),
         ),
     )
     server.add_endpoint(
@@ -60,11 +61,12 @@ def install(server: ServerContext, timers: SessionTimers) -> None:
 async def _renew(server: ServerContext, timers: SessionTimers, request: SessionSpecificRequest) -> IndexedSessions:
     """Return the renewed session, or no session if it does not exist."""
     session_id = request.session_id or request.session
-    while expiry := timers.find_expiry(fold(session_id)):
+    while True:
+        result = await server.reader.read(lambda store: store.sessions.get(session_id))
+        if not (expiry := timers.find_expiry(fold(session_id))):
+            break
         await asyncio.wait([expiry])
         await server.dispatcher.wait_until_readable()
-        await server.replica.finish_entry()
-    result = server.store.sessions.get(session_id)
     if result.value is not None:
         timers.renew(result.value)
     return IndexedSessions(
@@ -83,8 +85,7 @@ async def _apply(server: ServerContext, ttl_min: Duration, request: r.SessionReq
             raise InvalidRequest("Must provide ID")
         # Destroying an unknown session is not an error and needs no permission, so it must not reach the log.
         await server.dispatcher.wait_until_readable()
-        await server.replica.finish_entry()
-        if server.store.sessions.get(session.id).value is None:
+        if await server.reader.read(lambda store: store.sessions.get(session.id).value) is None:
             return session.id
     else:
         raise InvalidRequest(f"Invalid session operation '{request.op}'")
@@ -118,21 +119,21 @@ def _validate_session_ttl(ttl_min: Duration, text: str) -> None:
         raise RequestFailed(f"Invalid Session TTL '{int(ttl)}', must be between {limits}")
 
 
-def _check_session_change(call: Call) -> None:
+def _check_session_change(store: StateStore, call: Call) -> None:
     request: r.SessionRequest = call.request
     if request.op == "create":
-        require_on_node(call, SESSION, WRITE, request.session.node)
+        require_on_node(store, call, SESSION, WRITE, request.session.node)
     else:
-        _require_session(call, request.session.id)
+        _require_session(store, call, request.session.id)
 
 
-def _check_session_renewal(call: Call) -> None:
-    _require_session(call, call.request.session_id or call.request.session)
+def _check_session_renewal(store: StateStore, call: Call) -> None:
+    _require_session(store, call, call.request.session_id or call.request.session)
 
 
-def _require_session(call: Call, session_id: str) -> None:
+def _require_session(store: StateStore, call: Call, session_id: str) -> None:
     """Require `session:write` for the node to which a session belongs. A session that does not exist needs no permission."""
-    session = call.store.sessions.get(session_id).value
+    session = store.sessions.get(session_id).value
     if session is not None:
         call.require_stored(SESSION, WRITE, session.node)
 

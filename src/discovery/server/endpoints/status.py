@@ -57,6 +57,7 @@ async def _list_peers(server: ServerContext, _request: DCSpecificRequest) -> lis
 
 
 async def _get_raft_stats(server: ServerContext, _request: Empty) -> RaftStatsReply:
+    marks, is_restored = await server.reader.read(lambda store: (list_token_marks(store), store.is_restored))
     stats = server.replica.stats()
     return RaftStatsReply(
         last_contact=stats["last_contact"],
@@ -64,8 +65,8 @@ async def _get_raft_stats(server: ServerContext, _request: Empty) -> RaftStatsRe
         last_index=int(stats["last_log_index"]),
         cluster_hash=_hash(server.replica.configuration.cluster_id),
         # A secondary datacenter gets the same tokens back by replication, without its catalog.
-        acl_hash="" if server.primary is not None else _hash("".join(list_token_marks(server.store))),
-        is_restored=server.store.is_restored,
+        acl_hash="" if server.primary is not None else _hash("".join(marks)),
+        is_restored=is_restored,
     )
 
 

@@ -16,10 +16,12 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final, TypeVar
 
 from discovery.model.query_results import QueryResult, draw_wait
 from discovery.model.rpc.requests import QueryOptions
+from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
 from discovery.state.watches import Watch
 from discovery.tasks import get_scheduler
@@ -32,35 +34,30 @@ _FROZEN_SECONDS: Final = 2.0
 """Maximum wait of a blocking query on a server whose state cannot follow the log. The client's next query may reach a leader."""
 
 
-async def _no_wait() -> None:
-    """Return at once. This is the default for a callback that may have to wait."""
-
-
-async def _is_always_current() -> bool:
-    return True
+def _get_indexes(store: StateStore) -> tuple[int, int]:
+    """Return the store's index, and the index at which its data was last replaced."""
+    # A restore of ranged keys is a transfer, which keeps the indexes of the entries.
+    return store.index, max(store.feed.started_at, store.kv.transferred_at)
 
 
 class BlockingQueries:
     """Runs the blocking queries of a server. `default_wait` and `max_wait` are seconds.
 
-    `finish_entry` is awaited before each query: the store must not be read while an entry is half applied. `catch_up`
-    waits until the store has all writes that have ended, and returns False if it cannot. `is_frozen` returns whether
+    `catch_up` waits until the store has all writes that have ended, and returns False if it cannot. `is_frozen` returns whether
     the store has stopped following the log.
     """
 
     def __init__(
         self,
-        store: StateStore,
+        reader: StoreReader,
         rng: random.Random,
         *,
         default_wait: float = 300.0,
         max_wait: float = 600.0,
-        finish_entry: Callable[[], Awaitable[None]] = _no_wait,
-        catch_up: Callable[[], Awaitable[bool]] = _is_always_current,
-        is_frozen: Callable[[], bool] = lambda: False,
+        catch_up: Callable[[], Awaitable[bool]],
+        is_frozen: Callable[[], bool],
     ) -> None:
-        self._store = store
-        self._finish_entry = finish_entry
+        self._reader = reader
         self._catch_up = catch_up
         self._is_frozen = is_frozen
         self._rng = rng
@@ -84,12 +81,7 @@ class BlockingQueries:
 
         For consistent reads, `confirm` is awaited before each repetition of the query.
         """
-
-        async def run_query() -> QueryResult[T]:
-            await self._finish_entry()
-            return query(self._store)
-
-        return await self.run_long(run_query, min_index, wait, confirm)
+        return await self.run_long(partial(self._reader.read, query), min_index, wait, confirm)
 
     async def run_long(
         self,
@@ -107,12 +99,12 @@ class BlockingQueries:
             return result
         loop = asyncio.get_running_loop()
         deadline = self.deadline(loop.time(), wait)
-        # A restore of ranged keys is a transfer, which keeps the indexes of the entries.
-        if result.index < min_index <= max(self._store.feed.started_at, self._store.kv.transferred_at):
+        store_index, replaced_at = await self._reader.read(_get_indexes)
+        if result.index < min_index <= replaced_at:
             deadline = min(deadline, loop.time() + _REPLACED_INDEX_SECONDS)
         if self._is_frozen():
             deadline = min(deadline, loop.time() + _FROZEN_SECONDS)
-        watches = self._store.watches
+        watches = self._reader.watches
         restores = watches.restores
         first_index = result.index
         self.waiting += 1
@@ -123,12 +115,12 @@ class BlockingQueries:
                 watch = watches.watch(result.topics)
                 del result
                 response_share.get().release()
-                if min_index > self._store.index and await self._is_from_other_cluster(min_index, deadline):
+                if min_index > store_index and await self._is_from_other_cluster(min_index, deadline):
                     min_index = first_index
                 if index <= min_index:
                     await self._wait_for_change(watch, loop, deadline)
                 # A long entry wakes queries before its end. If they passed the scheduler now, they would all run at that end.
-                await self._finish_entry()
+                store_index = await self._reader.read(lambda store: store.index)
                 scheduler = get_scheduler()
                 if not scheduler.has_time():
                     # One write may wake thousands of queries.
@@ -148,7 +140,7 @@ class BlockingQueries:
         """
         with suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
-                return await self._catch_up() and index > self._store.index
+                return await self._catch_up() and await self._reader.read(lambda store: index > store.index)
         return False
 
     def limit_wait(self, wait: float) -> float:

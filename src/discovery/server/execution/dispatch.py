@@ -57,9 +57,11 @@ from discovery.replication.condition import Condition
 from discovery.replication.replica import Replica
 from discovery.server.access.call import Rule
 from discovery.server.access.guard import Guard
+from discovery.server.access.resolver import find_token
 from discovery.state.containers.chunks import Chunks
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.tasks import interrupted_by, run_in_steps, runtime
+from discovery.tasks import interrupted_by, runtime
 from discovery.tasks.authors import track_author
 from discovery.tasks.response_memory import LimitReached, response_share
 from discovery.telemetry import Metrics
@@ -124,7 +126,7 @@ class Dispatcher:
         no_leader_reason: Callable[[], str],
         rng: random.Random,
         metrics: Metrics,
-        guard: Guard | None = None,
+        guard: Guard | None,
     ) -> None:
         self.datacenter = datacenter
         self._replica = replica
@@ -187,7 +189,7 @@ class Dispatcher:
         """
         datacenter = getattr(request, "datacenter", "")
         if not (method.servers_only or is_small(request)) and datacenter in ("", self.datacenter):
-            await run_in_steps(check_sizes(self._store.catalog, request))
+            await check_sizes(self._replica.reader, request)
         if has_selection(request, self.datacenter):
             await self._load_method(method)
             read = self.endpoints[method].read if method in self.endpoints else None
@@ -199,7 +201,7 @@ class Dispatcher:
                     selection=read.selection,
                     field=read.field,
                     datacenter=self.datacenter,
-                    coordinates=self._store.coordinates,
+                    reader=self._replica.reader,
                 )
         if datacenter and datacenter != self.datacenter:
             if method.servers_only:
@@ -227,7 +229,7 @@ class Dispatcher:
         That datacenter cannot know a local token, so the request continues without one, as in Consul (`agent/consul/rpc.go`).
         """
         secret = getattr(request, "token", "") if self._guard is not None else ""
-        if secret and (token := self._store.acl.find_token(secret)) is not None and token.local:
+        if secret and (token := await self._replica.reader.read(find_token, secret)) is not None and token.local:
             request = replace(request, token="")
         return await self._forward_to_datacenter(datacenter, method, request)
 
@@ -345,7 +347,7 @@ class Dispatcher:
             return outcomes
         for position, request in enumerate(requests):
             try:
-                if guard is None or guard.check_now(endpoint.rule, request):
+                if guard is None or guard.check_now(self._store, endpoint.rule, request):
                     outcomes[position] = self._read_store(endpoint.read, method, request, consistency, watched=False).reply
                     self._metrics.rpc_query.inc()
             except DiscoveryError as error:
@@ -546,23 +548,22 @@ class Dispatcher:
         else:
             return self._read_store(read, method, request, consistency_level)
         reading = reading.copy()
+        if method in methods.PEER_READS and request.peer_name:
+            # The reply includes the stored time of the last contact with the peer.
+            await self._replica.finish_entry()
         return WatchedReply(self._reply(read, method, request, reading.result, consistency_level), reading.watch, reading.shared)
 
     async def _read_blocking(
         self, read: StoreRead, request: Any, confirm: Callable[[], Awaitable[None]] | None, shared: SharedQuery
     ) -> Reading:
-        def query() -> QueryResult[Reading]:
+        def query(store: StateStore) -> QueryResult[Reading]:
             reading = shared.find()
             if reading is None:
-                result = read.query(self._store, request)
-                reading = shared.add(result, self._store.watches.watch(result.topics), self._shared.count())
+                result = read.query(store, request)
+                reading = shared.add(result, store.watches.watch(result.topics), self._shared.count())
             return QueryResult(reading.result.index, reading, reading.result.topics)
 
-        return (
-            await self._blocking_queries.run(
-                lambda _store: query(), request.min_query_index, request.max_query_time / 1e9, confirm
-            )
-        ).value
+        return (await self._blocking_queries.run(query, request.min_query_index, request.max_query_time / 1e9, confirm)).value
 
     def _read_store(
         self, read: StoreRead, method: Method[Any, Reply], request: Any, consistency_level: Consistency, *, watched: bool = True
@@ -581,11 +582,10 @@ class Dispatcher:
 
         Writes after that moment fire the watch of the result.
         """
-        store = self._store
+        reader = self._replica.reader
 
-        async def query() -> QueryResult[Chunks[Any]]:
-            await run_in_steps(read.prepare(store, request))
-            await self._replica.finish_entry()
+        def query(store: StateStore) -> Steps[QueryResult[Chunks[Any]]]:
+            yield from read.prepare(store, request)
             return read.query(store, request)
 
         async def find_shared() -> Reading | None:
@@ -596,14 +596,14 @@ class Dispatcher:
             if (reading := await find_shared()) is not None:
                 return reading.result
             async with self._long_reads.acquire():
-                return await query()
+                return await reader.read_in_steps(query)
 
         async def read_list() -> Reading:
             async with self._long_reads.acquire():
                 if (reading := await find_shared()) is not None:
                     return reading
-                result = await query()
-                watch = store.watches.watch(result.topics)
+                result = await reader.read_in_steps(query)
+                watch = reader.watches.watch(result.topics)
                 read_at = self._shared.count()
                 joined = QueryResult(result.index, read.convert(await join_rows(result.value)), result.topics)
                 return Reading(joined, watch) if shared is None else shared.add(joined, watch, read_at)

@@ -22,17 +22,14 @@ _MAX_EXPIRED: Final = 10_000
 class LockDelays:
     """Keys that cannot currently be locked, because the session that held their lock has just ended."""
 
-    def __init__(self, store: StateStore) -> None:
-        self._store = store
+    def __init__(self) -> None:
         self._until: dict[str, float] = {}
         self._max_size = _MAX_EXPIRED
 
-    def update(self) -> None:
-        """Start the delays of the locks that were released since the last call.
-
-        Call it whenever log entries have been applied.
-        """
-        released = self._store.take_released_locks()
+    def update(self, store: StateStore) -> None:
+        """Start the delays of the locks that were released since the last call. Call it after each log entry."""
+        if not (released := store.take_released_locks()):
+            return
         now = runtime.monotonic()
         for key, delay_ns in released:
             delay = min(delay_ns / 1e9, MAX_DELAY)
@@ -45,25 +42,23 @@ class LockDelays:
 
     def list_remaining(self) -> dict[str, int]:
         """Return the remaining delay of each key in nanoseconds."""
-        self.update()
         now = runtime.monotonic()
         return {key: int((until - now) * 1e9) for key, until in self._until.items() if until > now}
 
-    def is_delayed(self, key: str) -> bool:
+    def is_delayed(self, store: StateStore, key: str) -> bool:
         """Return whether a key has a lock-delay now. Raises `Moved` if this Raft group may not write the key.
 
         A key that is moving to this group may bring a delay with it, and a lock that is proposed before then would bypass that
         delay.
         """
-        if (owner := self._store.kv.owner) is not None:
+        if (owner := store.kv.owner) is not None:
             owner.check_write("unlock", key, None)
-        self.update()
         until = self._until.get(key)
         if until is None:
             return False
         if until > runtime.monotonic():
             # A key with a holder was locked after its delay, which a replay has started again. The holder may repeat its lock.
-            entry = self._store.kv.rows.get(key)
+            entry = store.kv.rows.get(key)
             return entry is None or not entry.session
         del self._until[key]
         return False

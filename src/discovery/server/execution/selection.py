@@ -8,19 +8,20 @@ that ignores filters. Only a reply from another datacenter is sorted there, beca
 Source: the RPC endpoints of Consul. Its other methods ignore `Filter` and `Source`, although its agents send them.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery.base.errors import InvalidRequest
-from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, CheckServiceNode
+from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, CheckServiceNode, NodeCoordinate
 from discovery.model.rpc.delegate import WatchedReply
 from discovery.model.rpc.methods import Method
 from discovery.model.rpc.requests import IndexedCheckServiceNodes, QueryOptions, QuerySource, SourcedQuery
 from discovery.model.selection.distance import measure_from
-from discovery.state.coordinate import Coordinates
+from discovery.replication.store_reader import StoreReader
+from discovery.state.store import StateStore
 from discovery.tasks import in_batches, release_in_steps, sort_in_steps
 from discovery.transport.filtering import apply_filter
 
@@ -88,7 +89,7 @@ async def read_selected(
     selection: Selection,
     field: str,
     datacenter: str,
-    coordinates: Coordinates,
+    reader: StoreReader,
 ) -> WatchedReply[Any]:
     """Execute the request without its filter and sorting by `call`, then filter and sort the reply's list `field`.
 
@@ -106,8 +107,8 @@ async def read_selected(
             await selection.filter(request, method.reply_type())
     watched = await call(method, plain)
     reply = await selection.filter(request, watched.reply) if has_filter else watched.reply
-    if selection.node_of is not None and origin and coordinates.list_for_node(origin).value:
-        reply = replace(reply, **{field: await _sort(getattr(reply, field), selection.node_of, origin, coordinates)})
+    if selection.node_of is not None and origin and await reader.read(_list_coordinates, [origin]):
+        reply = replace(reply, **{field: await _sort(getattr(reply, field), selection.node_of, origin, reader)})
     if reply is watched.reply:
         return watched
     await release_in_steps(watched.reply, keep=reply)
@@ -115,9 +116,13 @@ async def read_selected(
     return WatchedReply(reply)
 
 
-async def _sort(rows: list[Any], node_of: Callable[[Any], str], origin: str, coordinates: Coordinates) -> list[Any]:
-    known = list(coordinates.list_for_node(origin).value)
+def _list_coordinates(store: StateStore, nodes: Iterable[str]) -> list[NodeCoordinate]:
+    return [each for node in nodes for each in store.coordinates.list_for_node(node).value]
+
+
+async def _sort(rows: list[Any], node_of: Callable[[Any], str], origin: str, reader: StoreReader) -> list[Any]:
+    known = await reader.read(_list_coordinates, [origin])
     async for batch in in_batches(rows):
-        known += [each for row in batch for each in coordinates.list_for_node(node_of(row)).value]
+        known += await reader.read(_list_coordinates, map(node_of, batch))
     distance_to = measure_from(origin, known)
     return rows if distance_to is None else await sort_in_steps(rows, lambda row: distance_to(node_of(row)))

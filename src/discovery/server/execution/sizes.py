@@ -23,8 +23,10 @@ from discovery.base.errors import TooLarge
 from discovery.base.identifiers import fold
 from discovery.model.records import SERVICE_MAINTENANCE_PREFIX, HealthCheck, NodeService
 from discovery.model.rpc import requests as r
+from discovery.replication.store_reader import StoreReader
 from discovery.state.catalog.tables import Key, measure_tags
 from discovery.state.catalog.writes import Catalog
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 from discovery.tasks import run_in_steps
 from discovery.validation.problems import Problem, Problems, refuse_added_in_steps
@@ -55,11 +57,19 @@ With the default settings, a transaction that reads keys over HTTP cannot reach 
 """
 
 
-def check_sizes(catalog: Catalog, request: Any) -> Generator[None, None, None]:
-    """Raise `TooLarge` if a field of a request exceeds its limit. Other tasks may run between the steps."""
+async def check_sizes(reader: StoreReader, request: Any) -> None:
+    """Raise `TooLarge` if a field of a request exceeds its limit."""
     is_lookup = isinstance(request, r.QueryOptions) or getattr(request, "op", "").startswith("delete")
-    found = _to_problems(find_excess(request, MAX_LOOKUP_TEXT if is_lookup else MAX_TEXT))
-    return refuse_added_in_steps(found, _to_problems(_find_stored_excess(catalog, request)))
+
+    def refuse(stored: Iterable[Excess | None]) -> Steps[None]:
+        found = find_excess(request, MAX_LOOKUP_TEXT if is_lookup else MAX_TEXT)
+        return refuse_added_in_steps(_to_problems(found), _to_problems(stored))
+
+    try:
+        # A follower must be able to forward an ordinary request even while it installs a snapshot.
+        await run_in_steps(refuse(()))
+    except TooLarge:
+        await reader.read_in_steps(lambda store: refuse(_find_stored_excess(store.catalog, request)))
 
 
 @dataclass
@@ -172,12 +182,21 @@ class RepeatedData:
         self._pending: list[_Additions] = []
 
     @asynccontextmanager
-    async def admit(self, catalog: Catalog, request: object) -> AsyncIterator[None]:
+    async def admit(self, reader: StoreReader, request: object) -> AsyncIterator[None]:
         """Check a registration or transaction against the limit, and count its data while the `with` block writes it.
 
         Raises `TooLarge`.
         """
-        added = await run_in_steps(_measure_additions(catalog, request))
+        added = await reader.read_in_steps(self._check, request)
+        self._pending.append(added)
+        try:
+            yield
+        finally:
+            self._pending.remove(added)
+
+    def _check(self, store: StateStore, request: object) -> Steps[_Additions]:
+        catalog = store.catalog
+        added = yield from _measure_additions(catalog, request)
         nodes = () if is_small(request) else added.node_bytes | added.instances
         total = added.tag_bytes + sum(self._count_for_node(catalog, node, added) for node in nodes)
         if total > MAX_REPEATED_BYTES:
@@ -192,11 +211,7 @@ class RepeatedData:
                     f'Registration is too large: with it, the checks of service "{service}" repeat {copied} bytes of Tags,'
                     f" and the limit is {MAX_COPIED_BYTES}. Use fewer checks, or shorter Tags."
                 )
-        self._pending.append(added)
-        try:
-            yield
-        finally:
-            self._pending.remove(added)
+        return added
 
     def _count_for_node(self, catalog: Catalog, node: str, added: _Additions) -> int:
         """Return how many bytes a request adds by repeating a node's data in each instance on the node.

@@ -19,12 +19,14 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final
 
+from discovery.acl.instances import may_hide_instances
 from discovery.acl.permissions import NODE, SERVICE
 from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, RequestFailed, ViewInvalid
 from discovery.base.identifiers import fold
 from discovery.model.rpc.requests import ServiceSpecificRequest
 from discovery.server.access.call import Call
-from discovery.server.access.catalog_reads import may_hide_instances, sees_instance, sees_service
+from discovery.server.access.catalog_reads import sees_instance, sees_service
+from discovery.server.access.resolver import find_token
 from discovery.server.context import ServerContext
 from discovery.state.acl import ANONYMOUS_SECRET
 from discovery.tasks import OrderedSet, cancel_task, get_scheduler, runtime, start_task
@@ -90,7 +92,7 @@ class Subscription:
         self.changed_index = 0 if call is None else call.identity.changed_index
         self._topic = topic
         self._visibility = None if call is None else _find_visibility(call)
-        self._may_hide = None if call is None else may_hide_instances(call)
+        self._may_hide = None if call is None else may_hide_instances(call.identity.authorizer, call.request)
         self._is_anonymous = call is not None and call.identity.is_anonymous
         self._cursors = _Cursors(call, cluster_id) if call is not None and cluster_id else None
         self._digest = 0
@@ -180,7 +182,7 @@ class Subscription:
         if not updates and index != topic.index:
             if index > topic.index or request.connect or not cursors.is_complete(cursor):
                 return
-            missed = find_missed(call.store, topic, request.service_name, index, partial(sees_service, call))
+            missed = await call.reader.read(find_missed, topic, request.service_name, index, partial(sees_service, call))
             if missed is None:
                 return
         hidden_count = 0
@@ -264,22 +266,22 @@ class Publisher:
         index = request.min_query_index
         await self._require_state(index)
         identity = await server.identities.resolve(request.token)
-        call = Call(identity, request, server.store, server.replica.finish_entry)
+        call = Call(identity, request, server.reader, server.access.requires_key_list, server.members)
         key = (fold(request.service_name), request.connect, "", "", request.peer_name)
         subscription = self._add(key, request, call.for_imports() if request.peer_name else call, stack)
         topic = subscription._topic
         can_resume = index > 1
         if server.identities.enabled:
             stack.callback(server.identities.on_change(request.token, subscription._invalidate))
-            token = server.store.acl.find_token(request.token or ANONYMOUS_SECRET)
+            token = await server.reader.read(find_token, request.token or ANONYMOUS_SECRET)
             # The subscriber's instances may have been filtered by other permissions.
-            can_resume = can_resume and token is not None and server.store.acl.permissions_index(token) <= index
+            changed_at = await server.reader.read(lambda store: store.acl.permissions_index(token))
+            can_resume = can_resume and token is not None and changed_at <= index
             if not self._is_primary or (token is not None and token.expires):
                 stack.callback(cancel_task, start_task(self._recheck_token(request, identity.authorizer.key, subscription)))
         reads = topic.reads
         await subscription._wait_until(lambda: topic.is_current or topic.reads > reads)
         if cursor:
-            await server.replica.finish_entry()
             await subscription._resume(call, cursor)
         elif cursor is None and can_resume and (index == topic.index or index in topic.history):
             subscription.index = index
@@ -297,7 +299,7 @@ class Publisher:
         # Without a leader, a subscriber that has no instances still gets those of a stale read.
         if not server.dispatcher.may_read("stale") or (index and self._is_cut_off()):
             raise NoLeader(_CUT_OFF)
-        if index > server.store.index and not await server.dispatcher.confirm_consistency():
+        if await server.reader.read(lambda store: index > store.index) and not await server.dispatcher.confirm_consistency():
             raise NoLeader(_CUT_OFF)
 
     def _is_cut_off(self) -> bool:

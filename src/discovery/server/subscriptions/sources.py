@@ -34,8 +34,7 @@ _Changes = dict[Key, Entry | None]
 
 async def follow_store(server: ServerContext, topic: Topic, request: ServiceSpecificRequest) -> None:
     """Publish the instances of a service in the own store. Raises `ViewInvalid` after a restore."""
-    await server.replica.finish_entry()
-    reader = _StoreReader(server.store, topic, request)
+    differences = await server.reader.read(_Differences, topic, request)
     changed = asyncio.Event()
 
     def notice_change() -> None:
@@ -46,12 +45,11 @@ async def follow_store(server: ServerContext, topic: Topic, request: ServiceSpec
         # One write may wake thousands of topics.
         if not get_scheduler().has_time():
             await get_scheduler().wait()
-        await server.replica.finish_entry()
-        if (result := reader.read_step()) is None:
+        if (result := await server.reader.read(differences.read_step)) is None:
             await get_scheduler().wait()
             continue
         topic.publish(result.index, result.value)
-        watch = server.store.watches.watch(result.topics)
+        watch = server.reader.watches.watch(result.topics)
         changed.clear()
         watch.on_fire(notice_change)
         try:
@@ -60,14 +58,13 @@ async def follow_store(server: ServerContext, topic: Topic, request: ServiceSpec
             watch.cancel()
 
 
-class _StoreReader:
+class _Differences:
     """Finds the differences between a service's instances in the store and its published instances.
 
     The store's change feed shows which instances must be read again. It lacks those of cluster peers, so all of them are read.
     """
 
     def __init__(self, store: StateStore, topic: Topic, request: ServiceSpecificRequest) -> None:
-        self._store = store
         self._topic = topic
         self._request = request
         self._restores = store.watches.restores
@@ -76,12 +73,11 @@ class _StoreReader:
         self._unread: set[Key] = set()
         self._changes: _Changes = {}
 
-    def read_step(self) -> QueryResult[_Changes] | None:
+    def read_step(self, store: StateStore) -> QueryResult[_Changes] | None:
         """Read some more instances. Return the changed instances when all are read, or None if another call is needed.
 
         The store may change between calls. Raises `ViewInvalid` after a restore.
         """
-        store = self._store
         unread = self._unread
         request = self._request
         if store.watches.restores != self._restores:

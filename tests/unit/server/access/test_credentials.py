@@ -21,13 +21,14 @@ from discovery.model.rpc import methods
 from discovery.server.access import tokens
 from discovery.server.access.port import PENDING_ID, PortGate, Restriction
 from discovery.server.access.remote_tokens import RemoteTokens
-from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.state.acl import AccessControl
 from discovery.state.store import StateStore
 from discovery.syntax.duration import Duration
 from discovery.transport import connection_types
 from discovery.transport.tls_handshake import HandshakeRefused
 from tests.framework.schema import SCHEMA
+from tests.unit.server.access.rig import create_resolver
+from tests.unit.server.readers import create_reader
 
 SECOND = 10**9
 NOW = 1000 * SECOND
@@ -194,8 +195,13 @@ class Secondary:
             enabled=True, allow_by_default=False, primary_datacenter="dc1", tokens=TokenSlots(replication="copier"), **options
         )
         remote = RemoteTokens(access, "dc2", self._call, lambda: self.now)
-        self.resolver = ServerIdentityResolver(
-            self.store, access, datacenter="dc2", log=DecisionLog(lambda: self.now), primary=remote, clock=lambda: self.now
+        self.resolver = create_resolver(
+            create_reader(self.store),
+            access,
+            datacenter="dc2",
+            log=DecisionLog(lambda: self.now),
+            primary=remote,
+            clock=lambda: self.now,
         )
 
     async def _call(self, datacenter: str, method: Any, request: Any) -> Any:
@@ -305,8 +311,8 @@ async def test_stored_token_is_used_at_once_only_while_it_is_confirmed(options: 
 @pytest.mark.parametrize("report_only", [False, True])
 async def test_outdated_state_confirms_no_token(report_only: bool) -> None:
     options = AccessOptions(enabled=True, report_only=report_only)
-    resolver = ServerIdentityResolver(
-        create_store(), options, datacenter="", log=DecisionLog(float), find_source=lambda: "refused"
+    resolver = create_resolver(
+        create_reader(create_store()), options, datacenter="", log=DecisionLog(float), find_source=lambda: "refused"
     )
     with nullcontext() if report_only else pytest.raises(PermissionDenied):
         await resolver.resolve(TOKEN.secret)
@@ -317,7 +323,7 @@ async def test_token_is_looked_up_only_after_the_replay() -> None:
         store.apply([DELETION])
 
     store, options = create_store(), AccessOptions(enabled=True)
-    resolver = ServerIdentityResolver(store, options, datacenter="", log=DecisionLog(float), wait_for_state=replay)
+    resolver = create_resolver(create_reader(store), options, datacenter="", log=DecisionLog(float), wait_for_state=replay)
     with pytest.raises(TokenUnknown):
         await resolver.resolve(TOKEN.secret)
 
@@ -328,7 +334,7 @@ def test_watch_reports_only_changed_permissions(secret: str, change: c.Command) 
     store, calls = create_store(), []
     if not secret:
         store.apply([c.AclSet(tokens=[replace(ANONYMOUS, roles=TOKEN.roles)])])
-    resolver = ServerIdentityResolver(store, AccessOptions(enabled=True), datacenter="", log=DecisionLog(float))
+    resolver = create_resolver(create_reader(store), AccessOptions(enabled=True), datacenter="", log=DecisionLog(float))
     resolver.on_change(secret, lambda: calls.append("cancelled"))()
     cancel = resolver.on_change(secret, lambda: calls.append("changed"))
     store.apply([c.AclSet(roles=[replace(ROLE, description="same rules")])])

@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Callable
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from discovery.acl.decision_log import DecisionLog
 from discovery.acl.identity import ANONYMOUS_ACCESSOR, Identity, PermissionDenied
 from discovery.acl.permissions import KEY, NODE, Access
 from discovery.acl.settings import AccessOptions
-from discovery.base.errors import DiscoveryError, InvalidRequest
+from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, OutcomeUnknown
 from discovery.model import commands as c
 from discovery.model.acl import AclPolicy, TokenRow
 from discovery.model.deregister_everywhere import build_limited_value, build_marker
@@ -25,6 +25,7 @@ from discovery.model.records import DirEntry, Node, Proxy, Upstream
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
 from discovery.model.rpc.delegate import WatchedReply
+from discovery.replication.store_reader import StoreReader
 from discovery.server.access import catalog_reads, catalog_writes, entries, keys, transactions
 from discovery.server.access.call import (
     OPEN,
@@ -38,9 +39,12 @@ from discovery.server.access.call import (
     when_selecting,
 )
 from discovery.server.access.guard import Guard
-from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.server.execution.shared_results import MIN_ROWS, SharedQuery, SharedResults
 from discovery.state.containers.chunks import join_result
+from discovery.state.containers.tables import Steps
+from discovery.tasks import run_in_steps
+from tests.unit.server.access.rig import create_resolver
+from tests.unit.server.readers import create_reader
 from tests.unit.state.store_helpers import StoreHarness, check, check_op, config_entry, kv_op, node_op, service, service_op, uuid
 
 from .tokens import to_rule
@@ -63,18 +67,16 @@ def harness() -> StoreHarness:
     return created
 
 
-async def finish_entry() -> None:
-    return
-
-
 def create_call(harness: StoreHarness, request: Any, permissions: str, accessor: str = "accessor") -> Call:
     authorizer = AuthorizerCache(allow_by_default=False).get(map(to_rule, permissions.split()))
-    return Call(Identity(authorizer, accessor), request, harness.store, finish_entry, requires_key_list=True)
+    return Call(Identity(authorizer, accessor), request, create_reader(harness.store), requires_key_list=True, members=tuple)
 
 
-async def is_allowed(rule: Callable[[Call], Any], call: Call) -> bool:
+async def is_allowed(rule: Callable[..., Any], call: Call) -> bool:
     try:
-        result = rule(call)
+        result = call.reader.try_read(rule, call)
+        if inspect.isgenerator(result):
+            result = run_in_steps(result)
         return (await result if inspect.isawaitable(result) else result) is None
     except PermissionDenied:
         return False
@@ -228,7 +230,9 @@ def test_unknown_object_is_an_error_only_without_the_node(harness: StoreHarness,
 )
 def test_marker_is_limited_to_the_permitted_service(harness: StoreHarness, permissions: str, value: bytes) -> None:
     _, request = write("set", marker())
-    assert keys.limit_marker(create_call(harness, request, permissions)).dir_ent == replace(request.dir_ent, value=value)
+    assert keys.limit_marker(harness.store, create_call(harness, request, permissions)).dir_ent == replace(
+        request.dir_ent, value=value
+    )
 
 
 async def test_refusals_have_the_positions_of_their_operations(harness: StoreHarness) -> None:
@@ -240,8 +244,8 @@ async def test_refusals_have_the_positions_of_their_operations(harness: StoreHar
         (catalog_writes.find_refused_registrations, many),
     ]
     for rule, request in cases:
-        reply = await rule(create_call(harness, request, "key:read:b service:write:b"))
-        assert await rule(create_call(harness, request, "key:read service:write")) is None
+        reply = await run_in_steps(rule(harness.store, create_call(harness, request, "key:read:b service:write:b")))
+        assert await run_in_steps(rule(harness.store, create_call(harness, request, "key:read service:write"))) is None
         assert [(error.op_index, error.what[:17]) for error in reply.errors] == [(n, "Permission denied") for n in (0, 2)]
 
 
@@ -316,7 +320,7 @@ def reading(*ops: r.TxnOp) -> tuple[Any, Any]:
         (reading(node_op("get", "n1")), "service:read", True),
         (reading(node_op("get", "n1")), "node:read service:read", False),
         *(
-            ((lambda call: keys.may_hide_below(call, call.request), prefix), "key:read:a*", expected)
+            ((lambda _store, call: keys.may_hide_below(call, call.request), prefix), "key:read:a*", expected)
             for prefix, expected in [("", None), ("a", False), ("b", True)]
         ),
         *(
@@ -326,7 +330,7 @@ def reading(*ops: r.TxnOp) -> tuple[Any, Any]:
     ],
 )
 def test_report_of_filtering_confirms_no_guess(harness: StoreHarness, case: Any, permissions: str, expected: bool | None) -> None:
-    assert case[0](create_call(harness, case[1], permissions)) is expected
+    assert case[0](harness.store, create_call(harness, case[1], permissions)) is expected
 
 
 @pytest.mark.parametrize("separator", ["/", "//", "a", ""])
@@ -340,14 +344,14 @@ async def test_filtered_keys_equal_those_of_a_store_without_hidden_ones(prefix: 
     for name in names + hidden:
         whole.set(name)
     call = create_call(whole, r.KeyListRequest(prefix=prefix, seperator=separator), "key:read key:deny:a/hidden/*")
-    stored = whole.store.kv.keys(prefix, keys.prepare_list_keys(call).seperator).value
+    stored = whole.store.kv.keys(prefix, keys.prepare_list_keys(whole.store, call).seperator).value
     reply = await keys.filter_keys(call, r.IndexedKeyList(keys=stored))
     assert (reply.keys, reply.results_filtered_by_acls) == (visible.store.kv.keys(prefix, separator).value, bool(hidden))
 
 
 @pytest.mark.parametrize(("kind", "is_visible"), [("service-defaults", False), ("proxy-defaults", True)])
 async def test_entry_in_another_spelling_needs_its_own_permission(harness: StoreHarness, kind: str, is_visible: bool) -> None:
-    async def read(call: Call) -> None:
+    async def read(_store: object, call: Call) -> None:
         await entries.filter_entry(call, r.IndexedConfigEntries(entries=[{"Kind": kind, "Name": "Web"}]))
 
     assert await is_allowed(read, create_call(harness, read_entry(kind)[1], "service:read:web")) is is_visible
@@ -453,8 +457,15 @@ class Gate:
         for secret in ("a", "also a", "b", "anonymous"):
             self.grant(secret, "b" if secret == "b" else "a")
         access = AccessOptions(enabled=True, allow_by_default=False, **options)
-        resolver = ServerIdentityResolver(self.harness.store, access, datacenter="dc1", log=DecisionLog(time.time))
-        self.guard = Guard(resolver, self.harness.store, finish_entry=finish_entry, is_called_by_server=lambda: self.is_server)
+        resolver = create_resolver(create_reader(self.harness.store), access, datacenter="dc1", log=DecisionLog(time.time))
+        self.guard = Guard(
+            resolver,
+            create_reader(self.harness.store),
+            members=tuple,
+            requires_key_list=False,
+            is_main_group=True,
+            is_called_by_server=lambda: self.is_server,
+        )
 
     def grant(self, secret: str, prefix: str) -> None:
         token = TokenRow(ANONYMOUS_ACCESSOR if secret == "anonymous" else secret, secret, policies=(secret,))
@@ -507,7 +518,8 @@ async def test_query_is_checked_again_after_its_wait(pauses: bool) -> None:
 
 
 async def test_guard_applies_each_part_of_a_rule() -> None:
-    async def refuse(_call: Call) -> str:
+    def refuse(_store: object, _call: Call) -> Steps[str]:
+        yield
         return "refusals"
 
     def fail(_request: object) -> None:
@@ -515,7 +527,7 @@ async def test_guard_applies_each_part_of_a_rule() -> None:
 
     gate, request = Gate(), r.KeyRequest(key="a", token="a")
     assert (await gate.execute(Rule(find_refusals=refuse), request, fail)).reply == "refusals"
-    assert (await gate.execute(Rule(prepare=lambda call: "prepared"), request)).reply == "prepared"
+    assert (await gate.execute(Rule(prepare=lambda _store, call: "prepared"), request)).reply == "prepared"
     for rule, text in [(Rule(), "secret"), (Rule(redact=lambda call, text: "hidden"), "hidden")]:
         with pytest.raises(InvalidRequest) as raised:
             await gate.execute(rule, request, fail)
@@ -530,17 +542,20 @@ async def test_guard_applies_each_part_of_a_rule() -> None:
 
 @pytest.mark.parametrize("report_only", [False, True])
 def test_direct_access_leaves_unknown_tokens_and_changed_requests_to_the_guard(report_only: bool) -> None:
-    guard, request = Gate(report_only=report_only).guard, r.KeyRequest(key="a", token="a")
+    gate = Gate(report_only=report_only)
+    guard = gate.guard
+    store = gate.harness.store
+    request = r.KeyRequest(key="a", token="a")
     rows = [DirEntry(key="a"), None, DirEntry(key="b")]
-    assert guard.check_now(READ_KEY, request)
-    assert guard.check_now(Rule(prepare=lambda call: call.request), request)
-    assert not guard.check_now(Rule(prepare=lambda call: replace(call.request)), request)
-    assert not guard.check_now(READ_KEY, replace(request, token="unknown"))
-    assert guard.hide_entries(rows, "unknown") == [None] * 3
-    assert guard.hide_entries(rows, "b") == (rows if report_only else [None, None, rows[2]])
+    assert guard.check_now(store, READ_KEY, request)
+    assert guard.check_now(store, Rule(prepare=lambda _store, call: call.request), request)
+    assert not guard.check_now(store, Rule(prepare=lambda _store, call: replace(call.request)), request)
+    assert not guard.check_now(store, READ_KEY, replace(request, token="unknown"))
+    assert guard.hide_entries(store, rows, "unknown") == [None] * 3
+    assert guard.hide_entries(store, rows, "b") == (rows if report_only else [None, None, rows[2]])
     if not report_only:
         with pytest.raises(PermissionDenied):
-            guard.check_now(READ_KEY, replace(request, token="b"))
+            guard.check_now(store, READ_KEY, replace(request, token="b"))
 
 
 async def test_shared_list_is_filtered_once_for_equal_permissions() -> None:
@@ -577,3 +592,10 @@ async def test_filtered_list_is_not_shared_with_another_query() -> None:
     for key in "ab":
         run = Mock(return_value=WatchedReply(r.IndexedDirEntries(entries=[]), None, shared))
         assert (await gate.execute(Rule(filter=filter_by_key), r.KeyRequest(key=key), run)).reply.entries == [DirEntry(key=key)]
+
+
+async def test_written_transaction_is_not_repeated_if_its_filter_fails(harness: StoreHarness) -> None:
+    stopped = StoreReader(harness.store, Mock(is_applying=True, finish_entry=AsyncMock(side_effect=NoLeader)))
+    call = replace(create_call(harness, None, ""), reader=stopped)
+    with pytest.raises(OutcomeUnknown):
+        await transactions.filter_results(call, r.TxnResponse(results=list(RESULTS.values())))

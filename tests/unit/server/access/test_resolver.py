@@ -13,14 +13,14 @@ from discovery.acl.rules import InvalidRules
 from discovery.acl.settings import AccessOptions
 from discovery.model import commands as c
 from discovery.model.acl import NodeIdentity, ServiceIdentity, TokenRow
-from discovery.server.access.resolver import ServerIdentityResolver
 from discovery.state.store import StateStore
 from tests.framework.schema import SCHEMA
-from tests.unit.server.access.rig import POLICY, Rig
+from tests.unit.server.access.rig import POLICY, Rig, create_resolver
+from tests.unit.server.readers import create_reader
 
 
 def test_everyone_may_do_everything_while_disabled() -> None:
-    resolver = ServerIdentityResolver(StateStore(SCHEMA), AccessOptions(), datacenter="dc1", log=DecisionLog(lambda: 0))
+    resolver = create_resolver(create_reader(StateStore(SCHEMA)), AccessOptions(), datacenter="dc1", log=DecisionLog(lambda: 0))
     assert asyncio.run(resolver.resolve("anything")) is EVERYONE
 
 
@@ -109,3 +109,54 @@ def test_permissions_of_deleted_tokens_do_not_accumulate() -> None:
         rig.store.apply([c.AclDelete(tokens=[token.accessor])])
     references = [sys.getrefcount(identity) for identity in identities]
     assert sum(count > min(references) for count in references) in range(1, 100)
+
+
+def test_half_applied_entry_leaves_known_tokens_usable() -> None:
+    rig = Rig()
+    known = rig.add_token(policies=("p",))
+    unused = rig.add_token()
+    identity = rig.resolver.find(known.secret)
+    rig.progress.applied.clear()
+    assert rig.resolver.find(known.secret) is identity
+    with pytest.raises(TokenUnknown):
+        rig.resolver.find(unused.secret)
+
+
+@pytest.mark.parametrize("change", ["token", "policy", "role", "restore", "expiry"])
+def test_find_never_returns_outdated_permissions(change: str) -> None:
+    rig = Rig()
+    snapshot = list(rig.store.capture().chunks())
+    token = rig.add_token(roles=("r",), expires=1060 * 10**9)
+    rig.resolver.find(token.secret)
+    rig.progress.applied.clear()
+    deletions = {
+        "token": c.AclDelete(tokens=[token.accessor]),
+        "policy": c.AclDelete(policies=["p"]),
+        "role": c.AclDelete(roles=["r"]),
+    }
+    if change == "restore":
+        rig.store.restore(snapshot)
+    elif change == "expiry":
+        rig.now = 1060.0
+    else:
+        rig.store.apply([deletions[change]])
+    with pytest.raises(TokenUnknown):
+        rig.resolver.find(token.secret)
+
+
+@pytest.mark.parametrize("is_changed_by_entry", [False, True])
+def test_watch_created_during_an_entry_misses_no_change(is_changed_by_entry: bool) -> None:
+    rig = Rig()
+    token = rig.add_token(policies=("p",))
+    rig.find(token.secret)
+    calls = []
+    rig.progress.applied.clear()
+    rig.store.apply([c.AclDelete(policies=["p"] if is_changed_by_entry else [])])
+    rig.resolver.on_change(token.secret, lambda: calls.append("cancelled"))()
+    rig.resolver.on_change(token.secret, lambda: calls.append("changed"))
+    rig.progress.applied.set()
+    for notify in rig.reader.on_applied:
+        notify(rig.store)
+    assert calls == ["changed"] * is_changed_by_entry
+    rig.store.apply([c.AclDelete(tokens=[token.accessor])])
+    assert calls == ["changed"]

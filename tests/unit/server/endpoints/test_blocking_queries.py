@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,11 +16,13 @@ from discovery.model.query_results import QueryResult
 from discovery.model.records import DirEntry
 from discovery.model.rpc import methods
 from discovery.model.rpc import requests as r
+from discovery.replication.store_reader import StoreReader
 from discovery.server.execution.blocking_queries import BlockingQueries
 from discovery.state.store import StateStore
 from tests.framework.schema import SCHEMA
 from tests.framework.server_rig import Cluster, Node, start_cluster
 from tests.framework.waiting import wait_until
+from tests.unit.server.readers import Progress
 
 
 def put(store: StateStore, *keys: str) -> None:
@@ -33,8 +36,9 @@ def store() -> StateStore:
     return store
 
 
-def queries(store: StateStore, **options: Any) -> BlockingQueries:
-    return BlockingQueries(store, random.Random(3), **options)
+def queries(store: StateStore, progress: Progress | None = None, seed: int = 3) -> BlockingQueries:
+    reader = StoreReader(store, progress or Progress())
+    return BlockingQueries(reader, random.Random(seed), catch_up=AsyncMock(return_value=True), is_frozen=lambda: False)
 
 
 async def start_waiting(query: Awaitable[Any]) -> "asyncio.Task[Any]":
@@ -55,11 +59,11 @@ async def test_older_index_returns_at_once(store: StateStore) -> None:
 async def test_only_changes_of_the_result_repeat_the_query(store: StateStore) -> None:
     blocking_queries, runs = queries(store), []
 
-    def query() -> QueryResult[DirEntry | None]:
+    def query(store: StateStore) -> QueryResult[DirEntry | None]:
         runs.append(1)
         return store.kv.get("a")
 
-    task = await start_waiting(blocking_queries.run(lambda _store: query(), 1, 60))
+    task = await start_waiting(blocking_queries.run(query, 1, 60))
     assert (len(runs), blocking_queries.waiting) == (1, 1)
     put(store, "b", "c", "aa")
     await asyncio.sleep(0)
@@ -85,11 +89,11 @@ async def test_deletion_and_creation_end_the_query(store: StateStore) -> None:
 async def test_block_with_several_changes_repeats_the_query_once(store: StateStore) -> None:
     blocking_queries, runs = queries(store), []
 
-    def query() -> QueryResult[list[DirEntry]]:
+    def query(store: StateStore) -> QueryResult[list[DirEntry]]:
         runs.append(1)
         return store.kv.list_under("")
 
-    task = await start_waiting(blocking_queries.run(lambda _store: query(), store.kv.list_under("").index, 60))
+    task = await start_waiting(blocking_queries.run(query, store.kv.list_under("").index, 60))
     put(store, "x", "y", "z")
     read = await asyncio.wait_for(task, 30)
     assert read.index == store.index
@@ -99,7 +103,7 @@ async def test_block_with_several_changes_repeats_the_query_once(store: StateSto
 async def test_unchanged_result_is_returned_after_the_wait(store: StateStore) -> None:
     loop = asyncio.get_running_loop()
     started = loop.time()
-    read = await queries(store).run(lambda: store.kv.get("b"), 2, 0.2)
+    read = await queries(store).run(lambda store: store.kv.get("b"), 2, 0.2)
     assert read.index == 2
     assert loop.time() - started >= 0.2
 
@@ -109,7 +113,7 @@ async def test_restore_ends_all_queries(store: StateStore) -> None:
     snapshot = list(store.capture().chunks())
     put(store, *"cdefgh")
     tasks = [
-        await start_waiting(queries(store).run(partial(lambda key: store.kv.get(key), key), index, 60))
+        await start_waiting(queries(store).run(partial(lambda key, store: store.kv.get(key), key), index, 60))
         for key, index in (("a", 8), ("z", 1), ("b", 99))
     ]
     store.restore(snapshot)
@@ -124,7 +128,7 @@ async def test_wait_is_limited_and_has_jitter() -> None:
     put(store, "a")
     for wait, low, high in ((0.0, 300, 318.75), (60.0, 60, 63.75), (3600.0, 600, 637.5)):
         for seed in range(50):
-            blocking_queries = BlockingQueries(store, random.Random(seed))
+            blocking_queries = queries(store, seed=seed)
             deadline = blocking_queries.deadline(0.0, wait)
             deadlines.append(deadline)
             assert low <= deadline <= high
@@ -134,11 +138,11 @@ async def test_wait_is_limited_and_has_jitter() -> None:
 async def test_cancelled_query_is_not_repeated(store: StateStore) -> None:
     blocking_queries, runs = queries(store), []
 
-    def query() -> QueryResult[DirEntry | None]:
+    def query(store: StateStore) -> QueryResult[DirEntry | None]:
         runs.append(1)
         return store.kv.get("a")
 
-    task = await start_waiting(blocking_queries.run(lambda _store: query(), 5, 60))
+    task = await start_waiting(blocking_queries.run(query, 5, 60))
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     put(store, "a")
@@ -152,7 +156,7 @@ async def test_leadership_is_confirmed_before_each_repetition(store: StateStore)
     async def confirm() -> None:
         order.append("confirm")
 
-    def query() -> QueryResult[DirEntry | None]:
+    def query(store: StateStore) -> QueryResult[DirEntry | None]:
         order.append("query")
         return store.kv.get("a")
 
@@ -227,16 +231,14 @@ async def test_unrelated_write_does_not_end_blocking_query(tmp_path: Path) -> No
 async def test_query_that_a_long_entry_wakes_asks_the_scheduler_after_it(
     store: StateStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    applied, turn = asyncio.Event(), asyncio.Event()
-
-    async def finish_entry() -> None:
-        await applied.wait()
-
+    progress = Progress()
+    applied = progress.applied
+    turn = asyncio.Event()
     # The event loop has time while all queries wait for the entry, and none when they could run.
     scheduler = SimpleNamespace(has_time=lambda: not applied.is_set(), wait=turn.wait)
     monkeypatch.setattr("discovery.server.execution.blocking_queries.get_scheduler", lambda: scheduler)
     applied.set()
-    task = await start_waiting(queries(store, finish_entry=finish_entry).run(lambda: store.kv.get("a"), 1, 60))
+    task = await start_waiting(queries(store, progress).run(lambda store: store.kv.get("a"), 1, 60))
     applied.clear()
     put(store, "a")
     await start_waiting(task)

@@ -2,7 +2,6 @@
 
 import random
 from typing import Any
-from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -28,6 +27,7 @@ from discovery.model.rpc.requests import QuerySource
 from discovery.server.endpoints.prepared_queries import PreparedQueryExecutor
 from discovery.state.store import StateStore
 from tests.framework.schema import SCHEMA
+from tests.unit.server.readers import create_reader
 
 NODES = ("n1", "n2", "n3", "n4")
 
@@ -43,12 +43,12 @@ class Executor:
         self.calls: list[tuple[str, r.PreparedQueryExecuteRemoteRequest]] = []
         self.replies: dict[str, Any] = {}
         self.executor = PreparedQueryExecutor(
-            store=self.store,
+            reader=create_reader(self.store),
             datacenter="dc1",
             rng=random.Random(1),
             forward_to_datacenter=self.call_datacenter,
             reachable_datacenters=lambda: ["dc2", "dc3", "dc4"],
-            finish_entry=AsyncMock(),
+            guard=None,
         )
         coordinates = [
             (node, "", Coordinate(vec=[seconds] + [0.0] * 7))

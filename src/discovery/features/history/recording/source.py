@@ -30,6 +30,7 @@ from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state.catalog import writes
 from discovery.state.change_feed import OBJECTS, ObjectChange, Transition
 from discovery.state.containers.tables import KeyChange, Steps
+from discovery.state.store import StateStore
 from discovery.state.watches import PREFIX
 from discovery.tasks import in_batches, run_in_steps, runtime
 
@@ -59,7 +60,7 @@ def install_key_reads(group: GroupContext) -> None:
     group.add_endpoint(r.SERVER_KEY_VALUES, source.list_keys, rule=SERVERS_ONLY)
 
 
-def _require(group: GroupContext, check: Callable[[Call], None]) -> Rule:
+def _require(group: GroupContext, check: Callable[[StateStore, Call], None]) -> Rule:
     """Return the access rule for recorders on client agents.
 
     The rule refuses a token that fails `check`. It does not filter rows, because the history would be incomplete without a gap.
@@ -102,14 +103,14 @@ def require_tree(call: Call, access: Access, prefix: str) -> None:
         call.refuse(KEY, access, prefix, is_prefix=True)
 
 
-def _check_catalog(call: Call) -> None:
+def _check_catalog(_store: StateStore, call: Call) -> None:
     require_recorder(call)
     for resource in (NODE, SERVICE):
         if not call.sees_all([resource]):
             call.refuse(resource, READ, "", is_prefix=True)
 
 
-def _check_prefixes(call: Call) -> None:
+def _check_prefixes(_store: StateStore, call: Call) -> None:
     require_recorder(call)
     request = call.request
     for prefix in request.prefixes if isinstance(request, r.KeyChangesRequest) else [request.prefix]:

@@ -20,6 +20,7 @@ from discovery.model.rpc import requests as r
 from discovery.server.access.call import READ, WRITE, Call, select
 from discovery.server.access.catalog_writes import create_rules
 from discovery.server.access.entries import GATEWAY_KINDS, OPERATOR_KINDS, PUBLIC_KINDS, SERVICE_KINDS, find_read_permission
+from discovery.state.store import StateStore
 
 _NAMED_SERVICE: Final = re.compile(r'(discovery chain|service|intentions of) "([^"]*)"')
 _CYCLE: Final = re.compile(r"^(detected circular [a-z ]+: )\[.*", re.DOTALL)
@@ -28,7 +29,7 @@ _CYCLE: Final = re.compile(r"^(detected circular [a-z ]+: )\[.*", re.DOTALL)
 # --- Config entries ---------------------------------------------------------------------------------------------------
 
 
-def check_entry_change(call: Call) -> None:
+def check_entry_change(store: StateStore, call: Call) -> None:
     """Require the permissions to write or delete an entry.
 
     An entry that belongs to a service needs write access to that service. A router, splitter or resolver also needs read access
@@ -36,12 +37,12 @@ def check_entry_change(call: Call) -> None:
     """
     request: r.ConfigEntryRequest = call.request
     if request.kind == SERVICE_INTENTIONS:
-        _require_destination_write(call, request.name)
+        _require_destination_write(store, call, request.name)
     elif request.kind not in SERVICE_KINDS:
         call.require(OPERATOR if request.kind in OPERATOR_KINDS else MESH, WRITE)
     else:
-        create_rules(call).require_service_name(request.name)
-        stored = call.store.config_entries.get(request.kind, request.name).value
+        create_rules(store, call).require_service_name(request.name)
+        stored = store.config_entries.get(request.kind, request.name).value
         if any(find_raw_settings(request.entry)) or _claims_addresses(request.entry or {}, stored or {}):
             call.require(MESH, WRITE)
         if stored is not None and stored["Name"] != request.name:
@@ -89,8 +90,8 @@ def _find_services(value: Any) -> Iterator[str]:
 
 
 async def filter_chain(call: Call, reply: schema.DiscoveryChainResponse) -> schema.DiscoveryChainResponse:
-    require_stored_names(call)
-    row = call.store.catalog.virtual_ips.get(call.request.name).value
+    await call.reader.read(require_stored_names, call)
+    row = await call.reader.read(lambda store: store.catalog.virtual_ips.get(call.request.name).value)
     if row is not None and reply.chain is not None and not call.allows(SERVICE, READ, row.name):
         return msgspec.structs.replace(
             reply, chain=msgspec.structs.replace(reply.chain, auto_virtual_ips=None, manual_virtual_ips=None)
@@ -98,15 +99,15 @@ async def filter_chain(call: Call, reply: schema.DiscoveryChainResponse) -> sche
     return reply
 
 
-def require_stored_names(call: Call) -> None:
+def require_stored_names(store: StateStore, call: Call) -> None:
     """Require read access to the stored names of the service's entries, which may have been written while the query blocked."""
     for kind in sorted(SERVICE_KINDS):
-        stored = call.store.config_entries.get(kind, call.request.name).value
+        stored = store.config_entries.get(kind, call.request.name).value
         if stored is not None and stored["Name"] != call.request.name:
             call.require_stored(SERVICE, READ, stored["Name"])
 
 
-def check_api_gateway(call: Call) -> None:
+def check_api_gateway(_store: StateStore, call: Call) -> None:
     """Require the permissions of the gateway itself, because the reply has the private keys of its listeners."""
     call.require(SERVICE, WRITE, call.request.name)
     call.require(MESH, READ)
@@ -131,23 +132,22 @@ async def filter_entries(call: Call, reply: r.IndexedConfigEntries) -> r.Indexed
 # --- Intentions -------------------------------------------------------------------------------------------------------
 
 
-def _require_intention(call: Call, access: Access, destination: str, requested: str) -> None:
-    stored = call.store.catalog.services.any_instance(fold(destination))
+def _require_intention(store: StateStore, call: Call, access: Access, destination: str, requested: str) -> None:
+    stored = store.catalog.services.any_instance(fold(destination))
     for name in (destination, stored.service if stored is not None else destination):
         call.require_stored(INTENTION, access, name, requested)
 
 
-def _require_destination_write(call: Call, destination: str) -> None:
+def _require_destination_write(store: StateStore, call: Call, destination: str) -> None:
     """Require write access to all stored spellings of `destination`: rules distinguish letter case, but the store does not."""
-    _require_intention(call, WRITE, destination, destination)
+    _require_intention(store, call, WRITE, destination, destination)
     for name in sorted(
-        {intention.destination_name for intention in call.store.feature(MeshState).intentions.list_to(destination)}
-        - {destination}
+        {intention.destination_name for intention in store.feature(MeshState).intentions.list_to(destination)} - {destination}
     ):
         call.require_stored(INTENTION, WRITE, name)
 
 
-def check_intention_change(call: Call) -> None:
+def check_intention_change(store: StateStore, call: Call) -> None:
     """Require write access to the intention's new destination and to its current one.
 
     The deletion of an unknown ID needs no permission, because the store refuses it.
@@ -155,11 +155,11 @@ def check_intention_change(call: Call) -> None:
     intention: schema.Intention | None = call.request.intention
     if intention is None:
         return
-    present = call.store.feature(MeshState).intentions.get(intention.id).value if intention.id else None
+    present = store.feature(MeshState).intentions.get(intention.id).value if intention.id else None
     if present is not None:
-        _require_intention(call, WRITE, present.destination_name, intention.destination_name)
+        _require_intention(store, call, WRITE, present.destination_name, intention.destination_name)
     if call.request.op != "delete" or call.request.is_by_name:
-        _require_destination_write(call, intention.destination_name)
+        _require_destination_write(store, call, intention.destination_name)
 
 
 def sees_intention(call: Call, intention: schema.Intention) -> bool:
@@ -176,10 +176,10 @@ async def filter_intention(call: Call, reply: schema.IndexedIntentions) -> schem
     return reply
 
 
-def check_match(call: Call) -> None:
+def check_match(store: StateStore, call: Call) -> None:
     match: schema.IntentionQueryMatch | None = call.request.match
     for entry in match.entries if match is not None else ():
-        _require_intention(call, READ, entry.name, entry.name)
+        _require_intention(store, call, READ, entry.name, entry.name)
     if call.request.peers_for:
         call.require(SERVICE, WRITE, call.request.peers_for)
 
@@ -198,7 +198,7 @@ async def filter_matches(call: Call, reply: schema.IndexedIntentionMatches) -> s
     return reply
 
 
-def check_connection(call: Call) -> None:
+def check_connection(_store: StateStore, call: Call) -> None:
     check: schema.IntentionQueryCheck | None = call.request.check
     if check is not None:
         call.require(SERVICE, READ, check.destination_name)

@@ -91,7 +91,7 @@ def _merge_entries(store: StateStore, request: schema.ServiceConfigRequest) -> Q
 
 
 async def _filter_upstreams(call: Call, reply: schema.ServiceConfig) -> schema.ServiceConfig:
-    access.require_stored_names(call)
+    await call.reader.read(access.require_stored_names, call)
     visible = [each for each in reply.upstream_configs if call.allows(SERVICE, READ, each.upstream.service_name.name)]
     return msgspec.structs.replace(reply, upstream_configs=visible)
 

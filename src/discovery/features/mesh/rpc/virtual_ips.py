@@ -33,7 +33,7 @@ def install(server: ServerContext) -> None:
         INTERNAL_VIRTUAL_IP,
         "services",
         lambda s, q: _to_replies(as_list(s.catalog.virtual_ips.get(q.service_name, q.peer_name))),
-        rule=Rule(filter=keep("services", _sees_addresses, SERVICE), may_hide=lambda call: not call.sees_all((SERVICE,))),
+        rule=Rule(filter=keep("services", _sees_addresses, SERVICE), may_hide=lambda _store, call: not call.sees_all((SERVICE,))),
     )
     server.add_endpoint(schema.INTERNAL_SET_VIRTUAL_IPS, partial(_set_manual, allocator), rule=Rule(check=requires(MESH, WRITE)))
     server.add_endpoint(schema.INTERNAL_REPEAT_VIRTUAL_IPS, allocator.repeat, rule=SERVERS_ONLY, is_write=True)
