@@ -335,7 +335,6 @@ class Server:
     def _create_leader_duties(self) -> LeaderDuties:
         reconciler = Reconciler(
             replica=self.replica,
-            store=self.store,
             datacenter=self._options.datacenter,
             members=self._gossip.members,
             has_contact=self.raft_node.has_contact,

@@ -88,9 +88,10 @@ async def _remove_absent_servers(agent: AgentContext, server: ServerContext) -> 
         absent = {
             each.name for each in find_servers(server.members(), datacenter) if each.status == FAILED and each.id not in peers
         }
-        for name in sorted(each for each in absent & previous if not has_ttl_session(server.store, each)):
-            _log.info("marking server as left, it has failed and is no longer in Raft", extra=fields(server=name))
-            agent.gossip.lan.force_leave(name)
+        for name in sorted(absent & previous):
+            if not await server.reader.read(has_ttl_session, name):
+                _log.info("marking server as left, it has failed and is no longer in Raft", extra=fields(server=name))
+                agent.gossip.lan.force_leave(name)
         previous = absent
         await asyncio.sleep(_ABSENCE_SECONDS)
 

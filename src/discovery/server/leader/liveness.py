@@ -29,9 +29,8 @@ def find_failure_index(store: StateStore, node: str) -> int:
 class LivenessReports:
     """Latest report of each node. On the leader, `on_return` is called with the name of a failed node that reports."""
 
-    def __init__(self, replica: Replica, store: StateStore, on_return: Callable[[str], None]) -> None:
+    def __init__(self, replica: Replica, on_return: Callable[[str], None]) -> None:
         self._replica = replica
-        self._store = store
         self._on_return = on_return
         self._reports: dict[str, tuple[LivenessReport, float]] = {}
         """Reports and their expiry times, by node name."""
@@ -58,12 +57,14 @@ class LivenessReports:
         if report.server_id != self._replica.server_id:
             return PingReply()
         (await identities.resolve(report.token)).require(NODE, Access.WRITE, report.node)
-        await self._replica.finish_entry()
-        node = self._store.catalog.find_node(report.node)
+        return await self._replica.reader.read(self._accept, report)
+
+    def _accept(self, store: StateStore, report: LivenessReport) -> PingReply:
+        node = store.catalog.find_node(report.node)
         if node is None or (node.node, node.id.lower()) != (report.node, report.node_id.lower()):
             return PingReply()
         self._reports[node.node] = (report, running_time.now() + _VALID_SECONDS)
-        failed_at = find_failure_index(self._store, node.node)
+        failed_at = find_failure_index(store, node.node)
         if failed_at and self._replica.leader_ready:
             self._on_return(node.node)
         return PingReply(

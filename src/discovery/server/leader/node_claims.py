@@ -40,25 +40,22 @@ class NodeClaims:
     `find_replying` returns the address at which a server replies in Raft, or None.
     """
 
-    def __init__(
-        self, store: StateStore, members: Callable[[], Iterable[Member]], find_replying: Callable[[ServerId], Address | None]
-    ) -> None:
-        self._store = store
+    def __init__(self, members: Callable[[], Iterable[Member]], find_replying: Callable[[ServerId], Address | None]) -> None:
         self._members = members
         self._find_replying = find_replying
 
-    def find_refused(self, member: Member) -> Node | None:
+    def find_refused(self, store: StateStore, member: Member) -> Node | None:
         """Return a node that registering this member would change or remove although the member has no right to it, or None."""
-        catalog = self._store.catalog
+        catalog = store.catalog
         claimed = (catalog.find_node(member.name), catalog.nodes.find_by_id(id_of(member)) if id_of(member) else None)
-        return next((node for node in claimed if node is not None and not self._may_claim(member, node)), None)
+        return next((node for node in claimed if node is not None and not self._may_claim(store, member, node)), None)
 
-    def has_agent(self, node: Node) -> bool:
+    def has_agent(self, store: StateStore, node: Node) -> bool:
         """Return whether a node belongs to an agent, and is not an external one."""
-        return has_agent(node, filter(None, [self._store.catalog.find_check(node.node, SERF_CHECK_ID)]))
+        return has_agent(node, filter(None, [store.catalog.find_check(node.node, SERF_CHECK_ID)]))
 
-    def _may_claim(self, member: Member, node: Node) -> bool:
-        if not self.has_agent(node) or (not id_of(member) and (node.id or node.node != member.name)):
+    def _may_claim(self, store: StateStore, member: Member, node: Node) -> bool:
+        if not self.has_agent(store, node) or (not id_of(member) and (node.id or node.node != member.name)):
             return False
         if (address := self._find_replying(ServerId(node.id))) is not None:
             server = parse_server(member)

@@ -37,6 +37,7 @@ from typing import Final
 from discovery.base.errors import DiscoveryError, NoLeader, OutcomeUnknown
 from discovery.base.identifiers import Address, ServerId, fold
 from discovery.model import commands as c
+from discovery.model.acl import AclPolicy
 from discovery.model.records import (
     CONSUL_SERVICE,
     CRITICAL,
@@ -69,9 +70,10 @@ from discovery.raft.messages import Server
 from discovery.replication.known_servers import KnownServers
 from discovery.replication.replica import Replica
 from discovery.replication.timestamps import current_time
+from discovery.state.containers.tables import Steps
 from discovery.state.session import check_ids
 from discovery.state.store import StateStore
-from discovery.tasks import Pauses, join_in_steps, running_time, runtime
+from discovery.tasks import Pauses, running_time, runtime
 from discovery.telemetry import Metrics, fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
 from discovery.validation.session_ttl import read_session_ttl
@@ -130,7 +132,6 @@ class Reconciler:
         self,
         *,
         replica: Replica,
-        store: StateStore,
         datacenter: str,
         members: Callable[[], Iterable[Member]],
         has_contact: Callable[[ServerId], bool],
@@ -157,7 +158,7 @@ class Reconciler:
         """Time at which each node that gossip does not list is deregistered, in seconds since the epoch, by name."""
         self.queue = MemberQueue()
         """Members that have changed since the last pass."""
-        self.liveness = LivenessReports(replica, store, self.queue.recheck)
+        self.liveness = LivenessReports(replica, self.queue.recheck)
         self._replying_since: dict[str, tuple[int, float]] = {}
         """Like `_returned`, for failed servers that have returned only in Raft."""
         self._has_contact = has_contact
@@ -168,14 +169,14 @@ class Reconciler:
         self._keeps_server = keeps_server
         self._is_needed = is_needed
         self._replica = replica
-        self._store = store
+        self._reader = replica.reader
         self._datacenter = datacenter
         self._members = members
         self._metrics = metrics
         self._log = log
         self._ignored_reports: dict[str, str] = {}
         """Last logged gossip report about each server that was ignored because the server still replies in Raft, by server id."""
-        self._claims = NodeClaims(store, members, self._find_replying)
+        self._claims = NodeClaims(members, self._find_replying)
         self._differences: dict[str, tuple[tuple[str, str], float]] = {}
         """Live members whose ID or address differs from their node in the catalog, by name.
 
@@ -214,8 +215,7 @@ class Reconciler:
                 await asyncio.sleep(0)
         names = {fold(member.name) for member in members}
         pauses = Pauses()
-        await self._replica.finish_entry()
-        nodes = await join_in_steps(self._store.catalog_reads.nodes(None).value)
+        nodes = await self._reader.read_in_steps(_list_nodes)
         # After a restart of all servers, a majority can elect a leader before the others have joined.
         server_ids = self._replica.configuration.ids()
         join_seconds = self._awaits_members()
@@ -223,8 +223,7 @@ class Reconciler:
         self._unknown = {}
         for node in [node for node in nodes if not join_seconds and fold(node.node) not in names and node.id not in server_ids]:
             await pauses.pause_if_due()
-            await self._replica.finish_entry()
-            if self._serf_status(node.node) is not None:
+            if await self._reader.read(_find_agent_node, node.node) is not None:
                 await self._log_refusal(node.node, self._reconcile_unknown_node(node, deadlines.get(node.node)))
         self.is_catalog_restored &= bool(join_seconds)
         servers = {server.name for server in self._servers.list_all()}
@@ -250,8 +249,7 @@ class Reconciler:
             self._unknown[node.node] = runtime.time() + self._reconnect_timeout
             return
         now = runtime.time()
-        reads = self._store.catalog_reads
-        (check,) = reads.add_status_times(each for each in reads.node_checks(node.node).value if each.check_id == SERF_CHECK_ID)
+        check = await self._reader.read(_get_timed_serf_check, node.node)
         # Another output shows that a program has registered the check, for a node that never was a member.
         if self.is_catalog_restored or check.output not in (_ALIVE_OUTPUT, _DEAD_OUTPUT):
             deadline = 0.0
@@ -259,7 +257,7 @@ class Reconciler:
             deadline = datetime.fromisoformat(check.status_changed_at).timestamp() + self._reconnect_timeout
         else:
             deadline = now + self._reconnect_timeout if known_deadline is None else known_deadline
-        if now >= deadline and not has_ttl_session(self._store, node.node):
+        if now >= deadline and not await self._reader.read(has_ttl_session, node.node):
             self._log.info("deregistering node that is not a member", extra=fields(node=node.node))
             await self._deregister_node(node.node)
             return
@@ -275,9 +273,8 @@ class Reconciler:
 
         Return the seconds after which another call is needed, or infinity.
         """
-        await self._replica.finish_entry()
+        nodes = await self._reader.read(lambda store: [node for node in nodes if _find_serf_status(store, node.node) == PASSING])
         now = running_time.now()
-        nodes = [node for node in nodes if self._serf_status(node.node) == PASSING]
         # A new leader counts its election as contact with all servers, so contact only postpones the failure.
         self._absent_since = {
             node.node: now if self._has_contact(ServerId(node.id)) else self._absent_since.get(node.node, now) for node in nodes
@@ -295,10 +292,9 @@ class Reconciler:
 
     async def reconcile_due(self) -> None:
         """Reconcile the queued members that are due, and deregister the unknown nodes that have left."""
-        await self._replica.finish_entry()
         for name in [name for name in self._unknown if self._has_leave_intent(name)]:
             del self._unknown[name]
-            if self._is_failed_client(name):
+            if await self._reader.read(self._is_failed_client, name):
                 self._log.info("deregistering member", extra=fields(member=name, reason="left"))
                 await self._log_refusal(name, self._deregister_node(name))
         due = self.queue.take_due()
@@ -310,28 +306,26 @@ class Reconciler:
                 await self.reconcile_member(members[name])
             elif reaped is not None:
                 await self._log_refusal(name, self._remove(reaped, "reaped"))
-                if self._find_node(name) is not None:
+                if await self._reader.read(_find_node, name) is not None:
                     # Its time is up, which may be shorter than `reconnect_timeout`.
                     self._unknown[name] = 0.0
-            elif name in self._unknown and (node := self._find_node(name)) is not None and self._serf_status(name) is not None:
+            elif name in self._unknown and (node := await self._reader.read(_find_agent_node, name)) is not None:
                 await self._log_refusal(name, self._reconcile_unknown_node(node, self._unknown.pop(name)))
 
     async def reconcile_member(self, member: Member) -> None:
         """Reconcile one member. If a change is refused, log the error: the next full reconciliation tries again."""
         started = runtime.monotonic()
-        await self._replica.finish_entry()
         await self._log_refusal(member.name, self._reconcile(member))
         self._metrics.leader_reconcile_member.observe(runtime.monotonic() - started)
 
     async def _log_refusal(self, name: str, work: Awaitable[None]) -> None:
-        """Await `work`. Log expected errors, except those that mean a loss of leadership. The store may be read afterwards."""
+        """Await `work`. Log expected errors, except those that mean a loss of leadership."""
         try:
             await work
         except (NoLeader, OutcomeUnknown):
             raise
         except DiscoveryError as error:
             self._log.error("failed to reconcile member", extra=fields(member=name, error=error))
-        await self._replica.finish_entry()
 
     async def _reconcile(self, member: Member) -> None:
         if member.tags.get("dc", self._datacenter) != self._datacenter:
@@ -353,20 +347,15 @@ class Reconciler:
             if server is not None and self._replica.configuration.get(server.id) is not None:
                 # Gossip does not report its removal from the Raft configuration.
                 self.queue.postpone(member)
-            elif server is not None and self._owns_node(member):
+            elif server is not None and await self._reader.read(self._owns_node, member):
                 await self._deregister_consul_service(member.name)
         elif member.status == LEFT:
             await self._remove(member, "left")
 
     # --- Catalog ---
 
-    async def _propose(self, command: c.Command) -> None:
-        """Write a command, and wait until the store may be read again. The next entry may already be half applied."""
-        await propose(self._replica, command)
-        await self._replica.finish_entry()
-
     async def _register_alive(self, member: Member) -> None:
-        if (policy := self._store.acl.find_policy(name_retirement_policy(id_of(member)))) is not None:
+        if (policy := await self._reader.read(_find_retirement_policy, id_of(member))) is not None:
             self._limited_log.warning(
                 "member was retired, and is not registered; stop its agent, or delete the ACL policy to admit it again",
                 member=member.name,
@@ -374,7 +363,7 @@ class Reconciler:
                 policy=policy.name,
             )
             return
-        original = self._find_original(member)
+        original = await self._reader.read(self._find_original, member)
         if original is not None:
             self._limited_log.error(
                 "two nodes have the same node ID, delete the file node-id in the data_dir of the copied one and restart it",
@@ -383,8 +372,8 @@ class Reconciler:
                 address=member.address,
                 other_node=original.name,
             )
-        node = self._find_node(member.name)
-        seconds = self._measure_difference(member)
+        node = await self._reader.read(_find_node, member.name)
+        seconds = self._measure_difference(member, node)
         has_new_id = node is not None and node.id.lower() not in ("", id_of(member))
         # A new ID means a new machine, which loses the services of the old one. A live member refutes a forged ID in this time.
         if original is not None or (has_new_id and seconds < CONFIRMATION_TIME):
@@ -393,8 +382,7 @@ class Reconciler:
         server = parse_server(member)
         if server is not None and not await self._add_to_raft(server, member):
             self.queue.postpone(member)
-        await self._replica.finish_entry()
-        if (refused := self._claims.find_refused(member)) is not None:
+        if (refused := await self._reader.read(self._claims.find_refused, member)) is not None:
             # The catalog reserves the name of a healthy node, so a new machine can register only if the old one has failed.
             await self._refuse_claim(member, refused, has_failed=has_new_id or seconds >= _MAX_SYNC_WAIT)
             return
@@ -402,16 +390,16 @@ class Reconciler:
             self.queue.postpone(member)
             return
         await self._remove_replaced_node(member)
-        request = self._build_registration(member, server)
-        if self._awaits_sync(member):
+        request = await self._reader.read(self._build_registration, member, server)
+        if await self._reader.read(self._awaits_sync, member):
             if running_time.now() - self._returned[member.name][1] >= _UNPROMPTED_SYNC_WAIT:
                 self._report_past_failure(member.name)
             self.queue.postpone(member)
             return
-        if self._is_registered(request):
+        if await self._reader.read(self._is_registered, request):
             return
         self._log.info("member joined, marking health alive", extra=fields(member=member.name))
-        await self._propose(c.Register(request, current_time(), is_admitted=True))
+        await propose(self._replica, c.Register(request, current_time(), is_admitted=True))
 
     async def _refuse_claim(self, member: Member, node: Node, *, has_failed: bool) -> None:
         """Do not register a `member` that has no right to `node`, and check again later whether its agent has registered.
@@ -428,7 +416,7 @@ class Reconciler:
             node=node.node,
             node_address=node.address,
         )
-        is_healthy = self._serf_status(node.node) == PASSING
+        is_healthy = await self._reader.read(_find_serf_status, node.node) == PASSING
         if has_failed and is_healthy and node.node == member.name and self._find_replying(ServerId(node.id)) is None:
             await self._register_failure(node.node, node.id, node.address)
 
@@ -438,7 +426,7 @@ class Reconciler:
         Return False if the former server still replies in Raft. The removal is safe, because dropping a server that does not
         reply cannot make it harder for the others to reach a majority.
         """
-        former = self._find_former_servers(client)
+        former = await self._reader.read(self._find_former_servers, client)
         for server in former:
             if self._has_contact(server.id):
                 self._log_contradiction(server, "it is a client")
@@ -448,20 +436,16 @@ class Reconciler:
             if not self._keeps_server(FAILED) and not self._is_needed(server.id):
                 self._log.info("removing server, it is a client now", extra=fields(server=client.name, id=server.id))
                 await self._replica.remove_server(server.id)
-                await self._replica.finish_entry()
         return True
 
     async def _deregister_consul_service(self, node: str) -> None:
-        stored = self._store.catalog_reads.node_services(node).value
-        service = (stored.services or {}).get(CONSUL_SERVICE) if stored is not None else None
-        # A client may register a service of this name itself.
-        if service is not None and _RAFT_VERSION_KEY in (service.meta or ()):
+        if await self._reader.read(_has_server_service, node):
             request = r.DeregisterRequest(datacenter=self._datacenter, node=node, service_id=CONSUL_SERVICE)
-            await self._propose(c.Deregister(request))
+            await propose(self._replica, c.Deregister(request))
 
-    def _find_former_servers(self, client: Member) -> list[Server]:
+    def _find_former_servers(self, store: StateStore, client: Member) -> list[Server]:
         """Return the Raft servers whose ID or name `client` now has, except those that gossip still lists elsewhere."""
-        node = self._find_node(client.name)
+        node = _find_node(store, client.name)
         ids = {id_of(client), self._server_ids.get(fold(client.name), "").lower(), node.id.lower() if node is not None else ""}
         found = [server for server in self._replica.configuration.servers if server.id.lower() in ids]
         if not found:
@@ -471,10 +455,10 @@ class Reconciler:
         elsewhere = {each.id for each in servers if each.status == ALIVE or each.id.lower() != id_of(client)}
         return [server for server in found if server.id not in elsewhere]
 
-    def _awaits_sync(self, member: Member) -> bool:
+    def _awaits_sync(self, store: StateStore, member: Member) -> bool:
         """Return whether a member that has returned must stay critical, because its check results are from before its failure."""
-        checks = self._store.catalog_reads.node_checks(member.name).value
-        failed_at = find_failure_index(self._store, member.name)
+        checks = store.catalog_reads.node_checks(member.name).value
+        failed_at = find_failure_index(store, member.name)
         is_stale = any(check.status != CRITICAL and check.modify_index < failed_at for check in checks)
         if not is_stale or member.tags.get(SYNCED_TAG) == str(failed_at):
             self._returned.pop(member.name, None)
@@ -485,23 +469,22 @@ class Reconciler:
         limit = _MAX_SYNC_WAIT if CAPABILITIES_TAG in member.tags else _SILENT_SYNC_WAIT
         return now - self._returned[member.name][1] < limit
 
-    def _find_original(self, member: Member) -> Member | None:
+    def _find_original(self, store: StateStore, member: Member) -> Member | None:
         """Return the live member whose node ID the new `member` has copied, or None.
 
         The original is at another address. Registering the new member would take its place in the catalog.
         """
         member_id = id_of(member)
-        stored = self._store.catalog.nodes.find_by_id(member_id) if member_id else None
-        if stored is None or self._find_node(member.name) is not None:
+        stored = store.catalog.nodes.find_by_id(member_id) if member_id else None
+        if stored is None or _find_node(store, member.name) is not None:
             return None
         name = fold(stored.node)
         address = (member.address, member.port)
         owners = (other for other in self._members() if fold(other.name) == name and other.status == ALIVE)
         return next((owner for owner in owners if (owner.address, owner.port) != address), None)
 
-    def _measure_difference(self, member: Member) -> float:
+    def _measure_difference(self, member: Member, node: Node | None) -> float:
         """Return for how many seconds a member's ID or address has differed from its node in the catalog. 0 if they match."""
-        node = self._find_node(member.name)
         claim = (id_of(member), member.address)
         now = running_time.now()
         known, since = self._differences.pop(member.name, (claim, now))
@@ -513,15 +496,15 @@ class Reconciler:
 
     async def _remove_replaced_node(self, member: Member) -> None:
         """Deregister an old node with the member's name. A rebuilt machine has the same name, but a new id and no services."""
-        node = self._find_node(member.name)
+        node = await self._reader.read(_find_node, member.name)
         if node is None or not node.id or id_of(member) in ("", node.id.lower()):
             return
         if not self._is_alive(node.id):
             self._log.info("node was replaced by a new one with the same name", extra=fields(node=node.node, old_id=node.id))
             await self._deregister_node(node.node)
 
-    def _build_registration(self, member: Member, server: ServerMember | None) -> r.RegisterRequest:
-        node = self._find_node(member.name)
+    def _build_registration(self, store: StateStore, member: Member, server: ServerMember | None) -> r.RegisterRequest:
+        node = _find_node(store, member.name)
         return r.RegisterRequest(
             datacenter=self._datacenter,
             node=member.name,
@@ -537,8 +520,8 @@ class Reconciler:
             checks=[_serf_check(member.name, PASSING, _ALIVE_OUTPUT)],
         )
 
-    def _is_registered(self, request: r.RegisterRequest) -> bool:
-        stored = self._store.catalog_reads.node_services(request.node).value
+    def _is_registered(self, store: StateStore, request: r.RegisterRequest) -> bool:
+        stored = store.catalog_reads.node_services(request.node).value
         if stored is None or stored.node is None:
             return False
         if (stored.node.node, stored.node.id, stored.node.address) != (request.node, request.id, request.address):
@@ -547,15 +530,15 @@ class Reconciler:
             service = (stored.services or {}).get(CONSUL_SERVICE)
             if service is None or (service.port, service.meta) != (request.service.port, request.service.meta):
                 return False
-        return self._serf_status(request.node) == PASSING
+        return _find_serf_status(store, request.node) == PASSING
 
     async def _keep_if_reachable(self, name: str) -> bool:
         """Return whether a node that gossip has lost is reachable by Raft or RPC. If so, undo its failure once it has synced."""
-        node = self._find_node(name)
+        node = await self._reader.read(_find_node, name)
         replying = self._replying_since.pop(name, None)
-        if node is None or self._store.acl.find_policy(name_retirement_policy(node.id.lower())) is not None:
+        if node is None or await self._reader.read(_find_retirement_policy, node.id) is not None:
             return False
-        failed_at = find_failure_index(self._store, name)
+        failed_at = await self._reader.read(find_failure_index, name)
         if (report := self.liveness.find(node)) is not None:
             has_synced = report.synced == failed_at
         # A new leader counts its election as contact with all servers. Only a matched index shows that one has replied.
@@ -576,7 +559,8 @@ class Reconciler:
         self._returned.pop(member.name, None)
         if member.status == FAILED and await self._keep_if_reachable(member.name):
             return
-        if not self._owns_node(member) or self._serf_status(member.name) == CRITICAL:
+        status = await self._reader.read(_find_serf_status, member.name)
+        if status == CRITICAL or not await self._reader.read(self._owns_node, member):
             return
         now = running_time.now()
         if RESTART_TAG in member.tags and now < self._restarting_since.setdefault(member.name, now) + _RESTART_WAIT:
@@ -590,7 +574,8 @@ class Reconciler:
         await self._register_check(node_id, address, _serf_check(name, CRITICAL, _DEAD_OUTPUT))
 
     async def _register_check(self, node_id: str, address: str, check: HealthCheck) -> None:
-        await self._propose(
+        await propose(
+            self._replica,
             c.Register(
                 r.RegisterRequest(
                     datacenter=self._datacenter,
@@ -616,24 +601,25 @@ class Reconciler:
         is_kept = self._keeps_server(member.status) or (server is not None and self._is_copy(server))
         if server is not None and not is_kept and not self._is_alive(server.id) and not await self._remove_from_raft(server):
             self.queue.postpone(member)
-        await self._replica.finish_entry()
-        if self._owns_node(member) and self._find_replying(ServerId(member.tags.get("id", ""))) is not None:
+        owns_node = await self._reader.read(self._owns_node, member)
+        if owns_node and self._find_replying(ServerId(member.tags.get("id", ""))) is not None:
             self.queue.postpone(member)
         elif member.status == FAILED and await self._keep_if_reachable(member.name):
             return
-        elif self._claims.find_refused(member) or (member.status == FAILED and has_ttl_session(self._store, member.name)):
+        elif await self._reader.read(self._must_keep_node, member):
             # `reconcile_all` deregisters the node when gossip has forgotten the member, and these sessions have ended.
             await self._mark_failed(member)
-        elif self._owns_node(member):
+        elif owns_node:
             self._log.info("deregistering member", extra=fields(member=member.name, reason=reason))
             await self._deregister_node(member.name)
             self.queue.postpone(member, DRAIN_TIME)
 
-    async def _deregister_node(self, name: str) -> None:
-        await self._propose(c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)))
+    def _must_keep_node(self, store: StateStore, member: Member) -> bool:
+        is_refused = self._claims.find_refused(store, member) is not None
+        return is_refused or (member.status == FAILED and has_ttl_session(store, member.name))
 
-    def _find_node(self, name: str) -> Node | None:
-        return self._store.catalog.find_node(name)
+    async def _deregister_node(self, name: str) -> None:
+        await propose(self._replica, c.Deregister(r.DeregisterRequest(datacenter=self._datacenter, node=name)))
 
     def _find_replying(self, server_id: ServerId) -> Address | None:
         """Return the address of a Raft server if it is this server or still replies to this one. Otherwise return None."""
@@ -642,34 +628,28 @@ class Reconciler:
             return None
         return self._address_of(server_id) or known.address
 
-    def _owns_node(self, member: Member) -> bool:
+    def _owns_node(self, store: StateStore, member: Member) -> bool:
         """Return whether the node with the member's name belongs to this member, and not to a member that took over the name.
 
         For example, if the agent `web1` restarts as `WEB1`, gossip lists both members. The node then belongs to `WEB1`.
         """
-        node = self._find_node(member.name)
+        node = _find_node(store, member.name)
         if node is None or node.node != member.name or node.id.lower() not in ("", id_of(member)):
             return False
         name = fold(member.name)
         twins = (other for other in self._members() if other.name != member.name and fold(other.name) == name)
-        has_successor = any(twin.status == ALIVE and self._claims.find_refused(twin) is None for twin in twins)
-        return self._claims.has_agent(node) and not has_successor
+        has_successor = any(twin.status == ALIVE and self._claims.find_refused(store, twin) is None for twin in twins)
+        return self._claims.has_agent(store, node) and not has_successor
 
-    def _is_failed_client(self, name: str) -> bool:
+    def _is_failed_client(self, store: StateStore, name: str) -> bool:
         """Return whether a node is failed, and neither a member nor a server of the Raft configuration."""
-        node = self._find_node(name)
-        if node is None or node.id in self._replica.configuration.ids() or self._serf_status(name) != CRITICAL:
+        node = _find_node(store, name)
+        if node is None or node.id in self._replica.configuration.ids() or _find_serf_status(store, name) != CRITICAL:
             return False
         return all(fold(member.name) != fold(name) for member in self._members())
 
     def _is_alive(self, node_id: str) -> bool:
         return any(member.status == ALIVE and id_of(member) == node_id.lower() for member in self._members())
-
-    def _serf_status(self, node: str) -> str | None:
-        for check in self._store.catalog_reads.node_checks(node).value:
-            if check.check_id == SERF_CHECK_ID:
-                return str(check.status)
-        return None
 
     # --- Raft configuration ---
 
@@ -757,6 +737,43 @@ class Reconciler:
         self._log.info("removing server from the cluster", extra=fields(server=server.name, id=server.id))
         await self._replica.remove_server(server.id)
         return True
+
+
+def _list_nodes(store: StateStore) -> Steps[list[Node]]:
+    nodes: list[Node] = []
+    for chunk in store.catalog_reads.nodes().value:
+        nodes += chunk
+        yield
+    return nodes
+
+
+def _find_node(store: StateStore, name: str) -> Node | None:
+    return store.catalog.find_node(name)
+
+
+def _find_agent_node(store: StateStore, name: str) -> Node | None:
+    return None if _find_serf_status(store, name) is None else _find_node(store, name)
+
+
+def _find_serf_status(store: StateStore, node: str) -> str | None:
+    return next((each.status for each in store.catalog_reads.node_checks(node).value if each.check_id == SERF_CHECK_ID), None)
+
+
+def _get_timed_serf_check(store: StateStore, node: str) -> HealthCheck:
+    reads = store.catalog_reads
+    (check,) = reads.add_status_times(each for each in reads.node_checks(node).value if each.check_id == SERF_CHECK_ID)
+    return check
+
+
+def _find_retirement_policy(store: StateStore, node_id: str) -> AclPolicy | None:
+    return store.acl.find_policy(name_retirement_policy(node_id.lower()))
+
+
+def _has_server_service(store: StateStore, node: str) -> bool:
+    stored = store.catalog_reads.node_services(node).value
+    service = (stored.services or {}).get(CONSUL_SERVICE) if stored is not None else None
+    # A client may register a service of this name itself.
+    return service is not None and _RAFT_VERSION_KEY in (service.meta or ())
 
 
 def _move_tagged_addresses(node: Node, address: str) -> dict[str, str] | None:
