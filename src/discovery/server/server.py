@@ -192,9 +192,7 @@ class Server:
         self._network = NetworkWatch(self.replica, gossip, self._leader_link, self._dialer, book.find)
         self.autopilot = self._create_autopilot()
         self.duties = self._create_leader_duties()
-        self._restores = Restores(
-            self.replica, self.store, self.duties, self._features.find_external_data, gossip.announce_restore
-        )
+        self._restores = Restores(self.replica, self.duties, self._features.find_external_data, gossip.announce_restore)
         self._archive = self._create_archive()
         self.dispatcher = dispatcher = group.dispatcher
         self.read_now = dispatcher.read_now
@@ -353,7 +351,6 @@ class Server:
         )
         return LeaderDuties(
             replica=self.replica,
-            store=self.store,
             reconciler=reconciler,
             autopilot=self.autopilot,
             cluster_id=ClusterIdCreator(

@@ -40,9 +40,9 @@ class LeaderTasks:
     Call `start` when this replica becomes the leader, and `stop` when it loses leadership.
     """
 
-    def __init__(self, *, replica: Replica, store: StateStore, metrics: Metrics, log: logging.Logger) -> None:
+    def __init__(self, *, replica: Replica, metrics: Metrics, log: logging.Logger) -> None:
         self._replica = replica
-        self._store = store
+        self._reader = replica.reader
         self._metrics = metrics
         self._log = log
         self._duties: list[Callable[[], Awaitable[None]]] = []
@@ -96,13 +96,13 @@ class LeaderTasks:
     async def _reap_tombstones(self) -> None:
         history = self._index_history
         while True:
-            history.append((runtime.monotonic(), self._store.index))
+            index = await self._reader.read(lambda store: store.index)
+            history.append((runtime.monotonic(), index))
             await asyncio.sleep(TOMBSTONE_GRANULARITY)
             expired = 0
             while history and history[0][0] <= runtime.monotonic() - TOMBSTONE_TTL:
                 _, expired = history.popleft()
-            await self._replica.finish_entry()
-            if self._store.has_tombstones(expired) and self._replica.leader_ready:
+            if await self._reader.read(StateStore.has_tombstones, expired) and self._replica.leader_ready:
                 started = runtime.monotonic()
                 await propose(self._replica, c.ReapTombstones(expired))
                 self._metrics.leader_reap_tombstones.observe(runtime.monotonic() - started)
@@ -115,17 +115,16 @@ class LeaderDuties(LeaderTasks):
         self,
         *,
         replica: Replica,
-        store: StateStore,
         reconciler: Reconciler,
         autopilot: Autopilot,
         cluster_id: ClusterIdCreator,
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
-        super().__init__(replica=replica, store=store, metrics=metrics, log=log)
+        super().__init__(replica=replica, metrics=metrics, log=log)
         self._reconciler = reconciler
         self.liveness = reconciler.liveness
-        self.sessions = SessionTimers(store, self._destroy_session, log)
+        self.sessions = SessionTimers(replica.reader, self._destroy_session, log)
         metrics.session_ttl_active.read = lambda: float(self.sessions.active)
         self._duties += [
             cluster_id.run,
@@ -134,12 +133,8 @@ class LeaderDuties(LeaderTasks):
             autopilot.run,
             self._reconcile,
             self._watch_sessions,
-            partial(report_long_texts, store, log),
+            partial(report_long_texts, replica.reader, log),
         ]
-
-    def start(self) -> None:
-        super().start()
-        self.sessions.start()
 
     def stop(self) -> None:
         super().stop()
@@ -177,14 +172,12 @@ class LeaderDuties(LeaderTasks):
     # --- Sessions ---
 
     async def _watch_sessions(self) -> None:
-        """Update the session timers whenever sessions change."""
+        """Start the session timers, and update them whenever sessions change."""
         while True:
-            # A failing transaction can delete a session for a moment, which would restart its timer.
-            await self._replica.finish_entry()
+            await self._reader.read(self.sessions.update)
             changed = asyncio.Event()
-            watch = self._store.watches.watch((("sessions",),))
+            watch = self._reader.watches.watch((("sessions",),))
             watch.on_fire(changed.set)
-            self.sessions.update()
             try:
                 await changed.wait()
             finally:

@@ -17,7 +17,7 @@ from discovery.model import commands as c
 from discovery.replication.replica import Replica
 from discovery.server.external_data import FindExternalData
 from discovery.state.snapshot import InvalidSnapshot, split_snapshots
-from discovery.state.store import Result, StateStore, verify_backup
+from discovery.state.store import Result, verify_backup
 from discovery.tasks import RAFT_THREADS, load_module, runtime
 from discovery.telemetry import fields
 from discovery.wire.archive import read_start, read_state
@@ -37,14 +37,13 @@ class Restores:
     def __init__(
         self,
         replica: Replica,
-        store: StateStore,
         duties: LeaderDuties,
         find_external_data: FindExternalData,
         announce: Callable[[], None],
     ) -> None:
         self._announce = announce
         self._replica = replica
-        self._store = store
+        self._reader = replica.reader
         self._duties = duties
         self._find_external_data = find_external_data
         self._lock = asyncio.Lock()
@@ -55,7 +54,7 @@ class Restores:
 
         Raises `RequestFailed` if the state is unchanged, and the errors of `Replica.propose` for the last chunk.
         """
-        schema = self._store.schema
+        schema = self._reader.schema
         size = await RAFT_THREADS.run(archive.seek, 0, os.SEEK_END)
         if foreign := schema.find_format(await RAFT_THREADS.run(read_start, archive)):
             conversion = await RAFT_THREADS.run((await load_module(foreign.module)).Conversion, archive)
@@ -70,10 +69,11 @@ class Restores:
 
         Each call of `read` returns a new iterator over the bytes of the archive's snapshots.
         """
-        used_capabilities, *others = await RAFT_THREADS.run(verify_backup, self._store.schema, read(), archive_bytes)
+        used_capabilities, *others = await RAFT_THREADS.run(verify_backup, self._reader.schema, read(), archive_bytes)
         if others and not await self._find_external_data(used_capabilities):
             raise InvalidSnapshot("there is data after the footer")
-        external = await self._find_external_data(used_capabilities | self._store.used_capabilities)
+        old_and_new = await self._reader.read(lambda store: used_capabilities | store.used_capabilities)
+        external = await self._find_external_data(old_and_new)
         self._require_capabilities(used_capabilities)
         # Another leader discards the external data of an unfinished restore.
         term = self._replica.term
@@ -88,7 +88,7 @@ class Restores:
 
     def _require_capabilities(self, names: Iterable[str]) -> None:
         for name in names:
-            self._replica.hooks.require_capability(self._store.schema.capabilities[name])
+            self._replica.hooks.require_capability(self._reader.schema.capabilities[name])
 
     async def _write_chunks(self, chunks: Iterator[bytes], term: int) -> None:
         async with self._lock:
@@ -124,7 +124,7 @@ class Restores:
 
         As long as a restore is unfinished, no server can compact its log.
         """
-        if self._store.is_restoring and not self._lock.locked():
+        if await self._reader.read(lambda store: store.is_restoring) and not self._lock.locked():
             # An empty snapshot is invalid, so all servers refuse it and forget the chunks before it.
             await self._replica.propose(c.RestoreChunk(runtime.create_uuid(), b"", last=True))
             _log.warning("unfinished restore discarded, the state is unchanged; repeat the restore if it is still needed")

@@ -9,7 +9,9 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from discovery.base.errors import NoLeader
 from discovery.model.records import Session
+from discovery.replication.store_reader import StoreReader
 from discovery.state.store import StateStore
 from discovery.tasks import BackgroundTasks, running_time
 from discovery.telemetry import fields
@@ -21,8 +23,8 @@ _TTL_MULTIPLIER = 2
 class SessionTimers:
     """Timers of all sessions with a TTL. `destroy` deletes a session by its id, through the log."""
 
-    def __init__(self, store: StateStore, destroy: Callable[[str], Awaitable[None]], log: logging.Logger) -> None:
-        self._store = store
+    def __init__(self, reader: StoreReader, destroy: Callable[[str], Awaitable[None]], log: logging.Logger) -> None:
+        self._reader = reader
         self._destroy = destroy
         self._log = log
         self._timers: dict[str, running_time.Timer] = {}
@@ -34,19 +36,14 @@ class SessionTimers:
         """Number of running timers."""
         return len(self._timers)
 
-    def start(self) -> None:
-        """Start the timers of all sessions."""
-        for session in self._store.sessions.list_with_ttl():
-            self.renew(session)
-
     def stop(self) -> None:
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
 
-    def update(self) -> None:
+    def update(self, store: StateStore) -> None:
         """Start timers for new sessions, and cancel those of deleted sessions."""
-        current = {session.id: session for session in self._store.sessions.list_with_ttl()}
+        current = {session.id: session for session in store.sessions.list_with_ttl()}
         for deleted in self._timers.keys() - current.keys():
             self._timers.pop(deleted).cancel()
         for session_id, session in current.items():
@@ -73,7 +70,7 @@ class SessionTimers:
     def _expire(self, session_id: str) -> None:
         self._timers.pop(session_id, None)
         if session_id not in self._expiries:
-            self._expiries[session_id] = self._tasks.spawn(self._destroy_expired(session_id))
+            self._expiries[session_id] = self._tasks.spawn(self._destroy_expired(session_id), expected=(NoLeader,))
 
     async def _destroy_expired(self, session_id: str) -> None:
         try:
@@ -81,7 +78,7 @@ class SessionTimers:
             self._log.info("session expired", extra=fields(session=session_id))
         except Exception as error:
             self._log.warning("failed to destroy expired session, will retry", extra=fields(session=session_id, error=error))
-            session = self._store.sessions.get(session_id).value
+            session = await self._reader.read(lambda store: store.sessions.get(session_id).value)
             if session is not None:
                 self.renew(session)
         finally:

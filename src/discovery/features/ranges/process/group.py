@@ -184,7 +184,7 @@ class RunningReplica:
         self.execute_batch = parts.execute_batch
         replica = self._replica = parts.replica
         replica.hooks.failure_effect = "this replica stops"
-        self._duties = LeaderTasks(replica=replica, store=store, metrics=metrics, log=log)
+        self._duties = LeaderTasks(replica=replica, metrics=metrics, log=log)
         group = self.group = RangeGroup(
             replica=replica,
             store=store,

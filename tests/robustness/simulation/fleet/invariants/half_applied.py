@@ -27,10 +27,8 @@ HARMLESS_READERS: Final = {
     "CapabilityGate.require": "All servers must know a capability that a committed entry uses.",
     "Snapshots._measure_state": "The sizes only decide when a snapshot is due.",
     "Snapshots._is_outdated": "It reads only whether a restore is in progress. `Snapshots.take` asks again after the entry.",
-    "Restores._discard_unfinished": "At worst, it proposes an invalid chunk for a restore that has ended, which changes nothing.",
     "Members.report": "The sizes of a range are estimates, and are reported again soon.",
     "Autopilot.settings": "One step replaces the single row, and a restore keeps the old row until it ends.",
-    "SessionTimers.start": "`SessionTimers.update` runs when the entry is finished, and corrects the timers.",
     "ServerBackend.store": "etcd's store may be read between steps: a revision becomes visible when its write is complete.",
     "EtcdProtection._is_protected": "It reads one flag of etcd's store, which one step sets.",
     "Takeover._is_store_in_use": "Its result only changes from false to true, by a committed entry.",
@@ -38,7 +36,6 @@ HARMLESS_READERS: Final = {
     "AgentGroups._find_addresses": _RANGE_TABLE,
     "ProcessManager._get_table": _RANGE_TABLE,
     "Reports.get_survey": _RANGE_TABLE,
-    "report_long_texts": "It only logs warnings about stored data.",
     "VirtualIpAllocator._has_work": "It only decides whether to compare the tables, and the comparison waits for the entry.",
 }
 """Functions that may use a half-applied store, each with the reason why no wrong result follows.
