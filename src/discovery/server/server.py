@@ -317,7 +317,6 @@ class Server:
         options = self._options
         return Autopilot(
             replica=self.replica,
-            store=self.store,
             servers=self._servers.list_all,
             options=AutopilotOptions(
                 settings=options.autopilot,

@@ -12,7 +12,8 @@ from discovery.base.errors import DiscoveryError
 from discovery.base.identifiers import ServerId
 from discovery.model.rpc.requests import Request
 from discovery.server.access.call import SERVERS_ONLY
-from discovery.server.context import ServerContext, answer
+from discovery.server.context import ServerContext
+from discovery.state.store import StateStore
 from discovery.telemetry import fields
 
 from .schema import POD_STATUS, PodStatus, Quorum
@@ -30,14 +31,17 @@ class ServerPod:
         self._id = server.replica.server_id
         self._is_stopping = False
 
-    def get_status(self) -> PodStatus:
-        quorum = self._observe() if self._server.replica.leader_ready else None
+    async def get_status(self) -> PodStatus:
+        quorum = await self._server.reader.read(self._observe) if self._server.replica.leader_ready else None
         return PodStatus(id=self._id, is_stopping=self._is_stopping, quorum=quorum)
 
-    def _observe(self) -> Quorum:
+    def _observe(self, store: StateStore) -> Quorum | None:
         server = self._server
+        # The read may have waited.
+        if not server.replica.leader_ready:
+            return None
         peers = server.replica.configuration.servers
-        has_zones = bool(server.autopilot.settings.redundancy_zone_tag)
+        has_zones = bool(server.autopilot.get_settings(store).redundancy_zone_tag)
         standbys = [peer.id for peer in peers if not peer.voter]
         if standbys and not has_zones:
             replicas = {each.id for each in server.list_servers() if not each.voter}
@@ -45,10 +49,10 @@ class ServerPod:
         return Quorum(
             voters=tuple(peer.id for peer in peers if peer.voter),
             standbys=tuple(standbys),
-            current=tuple(peer.id for peer in peers if peer.id == self._id or self._is_current(peer.id)),
+            current=tuple(peer.id for peer in peers if peer.id == self._id or self._is_current(store, peer.id)),
         )
 
-    def _is_current(self, server_id: ServerId) -> bool:
+    def _is_current(self, store: StateStore, server_id: ServerId) -> bool:
         replica = self._server.replica
         # The index is 0 until the server has replied to this leader, and while it is being rebuilt.
         index, silent_seconds = replica.follower_state(server_id)
@@ -56,14 +60,14 @@ class ServerPod:
             index > 0
             and replica.handover.find_problem(server_id) is None
             and silent_seconds <= _REPLY_SECONDS + replica.timings.heartbeat_interval
-            and replica.count_trailing_entries(server_id) <= self._server.autopilot.settings.max_trailing_logs
+            and replica.count_trailing_entries(server_id) <= self._server.autopilot.get_settings(store).max_trailing_logs
         )
 
     async def _ask(self, server_id: ServerId | None) -> PodStatus | None:
         """Return the status of a server, or None if it does not reply."""
         server = self._server
         if server_id == self._id:
-            return self.get_status()
+            return await self.get_status()
         if server_id is None or not (address := server.address_of(server_id)):
             return None
         try:
@@ -116,5 +120,5 @@ class ServerPod:
 
 def install(server: ServerContext) -> ServerPod:
     pod = ServerPod(server)
-    server.add_endpoint(POD_STATUS, answer(pod.get_status), rule=SERVERS_ONLY, any_server=True)
+    server.add_endpoint(POD_STATUS, lambda _: pod.get_status(), rule=SERVERS_ONLY, any_server=True)
     return pod

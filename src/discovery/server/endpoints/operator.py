@@ -47,8 +47,12 @@ def install(server: ServerContext, describe_progress: Callable[[ServerId], str])
     server.add_write(
         methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, lambda q: c.AutopilotChange(q.config, q.cas), rule=OPERATOR_WRITE
     )
-    server.add_endpoint(methods.OPERATOR_AUTOPILOT_STATE, answer(server.autopilot.get_state), rule=OPERATOR_READ)
-    server.add_endpoint(methods.OPERATOR_SERVER_HEALTH, answer(server.autopilot.get_health), rule=OPERATOR_READ)
+    server.add_endpoint(
+        methods.OPERATOR_AUTOPILOT_STATE, lambda _: server.reader.read(server.autopilot.get_state), rule=OPERATOR_READ
+    )
+    server.add_endpoint(
+        methods.OPERATOR_SERVER_HEALTH, lambda _: server.reader.read(server.autopilot.get_health), rule=OPERATOR_READ
+    )
     server.add_endpoint(methods.CATALOG_LIST_DATACENTERS, answer(server.datacenters.list_by_distance), rule=OPEN, any_server=True)
     server.add_endpoint(
         methods.COORDINATE_LIST_DATACENTERS, answer(server.datacenters.list_coordinates), rule=OPEN, any_server=True

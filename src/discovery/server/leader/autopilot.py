@@ -109,6 +109,12 @@ class OtherGroups:
     list_failure_tolerances: Callable[[], Iterable[int]] = tuple
 
 
+def find_server_meta(store: StateStore, server_id: ServerId) -> dict[str, str]:
+    """Return the metadata of a server's node in the catalog. The node id is the server id."""
+    stored = store.catalog_reads.node_services(server_id).value
+    return stored.node.meta or {} if stored is not None and stored.node is not None else {}
+
+
 def _find_stable_non_voters(observations: Iterable[Observation]) -> set[ServerId]:
     return {each.server.id for each in observations if each.status.stable and not each.status.voter}
 
@@ -123,14 +129,13 @@ class Autopilot:
         self,
         *,
         replica: Replica,
-        store: StateStore,
         servers: Callable[[], Iterable[ServerMember]],
         options: AutopilotOptions,
         metrics: Metrics,
         log: logging.Logger,
     ) -> None:
         self._replica = replica
-        self._store = store
+        self._reader = replica.reader
         self._servers = servers
         self._options = options
         self._log = log
@@ -148,20 +153,19 @@ class Autopilot:
         metrics.autopilot_healthy.read = lambda: self._read_gauge(self._was_healthy)
         metrics.autopilot_failure_tolerance.read = lambda: self._read_gauge(self._last_tolerance)
 
-    @property
-    def settings(self) -> AutopilotConfig:
-        """Autopilot configuration that is currently in effect."""
-        return self._store.autopilot.get().value or self._options.settings
+    def get_settings(self, store: StateStore) -> AutopilotConfig:
+        """Return the autopilot configuration that is currently in effect."""
+        return store.autopilot.get().value or self._options.settings
 
     # --- Changes ---
 
     async def run(self) -> None:
         """Monitor, promote and remove servers until cancelled. Each start resets the stabilization time of all servers."""
         self._health.clear()
-        await self._replica.finish_entry()
-        if self._store.autopilot.get().value is None:
+        stored = await self._reader.read(lambda store: store.autopilot.get().value)
+        if stored is None:
             await self._replica.propose(c.AutopilotChange(self._options.settings))
-        elif keys := self._list_overridden_keys():
+        elif keys := self._list_overridden_keys(stored):
             self._log.warning(
                 "configured keys have no effect, because the cluster has stored other values; "
                 'run "discovery operator autopilot set-config", or remove the keys',
@@ -169,31 +173,28 @@ class Autopilot:
             )
         clock = asyncio.get_running_loop().time
         next_pass = clock() + self._options.interval
-        await self._replica.finish_entry()
-        candidates = _find_stable_non_voters(self.observe())
+        candidates = _find_stable_non_voters(await self._reader.read(self.observe))
         while True:
             await asyncio.sleep(self._options.health_interval)
-            # The redundancy zones are in the catalog, which is empty in the middle of a restore.
-            await self._replica.finish_entry()
-            observations = self.observe()
+            observations = await self._reader.read(self.observe)
             previous = candidates
             candidates = _find_stable_non_voters(observations)
             if clock() >= next_pass or candidates - previous:
                 next_pass = clock() + self._options.interval
                 await self._run_pass(observations)
 
-    def _list_overridden_keys(self) -> list[str]:
+    def _list_overridden_keys(self, stored: AutopilotConfig) -> list[str]:
         """Return the configured autopilot options that have no effect, because the value stored in the state differs."""
         configured = self._options.settings
         defaults = (DEFAULTS, msgspec.structs.replace(DEFAULTS, min_quorum=self._options.expected_servers))
         return [
             f"autopilot.{name}"
             for name in configured.__struct_fields__
-            if getattr(configured, name) not in (getattr(each, name) for each in (self.settings, *defaults))
+            if getattr(configured, name) not in (getattr(each, name) for each in (stored, *defaults))
         ]
 
     async def _run_pass(self, observations: Sequence[Observation]) -> None:
-        settings = self.settings
+        settings = await self._reader.read(self.get_settings)
         decision = decide(
             [each.status for each in observations],
             zones=bool(settings.redundancy_zone_tag),
@@ -240,12 +241,12 @@ class Autopilot:
 
     # --- Health ---
 
-    def observe(self) -> list[Observation]:
+    def observe(self, store: StateStore) -> list[Observation]:
         """Return the current state of all servers of the Raft configuration, and update the metrics."""
         members = {member.id: member for member in self._servers()}
-        settings = self.settings
+        settings = self.get_settings(store)
         servers = self._replica.configuration.servers
-        observations = [self._observe(server, members.get(server.id), settings) for server in servers]
+        observations = [self._observe(store, server, members.get(server.id), settings) for server in servers]
         ids = {server.id for server in servers}
         self._health = {server_id: health for server_id, health in self._health.items() if server_id in ids}
         statuses = [each.status for each in observations]
@@ -267,7 +268,7 @@ class Autopilot:
     def _limit_tolerance(self, tolerance: int) -> int:
         return min([tolerance, *self.other_groups.list_failure_tolerances()])
 
-    def _observe(self, server: Server, member: ServerMember | None, settings: AutopilotConfig) -> Observation:
+    def _observe(self, store: StateStore, server: Server, member: ServerMember | None, settings: AutopilotConfig) -> Observation:
         leader = server.id == self._replica.server_id
         last_index, last_contact = self._replica.follower_state(server.id)
         gossip_status = member.status if member is not None else None
@@ -277,7 +278,7 @@ class Autopilot:
         problem = self._replica.handover.find_problem(server.id) if gossip_status == ALIVE else None
         healthy = gossip_status == ALIVE and in_sync and not problem and server.id not in self._replica.find_rebuilding_servers()
         health = self._record_health(server.id, healthy)
-        meta = self._node_meta(server.id)
+        meta = find_server_meta(store, server.id)
         now = running_time.now()
         stabilization = 0.0 if self.hooks.skips_stabilization(server.id) else settings.server_stabilization_time.seconds
         status = ServerStatus(
@@ -312,15 +313,10 @@ class Autopilot:
             self._health[server_id] = record
         return record
 
-    def _node_meta(self, server_id: ServerId) -> dict[str, str]:
-        """Return the metadata of a server's node in the catalog. The node id is the server id."""
-        stored = self._store.catalog_reads.node_services(server_id).value
-        return stored.node.meta or {} if stored is not None and stored.node is not None else {}
-
     # --- Replies of the API ---
 
-    def get_health(self) -> r.OperatorHealthReply:
-        observations = self.observe()
+    def get_health(self, store: StateStore) -> r.OperatorHealthReply:
+        observations = self.observe(store)
         statuses = [each.status for each in observations]
         return r.OperatorHealthReply(
             healthy=self._is_healthy(statuses),
@@ -346,10 +342,10 @@ class Autopilot:
             problem_since=_format_time(observation.problem.since) if observation.problem else "",
         )
 
-    def get_state(self) -> r.AutopilotState:
-        observations = self.observe()
+    def get_state(self, store: StateStore) -> r.AutopilotState:
+        observations = self.observe(store)
         statuses = [each.status for each in observations]
-        zones = bool(self.settings.redundancy_zone_tag)
+        zones = bool(self.get_settings(store).redundancy_zone_tag)
         return r.AutopilotState(
             healthy=self._is_healthy(statuses),
             failure_tolerance=self._limit_tolerance(failure_tolerance(statuses)),

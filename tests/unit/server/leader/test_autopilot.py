@@ -204,7 +204,7 @@ async def test_dead_server_remains_without_cleanup(tmp_path: Path) -> None:
 
 
 def _healthy(leader: Node, of: Node) -> bool:
-    return next(each.status.healthy for each in leader.server.autopilot.observe() if each.server.id == of.id)
+    return next(each.status.healthy for each in leader.server.autopilot.observe(leader.server.store) if each.server.id == of.id)
 
 
 async def test_server_with_contact_in_raft_is_not_dead(tmp_path: Path) -> None:
@@ -287,7 +287,7 @@ async def test_stored_settings_take_precedence_over_options(tmp_path: Path) -> N
             await only.call(methods.OPERATOR_AUTOPILOT_SET_CONFIGURATION, r.AutopilotSetRequest(config=changed, cas=True))
             is False
         )
-        assert only.server.autopilot.settings.min_quorum == 3
+        assert only.server.autopilot.get_settings(only.server.store).min_quorum == 3
 
 
 # --- Raft configuration ---
@@ -426,7 +426,8 @@ async def test_entries_in_flight_do_not_make_a_distant_server_unhealthy(tmp_path
         async def write_until(*, is_healthy: bool) -> None:
             while True:
                 await leader.put("a")
-                (server,) = (each for each in leader.server.autopilot.get_health().servers or () if each.id == distant.id)
+                health = leader.server.autopilot.get_health(leader.server.store)
+                (server,) = (each for each in health.servers or () if each.id == distant.id)
                 if replica.last_index - server.last_index > 10 and server.healthy == is_healthy and server.last_index > start:
                     return
 

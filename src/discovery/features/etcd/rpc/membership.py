@@ -19,6 +19,7 @@ from discovery.raft.messages import Server
 from discovery.replication.address_proofs import sign
 from discovery.server.context import ServerContext
 from discovery.server.leader.autopilot import Observation
+from discovery.state.store import StateStore
 from discovery.tasks import DATA_THREADS, runtime
 from discovery.telemetry import fields
 from discovery.telemetry.rate_limited_log import RateLimitedLog
@@ -101,7 +102,7 @@ class Membership:
         server = member.server
         if not member.is_learner:
             raise EtcdError(errors.NOT_LEARNER)
-        gossiped = self._observe(server).member if server else None
+        gossiped = (await self._server.reader.read(self._observe, server)).member if server else None
         if server is None or gossiped is None or not gossiped.voter:
             raise EtcdError(errors.LEARNER_NOT_READY)
         await self._require_replies(lambda replying: server.id in replying, errors.LEARNER_NOT_READY)
@@ -112,7 +113,7 @@ class Membership:
         await self._replica.add_server(server.id, server.address, voter=True)
 
     async def _remove(self, member: Member, server: Server) -> None:
-        status = self._observe(server).status
+        status = (await self._server.reader.read(self._observe, server)).status
         others = set(self._replica.configuration.voters()) - {server.id}
         if not others:
             raise EtcdError(errors.NOT_ENOUGH_MEMBERS)
@@ -128,8 +129,8 @@ class Membership:
         if is_running:
             await self._dismiss(server.id, server.address)
 
-    def _observe(self, server: Server) -> Observation:
-        return next(each for each in self._server.autopilot.observe() if each.server.id == server.id)
+    def _observe(self, store: StateStore, server: Server) -> Observation:
+        return next(each for each in self._server.autopilot.observe(store) if each.server.id == server.id)
 
     async def _require_replies(
         self,

@@ -15,6 +15,8 @@ from discovery.features.status.schema import BackupState, CertificateState, Serv
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.rpc.requests import Empty
 from discovery.server.context import ServerContext
+from discovery.server.leader.autopilot import find_server_meta
+from discovery.state.store import StateStore
 from discovery.tasks import Usage, runtime
 from discovery.telemetry import Metrics
 
@@ -66,13 +68,14 @@ class Reporter:
         else:
             reply = await self._call(server_id, schema.INTERNAL_SERVER_REPORTS, replace(request, forwarded=True))
             report = reply.servers[0] if reply else ServerReport(name=self._server.name_of(server_id))
-        return replace(report, id=server_id, zone=self._find_zone(server_id))
+        # The forwarding server adds the zone, so that this one can reply while it installs a snapshot.
+        zone = "" if request.forwarded else await self._server.reader.read(self._find_zone, server_id)
+        return replace(report, id=server_id, zone=zone)
 
-    def _find_zone(self, server_id: ServerId) -> str:
+    def _find_zone(self, store: StateStore, server_id: ServerId) -> str:
         """Return the zone from the catalog, which also has that of a failed server."""
-        tag = self._server.autopilot.settings.redundancy_zone_tag or self._server.agent_options.ranges.zone_tag
-        stored = self._server.store.catalog_reads.node_services(server_id).value
-        return (stored.node.meta or {}).get(tag, "") if stored is not None and stored.node is not None else ""
+        tag = self._server.autopilot.get_settings(store).redundancy_zone_tag or self._server.agent_options.ranges.zone_tag
+        return find_server_meta(store, server_id).get(tag, "")
 
     def _build_own_report(self, request: ServerReportsRequest) -> ServerReport:
         comparison = self._server.get_comparison()

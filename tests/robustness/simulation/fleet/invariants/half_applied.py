@@ -28,7 +28,6 @@ HARMLESS_READERS: Final = {
     "Snapshots._measure_state": "The sizes only decide when a snapshot is due.",
     "Snapshots._is_outdated": "It reads only whether a restore is in progress. `Snapshots.take` asks again after the entry.",
     "Members.report": "The sizes of a range are estimates, and are reported again soon.",
-    "Autopilot.settings": "One step replaces the single row, and a restore keeps the old row until it ends.",
     "ServerBackend.store": "etcd's store may be read between steps: a revision becomes visible when its write is complete.",
     "EtcdProtection._is_protected": "It reads one flag of etcd's store, which one step sets.",
     "Takeover._is_store_in_use": "Its result only changes from false to true, by a committed entry.",
