@@ -421,7 +421,6 @@ class Server:
             access=options.access,
             access_duty=AccessDuty(
                 replica=self.replica,
-                store=self.store,
                 options=options.access,
                 datacenter=options.datacenter,
                 servers=self._servers.list_all,

@@ -43,21 +43,20 @@ class AccessDuty:
         self,
         *,
         replica: Replica,
-        store: StateStore,
         options: AccessOptions,
         datacenter: str,
         servers: Callable[[], Iterable[ServerMember]],
         log: logging.Logger,
     ) -> None:
         self._replica = replica
-        self._store = store
+        self._reader = replica.reader
         self._options = options
         self._is_primary = options.primary_datacenter in ("", datacenter)
         self._servers = servers
         self._log = log
         self._ready = asyncio.Event()
         self.revocations = Revocations(
-            replica, store, secret=options.initial_management, datacenter=datacenter, is_primary=self._is_primary, log=log
+            replica, secret=options.initial_management, datacenter=datacenter, is_primary=self._is_primary, log=log
         )
 
     async def run(self) -> None:
@@ -100,8 +99,7 @@ class AccessDuty:
 
         Return at once if the state has policies.
         """
-        await self._replica.finish_entry()
-        if self._store.acl.policies.rows:
+        if await self._reader.read(lambda store: bool(store.acl.policies.rows)):
             return
         clock = asyncio.get_running_loop().time
         warn_at = clock() + _WARN_AFTER_SECONDS
@@ -123,9 +121,7 @@ class AccessDuty:
         A secondary datacenter always marks it as done. If that datacenter later becomes the primary one, its data may not show
         that the ACLs were set up.
         """
-        await self._replica.finish_entry()
-        acl = self._store.acl
-        if acl.bootstrap_index or (self._is_primary and _is_new(acl)):
+        if await self._reader.read(lambda store: _is_bootstrapped(store) or (self._is_primary and _is_new(store.acl))):
             return
         # Servers of all releases know this command. It needs a token, so it gets one that has expired and grants nothing.
         unusable = TokenRow(runtime.create_uuid(), runtime.create_uuid(), local=True, expires=1)
@@ -134,28 +130,19 @@ class AccessDuty:
 
     async def _create_objects(self) -> None:
         """Create the built-in policies, the anonymous token and the configured tokens, if they are missing."""
-        await self._replica.finish_entry()
-        acl = self._store.acl
-        policies = [
-            with_hash(replace(policy, name=stored.name, description=stored.description) if stored is not None else policy)
-            for policy in BUILTIN_POLICIES
-            if (stored := acl.policies.rows.get(policy.id)) is None or stored.rules != policy.rules
-        ]
-        anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=runtime.time_ns())
-        tokens = [] if ANONYMOUS_ACCESSOR in acl.tokens.rows else [anonymous]
-        if policies or tokens:
-            # Both go into one command, because `_is_new` treats policies without the anonymous token as replicated copies.
-            await propose(self._replica, c.AclSet(policies=policies, tokens=tokens))
+        if (command := await self._reader.read(_plan_builtin_objects)) is not None:
+            await propose(self._replica, command)
         for key, secret in self._options.initial_tokens.items():
-            if secret and self._store.acl.find_token(secret) is None:
-                await self._create_initial_token(key, secret)
+            await self._create_initial_token(key, secret)
         # This comes last, because clients conclude from a working management token that everything is ready.
         await self._create_management_token()
 
     async def _create_initial_token(self, key: str, secret: str) -> None:
         """Create a token of `acl.initial_tokens`, but only before the bootstrap, so that a deleted token stays deleted."""
+        if not secret or await self._reader.read(lambda store: store.acl.find_token(secret)) is not None:
+            return
         setting = f"acl.initial_tokens.{key}"
-        if self._store.acl.bootstrap_index:
+        if await self._reader.read(_is_bootstrapped):
             self._log.warning(
                 "configured token not created, because the cluster is not new: create it with `acl token create -secret`,"
                 " or remove the setting",
@@ -163,7 +150,7 @@ class AccessDuty:
             )
             return
         name, description, rules = INITIAL_POLICIES[key]
-        policy = self._store.acl.find_policy(name)
+        policy = await self._reader.read(lambda store: store.acl.find_policy(name))
         if policy is None:
             policy = with_hash(AclPolicy(id=runtime.create_uuid(), name=name, description=description, rules=rules))
             await propose(self._replica, c.AclSet(policies=[policy]))
@@ -174,7 +161,7 @@ class AccessDuty:
     async def _create_management_token(self) -> None:
         """Create the configured management token, unless its secret is in use or has been revoked."""
         secret = self._options.initial_management
-        existing = self._store.acl.find_token(secret)
+        existing = await self._reader.read(lambda store: store.acl.find_token(secret))
         if not secret or (existing is not None and GLOBAL_MANAGEMENT.id in existing.policies):
             return
         if await self.revocations.is_secret_revoked():
@@ -184,7 +171,7 @@ class AccessDuty:
             return
         token = create_management_token(secret, INITIAL_DESCRIPTION, runtime.time_ns())
         # The first management token counts as the bootstrap, so that no client can bootstrap afterwards.
-        command = c.AclSet(tokens=[token]) if self._store.acl.bootstrap_index else c.AclBootstrap(token)
+        command = c.AclSet(tokens=[token]) if await self._reader.read(_is_bootstrapped) else c.AclBootstrap(token)
         await propose(self._replica, command)
         self._log.info("management token created from the configuration", extra=fields(accessor=token.accessor))
 
@@ -193,7 +180,7 @@ class AccessDuty:
 
         We do not accept such rules, but Consul does, so a restored snapshot may contain them.
         """
-        for policy in list(self._store.acl.policies.rows.values()):
+        for policy in await self._reader.read(lambda store: list(store.acl.policies.rows.values())):
             try:
                 await asyncio.to_thread(parse, policy.rules, strict=False)
             except InvalidRules as error:
@@ -205,16 +192,34 @@ class AccessDuty:
 
     async def remove_expired(self) -> None:
         """Remove the tokens that have expired. Global ones are removed by the primary datacenter."""
-        await self._replica.finish_entry()
-        now = runtime.time_ns()
-        acl = self._store.acl
-        expired = [acl.tokens.rows[accessor] for accessor, expires in acl.expiring.items() if expires <= now]
-        own = [token for token in expired if self._is_primary or token.local]
+        own = [token for token in await self._reader.read(_list_expired) if self._is_primary or token.local]
         for start in range(0, len(own), _BATCH):
             batch = own[start : start + _BATCH]
             for token in batch:
                 await self.revocations.record(token)
             await propose(self._replica, c.AclDelete(tokens=[token.accessor for token in batch]))
+
+
+def _plan_builtin_objects(store: StateStore) -> c.AclSet | None:
+    acl = store.acl
+    policies = [
+        with_hash(replace(policy, name=stored.name, description=stored.description) if stored is not None else policy)
+        for policy in BUILTIN_POLICIES
+        if (stored := acl.policies.rows.get(policy.id)) is None or stored.rules != policy.rules
+    ]
+    anonymous = TokenRow(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Anonymous Token", created=runtime.time_ns())
+    tokens = [] if ANONYMOUS_ACCESSOR in acl.tokens.rows else [anonymous]
+    # Both go into one command, because `_is_new` treats policies without the anonymous token as replicated copies.
+    return c.AclSet(policies=policies, tokens=tokens) if policies or tokens else None
+
+
+def _list_expired(store: StateStore) -> list[TokenRow]:
+    now = runtime.time_ns()
+    return [store.acl.tokens.rows[accessor] for accessor, expires in store.acl.expiring.items() if expires <= now]
+
+
+def _is_bootstrapped(store: StateStore) -> bool:
+    return store.acl.bootstrap_index != 0
 
 
 def _is_new(acl: AccessControl) -> bool:

@@ -36,6 +36,7 @@ from discovery.model.acl import REVOCATION_PREFIX, AclPolicy, AclRole, TokenRow
 from discovery.replication.replica import Replica
 from discovery.server.access.sources import NO_ORIGINALS, Originals, list_sources
 from discovery.state.acl import with_hash
+from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
 from discovery.tasks import in_batches
 from discovery.telemetry import fields
@@ -59,11 +60,9 @@ class Revocations:
     `secret` is the management secret in this server's configuration.
     """
 
-    def __init__(
-        self, replica: Replica, store: StateStore, *, secret: str, datacenter: str, is_primary: bool, log: logging.Logger
-    ) -> None:
+    def __init__(self, replica: Replica, *, secret: str, datacenter: str, is_primary: bool, log: logging.Logger) -> None:
         self._replica = replica
-        self._store = store
+        self._reader = replica.reader
         self._secret = secret
         self._datacenter = datacenter
         self._is_primary = is_primary
@@ -80,10 +79,10 @@ class Revocations:
         if not is_configured and (not self._is_primary or token.auth_method or not await self._can_manage(token)):
             return
         key = await _compute_id(token.secret)
-        await self._replica.finish_entry()
         prefix = _PERMANENT_PREFIX if is_configured or key in self._permanent else REVOCATION_PREFIX
         await self._write(AclRole(id=key, name=prefix + key, description="" if is_deleted else token.accessor))
-        recent = sorted((each for each in self._list() if not is_permanent(each)), key=lambda each: each.modify_index)
+        records = await self._reader.read(_read_records)
+        recent = sorted((each for each in records.values() if not is_permanent(each)), key=lambda each: each.modify_index)
         if oldest := recent[:-MAX_RECENT]:
             await propose(self._replica, c.AclDelete(roles=[each.id for each in oldest]))
         if token.secret == self._secret:
@@ -103,18 +102,9 @@ class Revocations:
         """
         if not await self._grants_management(old) or (new is not None and await self._grants_management(new)):
             return
-        acl = self._store.acl
-        roles = {role.id for role in acl.roles.rows.values() if old.id in (role.id, *(link.id for link in role.policies or ()))}
-        holders = [
-            token
-            async for batch in in_batches(list(acl.tokens.rows.values()))
-            for token in batch
-            if old.id in token.policies or not roles.isdisjoint(token.roles)
-            if not token.auth_method and GLOBAL_MANAGEMENT.id not in token.policies
-        ]
-        await self._replica.finish_entry()
+        holders = await self._reader.read_in_steps(_list_holders, old.id)
         for token in sorted(holders, key=lambda each: each.create_index)[:_MAX_HOLDERS]:
-            if token.accessor in self._store.acl.tokens.rows:
+            if await self._reader.read(_has_token, token.accessor):
                 await self.record(token, is_deleted=False)
 
     async def _grants_management(self, linked: AclPolicy | AclRole) -> bool:
@@ -124,35 +114,30 @@ class Revocations:
         return await self._can_manage(TokenRow("", "", roles=("",)), Originals({}, {"": linked}))
 
     async def _can_manage(self, token: TokenRow, originals: Originals = NO_ORIGINALS) -> bool:
-        """Return whether any of a token's rules grants `acl = "write"`. The store may be read afterwards."""
+        """Return whether any of a token's rules grants `acl = "write"`."""
         if GLOBAL_MANAGEMENT.id in token.policies:
             return True
-        await self._replica.finish_entry()
-        sources = list_sources(self._store.acl, token, self._datacenter, originals)
+        sources = await self._reader.read(lambda store: list(list_sources(store.acl, token, self._datacenter, originals)))
         # Most rules need not be parsed. An escape sequence could hide the name of the resource.
         texts = [source.rules for source in sources if ACL in source.rules.lower() or "\\" in source.rules]
-        can_manage = bool(texts) and await asyncio.to_thread(any, map(_has_management_rule, texts))
-        await self._replica.finish_entry()
-        return can_manage
+        return bool(texts) and await asyncio.to_thread(any, map(_has_management_rule, texts))
 
     async def allow(self, token: TokenRow) -> None:
         """Record that a client has deliberately written a token with a revoked secret, so that `enforce` does not delete it."""
         if token.description not in _INITIAL_DESCRIPTIONS:
             return
         key = await _compute_id(token.secret)
-        await self._replica.finish_entry()
-        record = self._store.acl.roles.rows.get(key)
+        record = await self._reader.read(lambda store: store.acl.roles.rows.get(key))
         # A deletion of the token may have been recorded meanwhile.
-        if record is not None and record.description != token.accessor and token.accessor in self._store.acl.tokens.rows:
+        if record is not None and record.description != token.accessor and await self._reader.read(_has_token, token.accessor):
             await self._write(replace(record, description=token.accessor))
 
     async def is_secret_revoked(self) -> bool:
         """Return whether the configured management secret is recorded as revoked. If it is, make the record permanent."""
-        if not self._list():
+        if not await self._reader.read(_read_records):
             return False
         key = await _compute_id(self._secret)
-        await self._replica.finish_entry()
-        record = self._store.acl.roles.rows.get(key)
+        record = await self._reader.read(lambda store: store.acl.roles.rows.get(key))
         if record is not None and not is_permanent(record):
             await self._write(replace(record, name=_PERMANENT_PREFIX + record.id))
         return record is not None
@@ -170,29 +155,24 @@ class Revocations:
         A token with a revoked secret can exist for two reasons. A leader that ignored the records, such as Consul's, has created
         it from its configuration. Or it is an outdated copy in a secondary datacenter that has become the primary one.
         """
-        await self._replica.finish_entry()
-        dropped = [each for each in self._permanent.values() if each.id not in self._store.acl.roles.rows]
-        self._permanent |= {each.id: each for each in self._list() if is_permanent(each)}
-        if not self._is_primary or not (dropped or self._list()):
+        records = await self._reader.read(_read_records)
+        dropped = [each for each in self._permanent.values() if each.id not in records]
+        self._permanent |= {each.id: each for each in records.values() if is_permanent(each)}
+        if not self._is_primary or not (dropped or records):
             return
-        rows = list(self._store.acl.tokens.rows.values())
+        rows = await self._reader.read(lambda store: list(store.acl.tokens.rows.values()))
         initial = [row async for batch in in_batches(rows) for row in batch if row.description in _INITIAL_DESCRIPTIONS]
         accessors = {await _compute_id(token.secret): token.accessor for token in initial}
         for record in dropped:
             # A token of the backup remains, because it may be the only one with which the operator can continue.
             await self._write(replace(record, description=accessors.get(record.id, "")))
-        await self._replica.finish_entry()
-        for record in self._list():
+        for record in (await self._reader.read(_read_records)).values():
             if (accessor := accessors.get(record.id)) and accessor != record.description:
                 await propose(self._replica, c.AclDelete(tokens=[accessor]))
                 self._log.warning("management token deleted, because its secret is revoked", extra=fields(accessor=accessor))
 
-    def _list(self) -> list[AclRole]:
-        return [role for role in self._store.acl.roles.rows.values() if role.name.startswith(REVOCATION_PREFIX)]
-
     async def _write(self, record: AclRole) -> None:
         await propose(self._replica, c.AclSet(roles=[with_hash(record)]))
-        await self._replica.finish_entry()
         if is_permanent(record):
             self._permanent[record.id] = record
 
@@ -200,6 +180,27 @@ class Revocations:
 def is_permanent(role: AclRole) -> bool:
     """Return whether a role is the record of a secret that a server is known to have had in its configuration."""
     return role.name.startswith(_PERMANENT_PREFIX)
+
+
+def _read_records(store: StateStore) -> dict[str, AclRole]:
+    return {key: role for key, role in store.acl.roles.rows.items() if role.name.startswith(REVOCATION_PREFIX)}
+
+
+def _has_token(store: StateStore, accessor: str) -> bool:
+    return accessor in store.acl.tokens.rows
+
+
+def _list_holders(store: StateStore, link_id: str) -> Steps[list[TokenRow]]:
+    """Return the tokens that have a policy or role, except login tokens and those with `global-management`."""
+    acl = store.acl
+    roles = {role.id for role in acl.roles.rows.values() if link_id in (role.id, *(link.id for link in role.policies or ()))}
+    holders = []
+    for token in list(acl.tokens.rows.values()):
+        is_holder = link_id in token.policies or not roles.isdisjoint(token.roles)
+        if is_holder and not token.auth_method and GLOBAL_MANAGEMENT.id not in token.policies:
+            holders.append(token)
+        yield
+    return holders
 
 
 def _has_management_rule(text: str) -> bool:
