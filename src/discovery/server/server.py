@@ -254,7 +254,6 @@ class Server:
             self._primary = Primary(
                 options=options.access,
                 replica=replica,
-                store=self.store,
                 call=self._datacenters.call,
                 metrics=self._metrics,
                 log=self._log,
@@ -407,9 +406,7 @@ class Server:
         members = self._gossip.members
         replicator = None
         if options.access.enabled and self._primary is not None:
-            replicator = AclReplicator(
-                replica=self.replica, store=self.store, options=options.access, primary=self._primary, log=self._log
-            )
+            replicator = AclReplicator(replica=self.replica, options=options.access, primary=self._primary, log=self._log)
         return ServerContext(
             options=options,
             agent_options=agent_options,

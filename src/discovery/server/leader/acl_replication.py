@@ -25,7 +25,7 @@ from discovery.model import acl as a
 from discovery.model.commands import AclDelete, AclSet, Command
 from discovery.model.rpc import methods
 from discovery.replication.replica import Replica
-from discovery.server.leader.primary import Primary
+from discovery.server.leader.primary import Primary, read_global_tokens
 from discovery.state.acl import AccessControl, Linked, content_hash
 from discovery.state.containers.tables import with_indexes
 from discovery.state.store import StateStore
@@ -57,11 +57,9 @@ class _TokenList(msgspec.Struct, frozen=True):
 class AclReplicator:
     """Leader task of a secondary datacenter that copies policies, roles and global tokens from the primary datacenter."""
 
-    def __init__(
-        self, *, replica: Replica, store: StateStore, options: AccessOptions, primary: Primary, log: logging.Logger
-    ) -> None:
+    def __init__(self, *, replica: Replica, options: AccessOptions, primary: Primary, log: logging.Logger) -> None:
         self._replica = replica
-        self._store = store
+        self._reader = replica.reader
         self._options = options
         self._primary = primary
         self._log = log
@@ -136,39 +134,30 @@ class AclReplicator:
         return await self._primary.call(methods.ACL_ROLE_LIST, a.RoleListRequest(**self._query("roles", index)))
 
     async def _list_tokens(self, index: int) -> _TokenList:
-        requested_at = self._store.index
+        requested_at = await self._reader.read(lambda store: store.index)
         request = a.TokenListRequest(include_global=True, **self._query("tokens", index))
         listed = await self._primary.call(methods.ACL_TOKEN_LIST, request)
         return _TokenList(listed.tokens or (), listed.index, requested_at)
 
     async def _store_policies(self, listed: a.PolicyListResponse) -> None:
         remote = {policy.id: policy for policy in listed.policies or ()}
-        local = dict((await self._read_state()).policies.rows)
+        local = await self._reader.read(lambda store: dict(store.acl.policies.rows))
         # Nothing is deleted before the changed policies are here, because one of them may have taken over a denial.
         policies: list[a.AclPolicy] = []
         for batch in _split([key for key, stub in remote.items() if not _is_current_policy(local.get(key), stub)]):
             request = a.PolicyBatchRequest(policy_ids=batch, **self._request())
             policies += (await self._primary.call(methods.ACL_POLICY_BATCH_READ, request)).policies or ()
-        acl = await self._read_state()
-        deleted = acl.policies.rows.keys() - remote.keys()
-        changed = [policy for policy in policies if not _is_equal(acl.policies.rows.get(policy.id), policy)]
-        groups: list[list[Command]] = [[AclDelete(policies=batch)] for batch in _split(sorted(deleted))]
-        groups += ([AclSet(policies=[policy])] for policy in _free_names(changed, acl.find_policy, deleted))
+        groups = await self._reader.read(_plan_policies, remote.keys(), policies)
         self._finish("policies", len(remote), await propose_groups(self._replica, groups))
 
     async def _store_roles(self, listed: a.RoleBatchResponse) -> None:
         remote = {role.id: _without_link_names(role) for role in listed.roles or ()}
-        acl = await self._read_state()
-        # A revocation must still hold after a promotion, even if the primary datacenter has lost it or has never had it.
-        deleted = {key for key, role in acl.roles.rows.items() if key not in remote and not is_permanent(role)}
-        changed = [role for key, role in remote.items() if not _is_equal(acl.roles.rows.get(key), role)]
-        groups: list[list[Command]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
-        groups += ([AclSet(roles=[role])] for role in _free_names(changed, acl.find_role, deleted))
+        groups = await self._reader.read(_plan_roles, remote)
         self._finish("roles", len(remote), await propose_groups(self._replica, groups))
 
     async def _store_tokens(self, listed: _TokenList) -> None:
         remote = {token.accessor_id: token for token in listed.tokens if token.accessor_id}
-        local = {row.accessor: row for row in (await self._read_state()).tokens.rows.values() if not row.local}
+        local = await self._reader.read(read_global_tokens)
         unlisted = sorted(local.keys() - remote.keys())
         # `catch_up` may have copied tokens that are newer than the list. They are read again instead.
         recent = [key for key in unlisted if local[key].modify_index > listed.requested_at]
@@ -192,22 +181,25 @@ class AclReplicator:
         """Fetch tokens from the primary datacenter and store them. Return the errors for the tokens that could not be stored."""
         request = a.TokenBatchReadRequest(accessor_ids=accessors, **self._request())
         reply = await self._primary.call(methods.ACL_TOKEN_BATCH_READ, request)
-        acl = await self._read_state()
         # An accessor may have passed to a local token since the list was read.
         originals = [token for token in reply.tokens or () if not token.local]
         rows = {token.accessor_id: a.build_token_row(token) for token in originals}
         if reply.redacted:
-            rows = dict(_add_known_secrets(rows.values(), acl))
-        outdated = [[AclDelete(tokens=[key])] for key in accessors if key not in rows and _is_global(acl.tokens.rows.get(key))]
-        changed = [row for key, row in rows.items() if not _is_equal(acl.tokens.rows.get(key), row)]
-        deletions = [deletion for row in changed for deletion in self._delete_colliding(row, acl)]
-        errors = await propose_groups(self._replica, [*outdated, *deletions, *([AclSet(tokens=[row])] for row in changed)])
-        stored = (await self._read_state()).tokens.rows
+            rows = await self._reader.read(lambda store: dict(_add_known_secrets(rows.values(), store.acl)))
+        errors = await propose_groups(self._replica, await self._reader.read(self._plan_tokens, accessors, rows))
+        stored = await self._reader.read(lambda store: {key: store.acl.tokens.rows.get(key) for key in rows})
         for token in originals:
             row = rows.get(token.accessor_id)
             if row is not None and _is_equal(stored.get(row.accessor), row) and (own_hash := content_hash(row)) != token.hash:
                 self._compared[row.accessor] = _identify_pair(token, own_hash)
         return [_HIDDEN, *errors] if reply.redacted else errors
+
+    def _plan_tokens(self, store: StateStore, accessors: list[str], rows: dict[str, a.TokenRow]) -> list[Sequence[Command]]:
+        acl = store.acl
+        outdated = [[AclDelete(tokens=[key])] for key in accessors if key not in rows and _is_global(acl.tokens.rows.get(key))]
+        changed = [row for key, row in rows.items() if not _is_equal(acl.tokens.rows.get(key), row)]
+        deletions = [deletion for row in changed for deletion in self._delete_colliding(row, acl)]
+        return [*outdated, *deletions, *([AclSet(tokens=[row])] for row in changed)]
 
     def _delete_colliding(self, copy: a.TokenRow, acl: AccessControl) -> list[list[Command]]:
         """Return the commands that delete a different token that has the secret of `copy`, if there is such a token.
@@ -224,9 +216,24 @@ class AclReplicator:
                 )
         return [[AclDelete(tokens=[holder.accessor])]] if holder is not None and holder.accessor != copy.accessor else []
 
-    async def _read_state(self) -> AccessControl:
-        await self._replica.finish_entry()
-        return self._store.acl
+
+def _plan_policies(store: StateStore, remote_ids: Iterable[str], policies: list[a.AclPolicy]) -> list[list[Command]]:
+    acl = store.acl
+    deleted = acl.policies.rows.keys() - remote_ids
+    changed = [policy for policy in policies if not _is_equal(acl.policies.rows.get(policy.id), policy)]
+    groups: list[list[Command]] = [[AclDelete(policies=batch)] for batch in _split(sorted(deleted))]
+    groups += ([AclSet(policies=[policy])] for policy in _free_names(changed, acl.find_policy, deleted))
+    return groups
+
+
+def _plan_roles(store: StateStore, remote: dict[str, a.AclRole]) -> list[list[Command]]:
+    acl = store.acl
+    # A revocation must still hold after a promotion, even if the primary datacenter has lost it or has never had it.
+    deleted = {key for key, role in acl.roles.rows.items() if key not in remote and not is_permanent(role)}
+    changed = [role for key, role in remote.items() if not _is_equal(acl.roles.rows.get(key), role)]
+    groups: list[list[Command]] = [[AclDelete(roles=batch)] for batch in _split(sorted(deleted))]
+    groups += ([AclSet(roles=[role])] for role in _free_names(changed, acl.find_role, deleted))
+    return groups
 
 
 def _split(items: list[T]) -> list[list[T]]:

@@ -104,6 +104,19 @@ def list_token_marks(store: StateStore) -> list[str]:
     return [] if token is None else [_mark_token(token.created)]
 
 
+def read_global_tokens(store: StateStore) -> dict[str, a.TokenRow]:
+    return {row.accessor: row for row in store.acl.tokens.rows.values() if not row.local}
+
+
+def _list_known_marks(store: StateStore) -> list[str]:
+    # Copies from Consul or from an old backup have no stored origin.
+    return store.origin.get().marks or list_token_marks(store)
+
+
+def _has_marks(store: StateStore, marks: list[str]) -> bool:
+    return set(marks) <= set(store.origin.get().marks)
+
+
 def _mark_token(created: int) -> str:
     return f"acl-{created}"
 
@@ -119,7 +132,6 @@ class Primary:
         *,
         options: AccessOptions,
         replica: Replica,
-        store: StateStore,
         call: CallDatacenter,
         metrics: Metrics,
         log: logging.Logger,
@@ -127,7 +139,7 @@ class Primary:
         self.name = options.primary_datacenter
         self.trust_domains: TrustDomains | None = None
         self._replica = replica
-        self._store = store
+        self._reader = replica.reader
         self._call = call
         self._metrics = metrics
         self._log = log
@@ -160,9 +172,8 @@ class Primary:
         """
         self._origin_matched.clear()
         await self._origin_matched.wait()
-        await self._replica.finish_entry()
         # The anonymous token goes first: without it, servers that expect copies ask the primary datacenter for missing tokens.
-        copies = sorted(row.accessor for row in self._store.acl.tokens.rows.values() if not row.local)
+        copies = sorted(await self._reader.read(read_global_tokens))
         for start in range(0, len(copies), _BATCH):
             await propose(self._replica, AclDelete(tokens=copies[start : start + _BATCH]))
         if copies:
@@ -230,10 +241,6 @@ class Primary:
                 each.reset()
         self._log.warning("primary datacenter accepted, its data replaces the copies", extra=fields(datacenter=self.name))
 
-    def _list_known_marks(self) -> list[str]:
-        # Copies from Consul or from an old backup have no stored origin.
-        return self._store.origin.get().marks or list_token_marks(self._store)
-
     async def _check(self) -> None:
         try:
             await self._compare_marks()
@@ -243,15 +250,14 @@ class Primary:
         self._is_confirmed = True
 
     async def _compare_marks(self) -> None:
-        found = await self._fetch_marks(self._list_known_marks())
-        await self._replica.finish_entry()
-        known = self._list_known_marks()
+        found = await self._fetch_marks(await self._reader.read(_list_known_marks))
+        known = await self._reader.read(_list_known_marks)
         self._is_replaced = not await self._is_same_origin(known, found)
         if self._is_replaced:
             raise PrimaryReplaced(self.name)
-        if self._replica.leader_ready and not set(found) <= set(self._store.origin.get().marks):
+        if not await self._reader.read(_has_marks, found) and self._replica.leader_ready:
             await self._add_marks(known, found)
-        if found and set(found) <= set(self._store.origin.get().marks):
+        if found and await self._reader.read(_has_marks, found):
             self._origin_matched.set()
 
     async def _is_same_origin(self, known: list[str], found: list[str]) -> bool:
@@ -265,18 +271,16 @@ class Primary:
 
     async def _add_marks(self, known: list[str], found: list[str]) -> None:
         async with self._change_lock:
-            await self._replica.finish_entry()
             # A refusal, such as for a full disk, must not stop the replication. The next check tries again.
             with suppress(RequestFailed):
-                stored = self._store.origin.get()
-                if self._list_known_marks() == known and not set(found) <= set(stored.marks):
+                stored = await self._reader.read(lambda store: store.origin.get())
+                if await self._reader.read(_list_known_marks) == known and not set(found) <= set(stored.marks):
                     origin = Origin(marks=sorted({*known, *found}), is_partial=stored.is_partial or not stored.marks)
                     await propose(self._replica, OriginChange(origin))
 
     async def _note_complete_copy(self) -> None:
         async with self._change_lock:
-            await self._replica.finish_entry()
-            stored = self._store.origin.get()
+            stored = await self._reader.read(lambda store: store.origin.get())
             if stored.is_partial and all(each.has_copied for each in self._replications if each.is_running):
                 await propose(self._replica, OriginChange(Origin(marks=stored.marks)))
 

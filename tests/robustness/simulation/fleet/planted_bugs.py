@@ -123,7 +123,7 @@ async def _disagree(*arguments: object) -> bool:
 
 async def _skip_restored_policies(replicator: AclReplicator, listed: Any) -> None:
     """Take a policy for copied if it was once listed with the same index, although it was deleted since."""
-    seen, copies = vars(replicator).setdefault("seen", set()), replicator._store.acl.policies.rows
+    seen, copies = vars(replicator).setdefault("seen", set()), replicator._reader._store.acl.policies.rows
     policies = [each for each in listed.policies or () if each.id in copies or (each.id, each.modify_index) not in seen]
     await _STORE_POLICIES(replicator, replace(listed, policies=policies))
     seen.update((each.id, each.modify_index) for each in policies)
@@ -131,7 +131,7 @@ async def _skip_restored_policies(replicator: AclReplicator, listed: Any) -> Non
 
 async def _write_tokens_first(replicator: AclReplicator, listed: Any) -> None:
     """Store new tokens before old ones are deleted, which fails if a secret has passed from one to another."""
-    acl = replicator._store.acl
+    acl = replicator._reader._store.acl
     new = [stub.accessor_id for stub in listed.tokens if stub.accessor_id not in acl.tokens.rows]
     request = TokenBatchReadRequest(accessor_ids=new, **replicator._request())
     for token in (await replicator._primary.call(ACL_TOKEN_BATCH_READ, request)).tokens or ():

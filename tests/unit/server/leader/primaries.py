@@ -16,6 +16,7 @@ from discovery.base.errors import DiscoveryError, InvalidRequest, NoLeader, NoPa
 from discovery.features.mesh.leader.entry_replication import EntryReplicator
 from discovery.features.mesh.state import State as MeshState
 from discovery.model import commands as c
+from discovery.replication.store_reader import StoreReader
 from discovery.state.config_entries import without_indexes
 from discovery.state.store import StateStore
 from tests.framework.schema import SCHEMA
@@ -38,6 +39,8 @@ class Log:
 
     def __init__(self, store: StateStore) -> None:
         self.store = store
+        self.reader = StoreReader(store, self)
+        self.is_applying = False
         self.limit = -1
         self.term = 1
         self.has_space: Callable[[c.Command], bool] = lambda _command: True

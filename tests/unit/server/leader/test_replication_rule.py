@@ -104,7 +104,7 @@ class Datacenters:
             name="dc1", call=self._call, add_replication=lambda copier: Replication(copier, "dc1", AsyncMock(), Metrics(), LOG)
         )
         self.replicator = acl_replication.AclReplicator(
-            replica=cast(Any, self.log), store=secondary, options=options, primary=cast(Any, link), log=LOG
+            replica=cast(Any, self.log), options=options, primary=cast(Any, link), log=LOG
         )
 
     async def run_round(self, primary: StateStore) -> None:
