@@ -52,6 +52,11 @@ class StoreReader:
         self.on_applied: list[Callable[[StateStore], None]] = []
         """Functions to call after each log entry and each installed snapshot, before any other task runs. They must be fast."""
 
+    @property
+    def drops(self) -> int:
+        """Counter that rises when a restore begins to free the state. Release any captured view then, to free its memory."""
+        return self._store.drops
+
     async def read(self, function: Callable[[StateStore, *Arguments], T], *arguments: *Arguments) -> T:
         """Return `function(store, *arguments)`. The result is current until the caller's next `await`."""
         if self._progress.is_applying:

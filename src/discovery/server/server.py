@@ -481,7 +481,6 @@ class Server:
             datacenter=self._options.datacenter,
             replica=self.replica,
             snapshots=self.raft_node.snapshots,
-            store=self.store,
             directory=self._options.directory,
             dialer=self._dialer,
             forwarder=self._forwarder,

@@ -16,7 +16,6 @@ from discovery.raft.messages import SnapshotMeta
 from discovery.replication.replica import Replica
 from discovery.replication.snapshots import Snapshots
 from discovery.server.leader.restores import Restores
-from discovery.state.store import StateStore
 from discovery.storage.archive_file import ArchiveFile, require_space
 from discovery.tasks import RAFT_THREADS, MinimumRate, run_in_steps, runtime
 from discovery.transport.dialer import Dialer
@@ -125,7 +124,6 @@ class SnapshotArchive:
         datacenter: str,
         replica: Replica,
         snapshots: Snapshots,
-        store: StateStore,
         directory: Path,
         dialer: Dialer,
         forwarder: DatacenterForwarder,
@@ -137,14 +135,13 @@ class SnapshotArchive:
         self._datacenter = datacenter
         self._replica = replica
         self._snapshots = snapshots
-        self._store = store
         self._dialer = dialer
         self._forwarder = forwarder
         self._no_leader_reason = no_leader_reason
         self._restores = restores
         self._find_external_data = find_external_data
         self._guard = guard
-        self._archives = ArchiveReceiver(store.schema, directory)
+        self._archives = ArchiveReceiver(replica.reader.schema, directory)
         self._downloads = asyncio.Semaphore(_MAX_DOWNLOADS)
 
     async def save(self, sink: ArchiveSink, *, datacenter: str, token: str, stale: bool) -> None:
@@ -198,12 +195,12 @@ class SnapshotArchive:
         Raises `RequestFailed`, or `Moved` if nothing was written and a retry may succeed.
         """
         position, view = await self._snapshots.capture()
-        drops = self._store.drops
+        drops = self._replica.reader.drops
         rate = MinimumRate()
 
         async def send(pieces: Iterator[bytes]) -> None:
             while piece := await asyncio.to_thread(next, pieces, b""):
-                if self._store.drops != drops:
+                if self._replica.reader.drops != drops:
                     # The view would keep the whole old state in memory.
                     raise RequestFailed("the state was replaced while the snapshot was saved, try again")
                 if not await rate.wait(sink.write(piece), len(piece)):

@@ -19,6 +19,7 @@ from discovery.replication.condition import Condition
 from discovery.server.context import GroupContext
 from discovery.state.digest import compute_digests
 from discovery.state.snapshot import Snapshot
+from discovery.state.store import StateStore
 from discovery.tasks import run_in_steps, runtime
 
 RELEASE: Final = f"{__version__} with msgspec {msgspec.__version__}"
@@ -44,10 +45,10 @@ class StateDigests:
 
     def __init__(self, group: GroupContext) -> None:
         self._replica = group.replica
-        self._store = group.store
+        self._reader = group.reader
         self._tasks = group.tasks
         self._current: _Computation | None = None
-        group.on_applied.append(self._capture_if_due)
+        group.reader.on_applied.append(self._capture_if_due)
 
     def check(self, request: DigestRequest) -> None:
         """Raise `DiscoveryError` if this replica is still waiting for its log, or if the caller is not a server.
@@ -69,17 +70,15 @@ class StateDigests:
         if replica.condition is Condition.CANNOT_APPLY:
             raise RequestFailed(replica.explain_condition())
         self._current = None
-        replica.pause_index = 0
         with suppress(TimeoutError):
             async with asyncio.timeout(WAIT_SECONDS):
                 await self._prepare()
                 self._current = computation
-                replica.pause_index = request.raft_index
-                self._capture_if_due()
+                await self._reader.read(self._capture_if_due)
                 while self._current is computation and not computation.task and replica.applied_index <= request.raft_index:
                     await asyncio.sleep(_PREPARE_SECONDS)
                     await self._prepare()
-                    self._capture_if_due()
+                    await self._reader.read(self._capture_if_due)
         if self._current is computation and not computation.task:
             self._current = None
         return CaptureReply(is_captured=bool(computation.task), applied_index=replica.applied_index, release=RELEASE)
@@ -94,24 +93,23 @@ class StateDigests:
 
     async def _prepare(self) -> None:
         """Do the slow preparation for copying the state ahead of time and with pauses, so that the copy itself is quick."""
-        await self._replica.finish_entry()
-        await run_in_steps(self._store.catalog.node_rows.build_outdated())
+        await self._reader.read_in_steps(lambda store: store.catalog.node_rows.build_outdated())
 
-    def _capture_if_due(self) -> None:
+    def _capture_if_due(self, store: StateStore) -> None:
         computation = self._current
         replica = self._replica
         if computation is None or computation.task or replica.applied_index != computation.request.raft_index:
             return
-        if not replica.is_applying and replica.condition not in (Condition.CANNOT_APPLY, Condition.STOPPED):
-            work = self._compute(computation, self._store.capture(), self._store.drops)
+        if replica.condition not in (Condition.CANNOT_APPLY, Condition.STOPPED):
+            work = self._compute(computation, store.capture(), store.drops)
             computation.task = self._tasks.spawn(work, expected=(RequestFailed,))
 
     async def _compute(self, computation: _Computation, view: Snapshot, drops: int) -> dict[str, str]:
         def compute() -> dict[str, str] | None:
-            steps = compute_digests(self._store.schema, view, computation.request.cluster_id.encode())
+            steps = compute_digests(self._reader.schema, view, computation.request.cluster_id.encode())
             # The view would keep a dropped state in memory.
             while (
-                self._current is computation and self._store.drops == drops and self._replica.condition is not Condition.STOPPED
+                self._current is computation and self._reader.drops == drops and self._replica.condition is not Condition.STOPPED
             ):
                 try:
                     next(steps)

@@ -45,7 +45,8 @@ async def test_state_is_captured_between_two_entries_of_one_pass(tmp_path: Path)
         replica = leader.server.replica
         request = DigestRequest(raft_index=replica.last_index + 2, cluster_id=replica.configuration.cluster_id)
         captures = asyncio.gather(*(node.call(methods.STATUS_CAPTURE, request) for node in (late, other)))
-        await wait_until(lambda: late.server.replica.pause_index and other.server.replica.pause_index, "the requests")
+        handlers: list[Any] = [node.server.dispatcher.endpoints[methods.STATUS_CAPTURE].handler for node in (late, other)]
+        await wait_until(lambda: all(each.__self__._current for each in handlers), "the requests")
         with mock.patch.object(late.server.replica, "_failure", mock.Mock(current_at=0.0)):
             for number in range(5):
                 await leader.put(f"key{number}")
