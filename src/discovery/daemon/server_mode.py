@@ -17,9 +17,11 @@ from discovery.model.rpc.delegate import Delegate, DirectKeys, RequestLimit, Wat
 from discovery.model.rpc.methods import Method, Reply, Request
 from discovery.model.server_members import ALIVE, Member, find_servers
 from discovery.replication.raft_node import Storage
+from discovery.replication.store_reader import StoreReader
 from discovery.server.execution.datacenters import WanPool
 from discovery.server.request_limits import LimitedDelegate
 from discovery.server.server import Gossip, Server
+from discovery.state.store import StateStore
 from discovery.tasks import runtime
 from discovery.telemetry import Metrics
 from discovery.telemetry.instruments import Gauge
@@ -95,26 +97,22 @@ class ServerMode:
 
     def _connect_gauges(self, metrics: Metrics) -> None:
         replica = self._server.replica
-        store = self._server.store
+        reader = replica.reader
         gossip = self._gossip
         metrics.raft_leader_last_contact.read = replica.last_contact
         metrics.server_is_leader.read = lambda: float(replica.is_leader)
-        metrics.state_nodes.read = lambda: store.usage().nodes
-        metrics.state_services.read = lambda: store.usage().services
-        metrics.state_service_instances.read = lambda: store.usage().instances
-        metrics.state_kv_entries.read = lambda: store.usage().keys
-        metrics.token_days_left.read = self._count_token_days_left
-        metrics.list_health_series = partial(list_health_series, store, self._options.datacenter)
+        metrics.state_nodes.read = _create_gauge_read(reader, lambda store: store.usage().nodes)
+        metrics.state_services.read = _create_gauge_read(reader, lambda store: store.usage().services)
+        metrics.state_service_instances.read = _create_gauge_read(reader, lambda store: store.usage().instances)
+        metrics.state_kv_entries.read = _create_gauge_read(reader, lambda store: store.usage().keys)
+        metrics.token_days_left.read = _create_gauge_read(reader, _count_token_days_left)
+        metrics.list_health_series = partial(list_health_series, reader, self._options.datacenter)
         metrics.members_servers.read = lambda: gossip.count_alive(servers=True)
         metrics.members_clients.read = lambda: gossip.count_alive(servers=False)
         datacenter = self._options.datacenter
         metrics.members_failed_clients[(datacenter,)] = Gauge(gossip.count_failed_clients)
         for problem in PROBLEMS:
             metrics.members_problems[datacenter, problem] = Gauge(partial(count_announcers, gossip.members, problem))
-
-    def _count_token_days_left(self) -> float:
-        ends = self._server.store.acl.long_lived.values()
-        return (min(ends) / 1e9 - runtime.time()) / 86400 if ends else 0.0
 
     @property
     def client_delegate(self) -> Delegate:
@@ -220,3 +218,21 @@ class ServerMode:
 
     def on_wan_changed(self) -> None:
         self._server.wan_changed()
+
+
+def _create_gauge_read(reader: StoreReader, measure: Callable[[StateStore], float]) -> Callable[[], float | None]:
+    """Return the `read` function of a gauge. It cannot wait, so it repeats its last value while an entry is half applied."""
+    last: float | None = None
+
+    def read() -> float | None:
+        nonlocal last
+        if (value := reader.try_read(measure)) is not None:
+            last = value
+        return last
+
+    return read
+
+
+def _count_token_days_left(store: StateStore) -> float:
+    ends = store.acl.long_lived.values()
+    return (min(ends) / 1e9 - runtime.time()) / 86400 if ends else 0.0

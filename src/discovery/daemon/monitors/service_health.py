@@ -11,11 +11,10 @@ from typing import Final, NamedTuple
 
 from discovery.http.endpoints.agent_health import find_status, find_worst_status
 from discovery.model.records import CRITICAL, MAINTENANCE, PASSING, WARNING
+from discovery.replication.store_reader import StoreReader
 from discovery.state.catalog.tables import Key
 from discovery.state.catalog.writes import Catalog
 from discovery.state.containers.tables import Steps
-from discovery.state.store import StateStore
-from discovery.tasks import run_in_steps
 from discovery.telemetry.instruments import MAX_LABEL_LENGTH
 from discovery.telemetry.prometheus import Series
 
@@ -34,17 +33,12 @@ class _Service(NamedTuple):
     """Number of instances by status."""
 
 
-async def list_health_series(store: StateStore, datacenter: str, sees_instance: Callable[[str, str], bool]) -> list[Series]:
+async def list_health_series(reader: StoreReader, datacenter: str, sees_instance: Callable[[str, str], bool]) -> list[Series]:
     """Return the health gauges, counting only the instances that `sees_instance(node, service)` accepts.
 
     The names of the gauges lack the metrics prefix.
     """
-    while True:
-        catalog = store.catalog
-        services, omitted = await run_in_steps(_select_services(catalog, sees_instance))
-        # A restore empties the former catalog, also while it is counted.
-        if catalog is store.catalog:
-            break
+    services, omitted = await reader.read_in_steps(lambda store: _select_services(store.catalog, sees_instance))
     labels = ("datacenter", "service")
     down = (((datacenter, each.name), float(each.is_down)) for each in services)
     instances = (((datacenter, each.name, status), each.instances[status]) for each in services for status in _STATUSES)
