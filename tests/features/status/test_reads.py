@@ -41,16 +41,16 @@ def draw_command(rng: random.Random) -> c.Command:
 @pytest.mark.parametrize("kind", [ServiceRowCache, NodeRowCache])
 def test_changed_rows_add_up_to_all_rows(kind: type[RowCache]) -> None:
     store, rng = StateStore(SCHEMA), random.Random(1)
-    cache, index = kind(store, None), 0
+    cache, index = kind(None), 0
     rows: dict[str, HealthRow] = {}
     for _ in range(1000):
         store.apply([draw_command(rng)])
         for pause in (lambda: rng.random() < 0.1 and store.apply([draw_command(rng)]), lambda: None):
-            reply = finish(cache.read(index), pause)
+            reply = finish(cache.read(store, index), pause)
             assert reply.complete == (index == 0)
             rows = {name: row for name, row in rows.items() if name not in reply.removed} | {row.name: row for row in reply.rows}
             index = reply.index
-        assert rows == {row.name: row for row in finish(kind(store, None).read(0)).rows}
+        assert rows == {row.name: row for row in finish(kind(None).read(store, 0)).rows}
 
 
 @pytest.mark.parametrize("kind", [ServiceRowCache, NodeRowCache])
@@ -58,11 +58,11 @@ def test_cached_rows_are_current_after_overflows_and_restores(kind: type[RowCach
     monkeypatch.setattr("discovery.state.change_feed.CAPACITY", 1)
     store, rng = StateStore(SCHEMA), random.Random(2)
     store.apply([draw_command(rng) for _ in range(20)])
-    cache, restore = kind(store, None), c.RestoreChunk("1", b"".join(store.capture().chunks()), last=True)
+    cache, restore = kind(None), c.RestoreChunk("1", b"".join(store.capture().chunks()), last=True)
     for _ in range(500):
         command = restore if rng.random() < 0.05 else draw_command(rng)
         store.apply([command, c.KV("set", "k", rng.randbytes(8)), c.ReapTombstones(store.index + 1)])
-        assert finish(cache.read(0)) == finish(kind(store, None).read(0))
+        assert finish(cache.read(store, 0)) == finish(kind(None).read(store, 0))
 
 
 def test_each_instance_counts_for_one_state() -> None:
@@ -70,7 +70,7 @@ def test_each_instance_counts_for_one_state() -> None:
     store.apply([register("n1", "web"), register("n2", "web", a="warning", b="warning")])
     store.apply([register("n3", "web", a="critical"), register("n3", _node_maintenance="critical")])
     store.apply([register("n4", "web", a="critical"), register("n4", time="T", disk="critical", serfHealth="critical")])
-    reply = finish(ServiceRowCache(store, None).read(0))
+    reply = finish(ServiceRowCache(None).read(store, 0))
     (row,) = reply.rows
     assert (row.passing, row.warning, row.maintenance, row.critical, row.on_failed_nodes) == (1, 1, 1, 1, {"n4": 1})
     assert reply.failed_nodes == [row.problem]
@@ -93,7 +93,7 @@ def test_impact_depends_on_the_healthy_instances(statuses: tuple[str, ...], impa
     for number, status in enumerate(statuses, 1):
         checks = {"_service_maintenance:web": "critical"} if status == "maintenance" else {"a": status}
         store.apply([register(f"n{number}", "web", time=str(number), **checks)])
-    (row,) = finish(ServiceRowCache(store, None).read(0)).rows
+    (row,) = finish(ServiceRowCache(None).read(store, 0)).rows
     assert (row.impact, row.impact_since) == (impact, since)
 
 
@@ -102,10 +102,10 @@ def test_check_of_a_node_is_one_cause_and_hides_no_other() -> None:
     store.apply([register("n1", "web"), register("n1", disk="critical", memory="critical")])
     store.apply([register("n2", "web", a="critical"), register("n2", load="warning")])
     store.apply([register("n3", _node_maintenance="critical")])
-    reply = finish(ServiceRowCache(store, None).read(0))
+    reply = finish(ServiceRowCache(None).read(store, 0))
     assert [(each.node, each.check_id) for each in reply.failed_nodes] == [("n1", "disk")]
     assert (reply.rows[0].on_failed_nodes, reply.rows[0].problem.node) == ({"n1": 1}, "n2")
-    nodes = finish(NodeRowCache(store, None).read(0)).rows
+    nodes = finish(NodeRowCache(None).read(store, 0)).rows
     assert [(row.problem.status, row.problem.service_name) for row in nodes] == [
         ("critical", ""),
         ("critical", "web"),
@@ -129,22 +129,22 @@ def test_sidecar_counts_for_its_instance(
 ) -> None:
     store = StateStore(SCHEMA)
     store.apply([register("n1", "web", **own), as_sidecar(register("n1", "proxy", listens=sidecar), "Web")])
-    (row,) = finish(kind(store, None).read(0)).rows
+    (row,) = finish(kind(None).read(store, 0)).rows
     assert (row.problem.status, row.problem.of_sidecar) == expected
     assert row.passing + row.warning + row.critical + row.maintenance == 1
 
 
 def test_proxy_is_a_row_while_its_instance_is_missing() -> None:
     store = StateStore(SCHEMA)
-    cache = ServiceRowCache(store, None)
+    cache = ServiceRowCache(None)
     store.apply([register("n2", "web"), as_sidecar(register("n1", "proxy"), "web")])
-    first = finish(cache.read(0))
+    first = finish(cache.read(store, 0))
     assert [row.name for row in first.rows] == ["proxy", "web"]
     store.apply([register("n1", "web")])
-    second = finish(cache.read(first.index))
+    second = finish(cache.read(store, first.index))
     assert second.removed == ["proxy"]
     store.apply([c.Deregister(DeregisterRequest(node="n1", service_id="web"))])
-    assert [row.name for row in finish(cache.read(second.index)).rows] == ["proxy", "web"]
+    assert [row.name for row in finish(cache.read(store, second.index)).rows] == ["proxy", "web"]
 
 
 @pytest.mark.parametrize(("readable", "critical"), [("web", 0), ("proxy", 1)])
@@ -152,18 +152,18 @@ def test_sidecar_is_not_folded_across_permissions(readable: str, critical: int) 
     store = StateStore(SCHEMA)
     store.apply([register("n1", "web"), as_sidecar(register("n1", "proxy", listens="critical"), "web")])
     authorizer = Mock(allows=lambda resource, _access, name: resource == "node" or name == readable)
-    assert [(row.name, row.critical) for row in finish(ServiceRowCache(store, authorizer).read(0)).rows] == [(readable, critical)]
-    assert [row.critical for row in finish(NodeRowCache(store, authorizer).read(0)).rows] == [critical]
+    assert [(row.name, row.critical) for row in finish(ServiceRowCache(authorizer).read(store, 0)).rows] == [(readable, critical)]
+    assert [row.critical for row in finish(NodeRowCache(authorizer).read(store, 0)).rows] == [critical]
 
 
 def test_all_rows_are_returned_if_changes_are_unknown() -> None:
     store = StateStore(SCHEMA)
-    cache = ServiceRowCache(store, None)
+    cache = ServiceRowCache(None)
     store.apply([register("n1", "web")])
-    index = finish(cache.read(0)).index
+    index = finish(cache.read(store, 0)).index
     store.apply([register("n1", "web", a="critical"), *[c.KV("set", str(number)) for number in range(CAPACITY)]])
     for since in (index, store.index + 1):
-        reply = finish(cache.read(since))
+        reply = finish(cache.read(store, since))
         assert (reply.complete, reply.rows[0].critical) == (True, 1)
 
 

@@ -6,7 +6,6 @@ from typing import Final
 from discovery.server.access import keys
 from discovery.server.access.call import OPEN, OPERATOR_READ, SELF_CHECKED, Rule
 from discovery.server.context import GroupContext, ServerContext
-from discovery.state.store import StateStore
 
 from . import schema
 from .reads.reader import StatusReader
@@ -27,7 +26,7 @@ def install(server: ServerContext) -> None:
     install_key_reads(server)
     _install_reports(server)
     if server.agent_options.ui:
-        server.tasks.spawn(_prepare_first_visit(server.store, reader))
+        server.tasks.spawn(_prepare_first_visit(server, reader))
 
 
 def _install_reports(server: ServerContext) -> None:
@@ -46,13 +45,13 @@ def install_key_reads(group: GroupContext) -> None:
     group.add_endpoint(schema.KVS_SEARCH, reader.search_keys, rule=Rule(check=keys.check_list_keys), allow_stale=True)
 
 
-async def _prepare_first_visit(store: StateStore, reader: StatusReader) -> None:
+async def _prepare_first_visit(server: ServerContext, reader: StatusReader) -> None:
     """Build the rows of the services whenever many instances have been added, until cancelled."""
     prepared = count = 0
     while True:
         await asyncio.sleep(_POLL_SECONDS)
         previous = count
-        count = len(store.catalog.services.rows)
+        count = await server.reader.read(lambda store: len(store.catalog.services.rows))
         if count == previous and count - prepared >= _MANY_INSTANCES:
             prepared = count
             await reader.build_service_rows()

@@ -147,9 +147,8 @@ class RowCache(ABC):
 
     _resource: str
 
-    def __init__(self, store: StateStore, authorizer: Authorizer | None) -> None:
+    def __init__(self, authorizer: Authorizer | None) -> None:
         self.lock = asyncio.Lock()
-        self._store = store
         self._authorizer = authorizer
         self._rows: dict[str, HealthRow | None] = {}
         """None: the name has no row, for example because all its instances are sidecars."""
@@ -159,18 +158,18 @@ class RowCache(ABC):
         """Results of the nodes' own checks during the current read."""
 
     @abstractmethod
-    def _list_names(self) -> Iterable[str]:
+    def _list_names(self, store: StateStore) -> Iterable[str]:
         """Return the names of all rows."""
 
     @abstractmethod
-    def _list_affected(self, record: ChangeRecord) -> Iterable[str]:
+    def _list_affected(self, store: StateStore, record: ChangeRecord) -> Iterable[str]:
         """Return the names of the rows that a change affects. The store may change during the iteration."""
 
     @abstractmethod
-    def _list_topics(self, name: str) -> tuple[Topic, ...]:
+    def _list_topics(self, store: StateStore, name: str) -> tuple[Topic, ...]:
         """Return the topics of a row. They decide about it if the feed no longer has all changes."""
 
-    def _list_dependents(self, name: str) -> Iterable[str]:
+    def _list_dependents(self, store: StateStore, name: str) -> Iterable[str]:
         """Return the names of the rows that depend on which instances the service `name` has."""
         return ()
 
@@ -178,21 +177,21 @@ class RowCache(ABC):
         self._rows.pop(name, None)
 
     @abstractmethod
-    def _build(self, name: str) -> Steps[HealthRow | None]:
+    def _build(self, store: StateStore, name: str) -> Steps[HealthRow | None]:
         """Return a row, or None if it does not exist."""
 
-    def read(self, since: int) -> Steps[HealthRows]:
+    def read(self, store: StateStore, since: int) -> Steps[HealthRows]:
         """Return the rows that have changed after the index `since`, or all rows if these changes are not known."""
-        yield from self._drop_outdated()
-        changed = yield from self._find_changed(since)
+        yield from self._drop_outdated(store)
+        changed = yield from self._find_changed(store, since)
         rows = []
         removed = []
-        names = sorted(self._list_names() if changed is None else changed)
+        names = sorted(self._list_names(store) if changed is None else changed)
         yield
         for position, name in enumerate(names):
             is_cached = name in self._rows
             if is_cached or self._may_read(self._resource, name):
-                row = self._rows[name] if is_cached else (yield from self._build(name))
+                row = self._rows[name] if is_cached else (yield from self._build(store, name))
                 # The names of removed rows must not fill the cache.
                 if row or changed is None:
                     self._rows[name] = row
@@ -202,23 +201,23 @@ class RowCache(ABC):
                     removed.append(name)
             if not is_cached or not position % _CACHED_ROWS_PER_STEP:
                 yield
-        failed_nodes = yield from self._list_failed_nodes()
+        failed_nodes = yield from self._list_failed_nodes(store)
         reply = HealthRows(index=self._index, complete=changed is None, rows=rows, removed=removed, failed_nodes=failed_nodes)
         return replace(reply, is_partial=self._authorizer is not None)
 
-    def _drop_outdated(self) -> Steps[None]:
-        index = self._store.index
-        changed = yield from self._find_changed(self._index)
+    def _drop_outdated(self, store: StateStore) -> Steps[None]:
+        index = store.index
+        changed = yield from self._find_changed(store, self._index)
         for name in list(self._rows) if changed is None else changed:
-            if changed is not None or not self._store.is_unchanged(self._list_topics(name), self._index):
+            if changed is not None or not store.is_unchanged(self._list_topics(store, name), self._index):
                 self._drop(name)
             yield
         self._node_health.clear()
         self._index = index
 
-    def _find_changed(self, since: int) -> Steps[set[str] | None]:
-        feed = self._store.feed
-        if not 0 < since <= self._store.index or not feed.is_complete_after(since):
+    def _find_changed(self, store: StateStore, since: int) -> Steps[set[str] | None]:
+        feed = store.feed
+        if not 0 < since <= store.index or not feed.is_complete_after(since):
             return None
         names: set[str] = set()
         registered: set[str] = set()
@@ -226,19 +225,19 @@ class RowCache(ABC):
             yield
             if record.item[0] == change_feed.SERVICE:
                 registered.update(record.services)
-            for name in self._list_affected(record) if record.item[0] != change_feed.KEY else ():
+            for name in self._list_affected(store, record) if record.item[0] != change_feed.KEY else ():
                 names.add(name)
                 yield
         for name in registered:
             yield
-            for dependent in self._list_dependents(name):
+            for dependent in self._list_dependents(store, name):
                 names.add(dependent)
                 yield
         return names
 
-    def _list_failed_nodes(self) -> Steps[list[Problem]]:
-        catalog = self._store.catalog
-        checks = self._store.catalog.checks
+    def _list_failed_nodes(self, store: StateStore) -> Steps[list[Problem]]:
+        catalog = store.catalog
+        checks = store.catalog.checks
         problems: dict[str, Problem] = {}
         for key in sorted([key for key in checks.not_passing_by_status[CRITICAL] if not checks.rows[key].service_id]):
             yield
@@ -249,28 +248,28 @@ class RowCache(ABC):
                 problems[key[0]] = _build_problem(catalog, key)
         return list(problems.values())
 
-    def _find_node_health(self, node: str) -> _Health:
+    def _find_node_health(self, store: StateStore, node: str) -> _Health:
         health = self._node_health.get(node)
         if health is None:
-            health = self._node_health[node] = _add_checks(self._store.catalog, (node, ""), _NO_CHECKS)
+            health = self._node_health[node] = _add_checks(store.catalog, (node, ""), _NO_CHECKS)
         return health
 
-    def _find_destination(self, key: Key, proxy: NodeService) -> Key | None:
+    def _find_destination(self, store: StateStore, key: Key, proxy: NodeService) -> Key | None:
         """Return the instance whose sidecar `proxy` is. None: there is no such instance, or the token may not read both."""
         if (service_id := destination_id(proxy)) is None:
             return None
-        service = self._store.catalog.services.rows.get((key[0], service_id))
+        service = store.catalog.services.rows.get((key[0], service_id))
         if service is None or service.kind or fold(service.service) != fold(proxy.proxy.destination_service_name):
             return None
         is_readable = self._may_read(SERVICE, service.service) and self._may_read(SERVICE, proxy.service)
         return (key[0], service_id) if is_readable else None
 
-    def _find_sidecars(self, candidates: Iterable[Key]) -> Steps[dict[Key, list[Key]]]:
+    def _find_sidecars(self, store: StateStore, candidates: Iterable[Key]) -> Steps[dict[Key, list[Key]]]:
         """Return the sidecars among `candidates`, by the instance that they serve."""
         sidecars: dict[Key, list[Key]] = {}
         for key in tuple(candidates):
-            service = self._store.catalog.services.rows.get(key)
-            if service is not None and (destination := self._find_destination(key, service)):
+            service = store.catalog.services.rows.get(key)
+            if service is not None and (destination := self._find_destination(store, key, service)):
                 sidecars.setdefault(destination, []).append(key)
             yield
         return sidecars
@@ -282,8 +281,8 @@ class RowCache(ABC):
 class ServiceRowCache(RowCache):
     _resource = SERVICE
 
-    def __init__(self, store: StateStore, authorizer: Authorizer | None) -> None:
-        super().__init__(store, authorizer)
+    def __init__(self, authorizer: Authorizer | None) -> None:
+        super().__init__(authorizer)
         self._mesh_topics: dict[str, tuple[Topic, ...]] = {}
         """Topics of the proxies or of the destinations that a row had when it was built."""
 
@@ -291,20 +290,20 @@ class ServiceRowCache(RowCache):
         super()._drop(name)
         self._mesh_topics.pop(name, None)
 
-    def _list_names(self) -> Iterable[str]:
-        return self._store.catalog.services.tag_counts
+    def _list_names(self, store: StateStore) -> Iterable[str]:
+        return store.catalog.services.tag_counts
 
-    def _list_topics(self, name: str) -> tuple[Topic, ...]:
-        proxies = (connect_topic(fold(name)),) if self._store.catalog.services.by_connect_name[fold(name)] else ()
+    def _list_topics(self, store: StateStore, name: str) -> tuple[Topic, ...]:
+        proxies = (connect_topic(fold(name)),) if store.catalog.services.by_connect_name[fold(name)] else ()
         return service_topic(fold(name)), *proxies, *self._mesh_topics.get(name, ())
 
-    def _list_dependents(self, name: str) -> Iterable[str]:
-        services = self._store.catalog.services
+    def _list_dependents(self, store: StateStore, name: str) -> Iterable[str]:
+        services = store.catalog.services
         return (proxy.service for proxy in map(services.rows.get, tuple(services.by_connect_name[fold(name)])) if proxy)
 
-    def _list_affected(self, record: ChangeRecord) -> Iterable[str]:
+    def _list_affected(self, store: StateStore, record: ChangeRecord) -> Iterable[str]:
         kind, node = record.item[:2]
-        services = self._store.catalog.services
+        services = store.catalog.services
         if kind == change_feed.SERVICE:
             yield from record.services
             keys = [(node, each) for each in record.destination_ids]
@@ -317,15 +316,15 @@ class ServiceRowCache(RowCache):
             if service.kind and (destination := services.rows.get((node, destination_id(service) or ""))):
                 yield destination.service
 
-    def _build(self, name: str) -> Steps[HealthRow | None]:
-        catalog = self._store.catalog
+    def _build(self, store: StateStore, name: str) -> Steps[HealthRow | None]:
+        catalog = store.catalog
         totals = _Totals()
         kind = None
         tags: set[str] = set()
         meta: set[str] = set()
         proxies = catalog.services.by_connect_name[fold(name)]
         topics: set[Topic] = {connect_topic(fold(name))} if proxies else set()
-        sidecars = (yield from self._find_sidecars(proxies)) if proxies else {}
+        sidecars = (yield from self._find_sidecars(store, proxies)) if proxies else {}
         for key in tuple(catalog.services.by_name[fold(name)]):
             yield
             service = catalog.services.rows.get(key)
@@ -333,10 +332,10 @@ class ServiceRowCache(RowCache):
                 continue
             if service.kind == CONNECT_PROXY:
                 topics.add(service_topic(fold(service.proxy.destination_service_name)))
-                if self._find_destination(key, service):
+                if self._find_destination(store, key, service):
                     continue
             kind = service.kind
-            health = _add_checks(catalog, key, self._find_node_health(key[0]))
+            health = _add_checks(catalog, key, self._find_node_health(store, key[0]))
             totals.add(_add_sidecars(catalog, sidecars[key], health) if key in sidecars else health)
             if len(tags) < _MAX_LABELS:
                 tags.update(service.tags)
@@ -354,29 +353,29 @@ class ServiceRowCache(RowCache):
 class NodeRowCache(RowCache):
     _resource = NODE
 
-    def _list_names(self) -> Iterable[str]:
-        return [node.node for node in self._store.catalog.nodes.rows.values()]
+    def _list_names(self, store: StateStore) -> Iterable[str]:
+        return [node.node for node in store.catalog.nodes.rows.values()]
 
-    def _list_topics(self, name: str) -> tuple[Topic, ...]:
+    def _list_topics(self, store: StateStore, name: str) -> tuple[Topic, ...]:
         return node_topic(fold(name)), node_checks_topic(fold(name))
 
-    def _list_affected(self, record: ChangeRecord) -> Iterable[str]:
-        node = self._store.catalog.nodes.rows.get(record.item[1])
+    def _list_affected(self, store: StateStore, record: ChangeRecord) -> Iterable[str]:
+        node = store.catalog.nodes.rows.get(record.item[1])
         return filter(None, (record.former_node, node.node if node is not None else ""))
 
-    def _build(self, name: str) -> Steps[HealthRow | None]:
-        catalog = self._store.catalog
+    def _build(self, store: StateStore, name: str) -> Steps[HealthRow | None]:
+        catalog = store.catalog
         totals = _Totals()
         node = catalog.find_node(name)
         if node is None or node.node != name:
             return None
-        own = self._find_node_health(fold(name))
+        own = self._find_node_health(store, fold(name))
         keys = tuple(catalog.services.by_node[fold(name)])
-        sidecars = yield from self._find_sidecars(keys)
+        sidecars = yield from self._find_sidecars(store, keys)
         for key in keys:
             yield
             service = catalog.services.rows.get(key)
-            if service is not None and self._may_read(SERVICE, service.service) and not self._find_destination(key, service):
+            if service and self._may_read(SERVICE, service.service) and not self._find_destination(store, key, service):
                 health = _add_sidecars(catalog, sidecars.get(key, ()), _add_checks(catalog, key, own))
                 if health.problem is not None and health.problem.service_id:
                     health = health._replace(problem=replace(health.problem, service_name=service.service))

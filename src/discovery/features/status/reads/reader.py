@@ -19,7 +19,7 @@ from discovery.server.context import GroupContext
 from discovery.server.execution.store_reads import LongReadLimit
 from discovery.state.containers.tables import Steps
 from discovery.state.store import StateStore
-from discovery.tasks import STEP_SECONDS, Pauses, get_scheduler, runtime
+from discovery.tasks import get_scheduler, runtime
 
 from .folded_changes import fold_changes
 from .health_rows import NodeRowCache, RowCache, ServiceRowCache
@@ -91,8 +91,7 @@ def _to_lower(text: str) -> str:
 class StatusReader:
     def __init__(self, server: GroupContext) -> None:
         access = server.access
-        self._replica = server.replica
-        self._store = server.store
+        self._reader = server.reader
         self._blocking_queries = server.blocking_queries
         self._identities = server.identities
         self._build_reply = server.build_reply
@@ -112,7 +111,7 @@ class StatusReader:
         """Fill the cache for tokens that see everything."""
         cache = self._find_cache(ServiceRowCache, None)
         async with cache.lock:
-            await self._run(QueryOptions(), lambda: cache.read(0))
+            await self._run(QueryOptions(), lambda store: cache.read(store, 0))
 
     async def list_services(self, request: schema.HealthRowsRequest) -> schema.HealthRows:
         return await self._list_rows(ServiceRowCache, request)
@@ -124,7 +123,7 @@ class StatusReader:
         await self._wait_for_change(request, with_keys=False)
         cache = self._find_cache(kind, await self._find_authorizer(request))
         async with cache.lock:
-            return await self._run(request, lambda: cache.read(request.since))
+            return await self._run(request, lambda store: cache.read(store, request.since))
 
     def _find_cache(self, kind: type[RowCache], authorizer: Authorizer | None) -> RowCache:
         if authorizer is not None and all(authorizer.allows_all(resource, Access.READ) for resource in (NODE, SERVICE)):
@@ -132,13 +131,14 @@ class StatusReader:
         key = (kind, authorizer.key if authorizer is not None else None)
         cache = self._caches.get(key)
         if cache is None:
-            cache = kind(self._store, authorizer)
+            cache = kind(authorizer)
         self._caches.put(key, cache)
         return cache
 
     async def list_changes(self, request: schema.RecentChangesRequest) -> schema.RecentChanges:
         prefix = request.key_prefix
-        ranged = self._store.kv.find_excluded(prefix) if includes_keys(request) and not request.is_part else []
+        includes_ranges = includes_keys(request) and not request.is_part
+        ranged = await self._reader.read(lambda store: store.kv.find_excluded(prefix)) if includes_ranges else []
         if not ranged:
             return await self._list_own_changes(request)
         wait_ns = min(request.max_query_time or _RANGE_POLL_NS, _RANGE_POLL_NS)
@@ -161,7 +161,7 @@ class StatusReader:
     async def _list_own_changes(self, request: schema.RecentChangesRequest) -> schema.RecentChanges:
         await self._wait_for_change(request, with_keys=includes_keys(request))
         authorizer = await self._find_authorizer(request)
-        index = self._store.index
+        index = await self._reader.read(lambda store: store.index)
         may_read = partial(_may_read, authorizer, self._key_access)
         filters = (request.since, request.limit, request.key_prefix, request.node, request.service, *request.kinds)
         key = (authorizer and authorizer.key, request.fold_below, request.is_part, *filters)
@@ -172,23 +172,23 @@ class StatusReader:
             shared = self._shared_changes.pop(key)
             if shared is None or shared.reply.index < index:
                 start = runtime.monotonic()
-                reply = await self._run(request, lambda: read(self._store, request, may_read))
+                reply = await self._run(request, lambda store: read(store, request, may_read))
                 end = runtime.monotonic()
                 shared = _SharedChanges(reply, end + min(_REST_FACTOR * (end - start), _MAX_REST_SECONDS))
             self._shared_changes.put(key, shared)
         changes = list(shared.reply.changes)
-        restore = describe_restore(self._store)
+        restore = await self._reader.read(describe_restore)
         return self._build_reply(schema.RecentChanges, request, shared.reply.index, changes=changes, restore=restore)
 
     async def search_keys(self, request: schema.KeySearchRequest) -> schema.KeyMatches:
         async with self._searches.acquire():
             may_read = partial(_may_read, await self._find_authorizer(request), Access.READ, KEY)
-            return await self._run(request, lambda: search_keys(self._store, request, may_read))
+            return await self._run(request, lambda store: search_keys(store, request, may_read))
 
     async def list_locks(self, request: QueryOptions) -> schema.HeldLocks:
         async with self._searches.acquire():
             may_read = partial(_may_read, await self._find_authorizer(request), self._key_access, KEY)
-            return await self._run(request, lambda: list_locks(self._store, may_read))
+            return await self._run(request, lambda store: list_locks(store, may_read))
 
     async def read_write_access(self, request: QueryOptions) -> schema.WriteAccess:
         authorizer = (await self._identities.resolve(request.token)).authorizer
@@ -197,35 +197,19 @@ class StatusReader:
 
     async def _wait_for_change(self, request: QueryOptions, *, with_keys: bool) -> None:
         # A higher index than the own one belongs to a different state, so the client must not wait for it.
-        if request.min_query_index <= self._store.index:
+        if request.min_query_index <= await self._reader.read(lambda store: store.index):
             await self._blocking_queries.run_request(request, lambda store: store.read_last_change(with_keys=with_keys))
 
     async def _find_authorizer(self, request: QueryOptions) -> Authorizer | None:
         """Return the permissions of the token, or None if ACLs are disabled. Raises `TokenUnknown`."""
         return (await self._identities.resolve(request.token)).authorizer if self._identities.enabled else None
 
-    async def _run(self, request: QueryOptions, start: Callable[[], Steps[ReplyT]]) -> ReplyT:
-        """Run a read with pauses. It never sees a half applied entry, and starts again if a restore replaces the state."""
-        steps = start()
-        feed = self._store.feed
+    async def _run(self, request: QueryOptions, read: Callable[[StateStore], Steps[ReplyT]]) -> ReplyT:
         scheduler = get_scheduler()
-        restored_at = feed.started_at
         if not scheduler.has_time():
             await scheduler.wait()
-        pauses = Pauses()
-        while True:
-            await self._replica.finish_entry()
-            if restored_at != feed.started_at:
-                steps = start()
-                restored_at = feed.started_at
-            deadline = runtime.monotonic() + STEP_SECONDS
-            try:
-                while runtime.monotonic() < deadline:
-                    next(steps)
-            except StopIteration as end:
-                reply: ReplyT = end.value
-                return self._build_reply(partial(replace, reply), request, reply.index or 1)
-            await pauses.pause_if_due()
+        reply = await self._reader.read_in_steps(read)
+        return self._build_reply(partial(replace, reply), request, reply.index or 1)
 
 
 def _may_read(authorizer: Authorizer | None, key_access: Access, resource: str, name: str) -> bool:
