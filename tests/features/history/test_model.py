@@ -29,6 +29,7 @@ from discovery.features.history.schema import HistoryRequest
 from discovery.features.history.store import HistoryStore
 from discovery.features.history.tables import FOREVER
 from discovery.model import commands as c
+from discovery.replication.store_reader import StoreReader
 from discovery.state import key_versions
 from discovery.state.change_feed import ChangeFeed
 from discovery.syntax.timestamp import Timestamp
@@ -48,7 +49,7 @@ class Rig(StoreHarness):
         super().__init__()
         self._run = runner.run
         self._options = History(retention=86_400, kv_prefixes=("c/",), max_rows=max_rows)
-        server = Mock(store=self.store, replica=AsyncMock())
+        server = Mock(reader=StoreReader(self.store, AsyncMock(is_applying=False)))
         server.blocking_queries.limit_wait = lambda _seconds: 0
         self._source = source.ChangeSource(server)
         self._file = HistoryStore(None)
@@ -378,7 +379,7 @@ def test_loss_by_a_move_has_the_versions_that_directly_follow_the_recorded_ones(
         other.set("c/other", b"%d" % number)
         later.set("elsewhere")
     later.store.feed.add_transfer(after + 3, "c/")
-    reply = r.merge_key_changes(request, [source.ChangeSource(Mock(store=each.store))._read_versions(request) for each in groups])
+    reply = r.merge_key_changes(request, [source._read_versions(each.store, request) for each in groups])
     assert (reply.index, reply.loss) == (after + 3, "keys_moved")
     versions = {key: [row.value for row in reply.rows if row.key == key] for key in ("c/own", "c/other", "c/moved")}
     assert versions == {"c/own": [b"0", b"1"], "c/other": [b"0", b"1", b"2"], "c/moved": []}

@@ -24,6 +24,7 @@ from discovery.features.sql.tables import Instance
 from discovery.features.sql.tables.definitions import CATALOG_TABLES as LIVE_TABLES
 from discovery.model import commands as c
 from discovery.model.rpc.requests import QueryOptions
+from discovery.replication.store_reader import StoreReader
 from tests.unit.state.store_helpers import StoreHarness, encode_snapshot
 
 RETENTION_SECONDS = 86_400
@@ -36,7 +37,7 @@ class RecordedCluster(StoreHarness):
         super().__init__()
         self._run = runner.run
         self._options = History(retention=RETENTION_SECONDS, kv_prefixes=("config/",))
-        server = Mock(store=self.store, replica=AsyncMock())
+        server = Mock(reader=StoreReader(self.store, AsyncMock(is_applying=False)))
         server.blocking_queries.limit_wait = lambda _seconds: 0
         self._source = ChangeSource(server)
         file = HistoryStore(None)

@@ -13,6 +13,7 @@ records any value. The report also has a *digest*, a hash of the erasures that t
 4. `b` starts, and executes the erasure before it shows any value.
 """
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -41,49 +42,56 @@ def install(server: ServerContext) -> None:
     server.add_endpoint(s.SERVER_ERASURES, partial(endpoints.report, is_from_server=True), rule=SERVERS_ONLY)
 
 
+def _list_forgotten(store: StateStore, nodes: Sequence[str]) -> list[s.KeyRecorder]:
+    state = store.feature(State)
+    if unknown := [node for node in nodes if not state.list_recorders(node)]:
+        raise InvalidRequest(f"Invalid forget: {go_quote(unknown[0])} is not known as an agent that records keys")
+    return [recorder for node in nodes for recorder in state.list_recorders(node)]
+
+
+def _read_status(store: StateStore, request: s.EraseRequest) -> s.ErasureStatus:
+    state = store.feature(State)
+    if (erasure := state.erasures.rows.get((request.key, request.is_prefix))) is None:
+        raise NotFound("The servers know of no erasure of exactly this key or prefix. Erase it first.")
+    recorders = [recorder for recorder in state.recorders.rows.values() if erasure.overlaps(recorder.prefixes)]
+    pending = {each.node for each in recorders if each.digest != compute_digest(state.list_erasures(each.prefixes))}
+    return s.ErasureStatus(sorted({each.node for each in recorders} - pending), sorted(pending))
+
+
+def _read_erasures(store: StateStore, request: s.ErasuresRequest) -> s.Erasures:
+    erasures = store.feature(State).list_erasures(request.prefixes)
+    digest = compute_digest(erasures)
+    return s.Erasures(index=store.index, digest=digest, erasures=[] if digest == request.digest else erasures)
+
+
 class _Endpoints:
     def __init__(self, server: ServerContext) -> None:
         self._server = server
-
-    async def _read_state(self) -> State:
-        await self._server.replica.finish_entry()
-        return self._server.store.feature(State)
 
     async def erase(self, request: s.EraseRequest) -> s.ErasureStatus:
         """Store an erasure, unless `is_check` is set, and return which recorders have executed it."""
         if request.key.startswith("/") or not (request.key or request.is_prefix):
             raise InvalidRequest(f'Invalid key {go_quote(request.key)}: a key is not empty, and does not begin with "/"')
-        state = await self._read_state()
         if not request.is_check:
-            if unknown := [node for node in request.forgotten if not state.list_recorders(node)]:
-                raise InvalidRequest(f"Invalid forget: {go_quote(unknown[0])} is not known as an agent that records keys")
-            removed = [recorder for node in request.forgotten for recorder in state.list_recorders(node)]
+            removed = await self._server.reader.read(_list_forgotten, request.forgotten)
             added = s.Erasure(runtime.create_uuid(), request.key, request.is_prefix)
             await self._server.propose(s.ErasureChange(removed, erasure=added))
-            state = await self._read_state()
-        if (erasure := state.erasures.rows.get((request.key, request.is_prefix))) is None:
-            raise NotFound("The servers know of no erasure of exactly this key or prefix. Erase it first.")
-        recorders = [recorder for recorder in state.recorders.rows.values() if erasure.overlaps(recorder.prefixes)]
-        pending = {each.node for each in recorders if each.digest != compute_digest(state.list_erasures(each.prefixes))}
-        return s.ErasureStatus(sorted({each.node for each in recorders} - pending), sorted(pending))
+        return await self._server.reader.read(_read_status, request)
 
     async def report(self, request: s.ErasuresRequest, *, is_from_server: bool) -> s.Erasures:
         """Store a recorder's report if it has changed, and return its erasures. Wait for a new one if it has executed all."""
         server = self._server
-        state = await self._read_state()
         reported = s.KeyRecorder(request.node, request.prefixes, request.digest) if request.prefixes else None
-        replaced = [each for each in state.list_recorders(request.node) if each.prefixes not in request.kept]
+        stored = await server.reader.read(lambda store: store.feature(State).list_recorders(request.node))
+        replaced = [each for each in stored if each.prefixes not in request.kept]
         if replaced != ([reported] if reported else []):
             if not is_from_server:
                 await self._require_node(request)
             self._validate(request)
             await server.propose(s.ErasureChange(replaced, reported))
-            state = await self._read_state()
-        if compute_digest(state.list_erasures(request.prefixes)) == request.digest:
+        if (await server.reader.read(_read_erasures, request)).digest == request.digest:
             await wait_for_change(server, [ERASURES], server.blocking_queries.limit_wait(request.max_query_time / 1e9))
-        erasures = (await self._read_state()).list_erasures(request.prefixes)
-        digest = compute_digest(erasures)
-        return s.Erasures(index=server.store.index, digest=digest, erasures=[] if digest == request.digest else erasures)
+        return await server.reader.read(_read_erasures, request)
 
     async def _require_node(self, request: s.ErasuresRequest) -> None:
         """Require `node:write` for the reporting node from `token` or `node_token`.

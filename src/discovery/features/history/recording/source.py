@@ -9,7 +9,7 @@ the reply is a *loss*, and the recorder reads the whole state instead. `follower
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import datetime
 from functools import lru_cache
 from heapq import merge
@@ -32,7 +32,7 @@ from discovery.state.change_feed import OBJECTS, ObjectChange, Transition
 from discovery.state.containers.tables import KeyChange, Steps
 from discovery.state.store import StateStore
 from discovery.state.watches import PREFIX
-from discovery.tasks import in_batches, run_in_steps, runtime
+from discovery.tasks import in_batches, runtime
 
 MAX_OUTPUT_CHARACTERS: Final = 4096
 _PAGE_ROWS: Final = 1000
@@ -118,12 +118,12 @@ def _check_prefixes(_store: StateStore, call: Call) -> None:
 
 
 async def wait_for_change(group: GroupContext, topics: Sequence[Topic], seconds: float) -> None:
-    """Wait up to `seconds` for a change of `topics`, and then until no entry is half applied.
+    """Wait up to `seconds` for a change of `topics`.
 
     Unlike a blocking query, this also waits if the caller's index is 0.
     """
     has_changed = asyncio.Event()
-    watch = group.store.watches.watch(topics)
+    watch = group.reader.watches.watch(topics)
     watch.on_fire(has_changed.set)
     try:
         with suppress(TimeoutError):
@@ -131,7 +131,6 @@ async def wait_for_change(group: GroupContext, topics: Sequence[Topic], seconds:
                 await has_changed.wait()
     finally:
         watch.cancel()
-    await group.replica.finish_entry()
 
 
 class ChangeSource:
@@ -139,150 +138,45 @@ class ChangeSource:
 
     def __init__(self, server: GroupContext) -> None:
         self._server = server
-        self._store = server.store
+        self._reader = server.reader
         self._long_reads = LongReadLimit()
 
     async def is_current(self) -> bool:
         return await self._server.dispatcher.confirm_consistency()
 
     async def read_catalog(self, request: r.CatalogChangesRequest) -> r.CatalogChanges:
-        store = self._store
-        feed = self._store.feed
         after = request.min_query_index
-        await self._server.replica.finish_entry()
-        if after == store.index or store.read_last_change(with_keys=False).index <= after < store.index:
+        if await self._reader.read(_is_catalog_unchanged, after):
             await wait_for_change(self._server, _CATALOG_TOPICS, self._limit_wait(request.max_query_time))
-        if loss := self._find_loss(after, is_complete=feed.has_transitions_after(after)):
-            async with self._long_reads.acquire():
-                await self._server.replica.finish_entry()
-                return r.CatalogChanges(index=store.index, loss=loss, state=await self._read_state())
-        waiting = feed.list_transitions_after(after)
-        last_index = waiting[_PAGE_ROWS].index if len(waiting) > _PAGE_ROWS else store.index
-        page = list(takewhile(lambda transition: transition.index <= last_index, waiting))
-        has_more = last_index < store.index
-        state = await self._read_state() if request.wants_state and not has_more else None
-        changes = await run_in_steps(_describe_transitions(page))
-        return r.CatalogChanges(index=last_index, has_more=has_more, changes=changes, state=state)
+        async with self._long_reads.acquire() if await self._reader.read(_find_catalog_loss, after) else nullcontext():
+            return await self._reader.read_in_steps(_read_catalog, request)
 
     async def read_objects(self, request: QueryOptions) -> r.ObjectChanges:
-        store = self._store
         after = request.min_query_index
-        await self._server.replica.finish_entry()
-        if store.feed.list_objects_after(after) == [] and after <= store.index:
+        if await self._reader.read(lambda store: store.feed.list_objects_after(after) == [] and after <= store.index):
             await wait_for_change(self._server, [OBJECTS], self._limit_wait(request.max_query_time))
-        index = store.index
-        changes = store.feed.list_objects_after(after)
-        if loss := self._find_loss(after, is_complete=changes is not None):
-            return r.ObjectChanges(index=index, loss=loss)
-        rows = [_describe_object(change) async for batch in in_batches(changes or ()) for change in batch]
-        return r.ObjectChanges(index=index, rows=rows)
-
-    async def _read_state(self) -> r.CatalogRows:
-        """Return rows for the whole catalog as it is at the call. Its records are immutable, so shallow copies are enough."""
-        tables = self._store.catalog
-        return await run_in_steps(
-            _describe_state(dict(tables.nodes.rows), dict(tables.services.rows), list(tables.checks.rows.values()))
-        )
+        return await self._reader.read_in_steps(_read_objects, after)
 
     async def read_keys(self, request: r.KeyChangesRequest) -> r.KeyChanges:
-        store = self._store
-        after = request.min_query_index
-        prefixes = tuple(request.prefixes)
         deadline = runtime.monotonic() + self._limit_wait(request.max_query_time)
         can_move = request.is_part and not request.max_index
         has_waited = False
-        await self._server.replica.finish_entry()
-        while True:
-            excluded = sorted({each for prefix in prefixes for each in store.kv.find_excluded(prefix, can_move=can_move)})
-            for prefix in prefixes:
+
+        def poll(store: StateStore) -> r.KeyChanges | None:
+            excluded = sorted({each for prefix in request.prefixes for each in store.kv.find_excluded(prefix, can_move=can_move)})
+            for prefix in request.prefixes:
                 store.feed.versions.follow(prefix, store.index)
-            reply = self._read_versions(request)
-            is_due = runtime.monotonic() >= deadline or (has_waited and store.kv.latest_index > after)
-            if reply.rows or reply.loss or reply.has_more or is_due:
-                return replace(reply, excluded=excluded)
-            await wait_for_change(self._server, [(PREFIX, prefix) for prefix in prefixes], _KEY_POLL_SECONDS)
+            reply = _read_versions(store, request)
+            is_due = runtime.monotonic() >= deadline or (has_waited and store.kv.latest_index > request.min_query_index)
+            return replace(reply, excluded=excluded) if reply.rows or reply.loss or reply.has_more or is_due else None
+
+        while (reply := await self._reader.read(poll)) is None:
+            await wait_for_change(self._server, [(PREFIX, prefix) for prefix in request.prefixes], _KEY_POLL_SECONDS)
             has_waited = True
-
-    def _read_versions(self, request: r.KeyChangesRequest) -> r.KeyChanges:
-        """Return the next page of versions, or a loss.
-
-        A move of keys between Raft groups causes a loss. The page ends before the next move, so that the recorder gets all
-        versions up to it, and the gap is short.
-        """
-        store = self._store
-        feed = self._store.feed
-        after = request.min_query_index
-        prefixes = tuple(request.prefixes)
-        if request.start_time:
-            # Earlier values may have been erased from the histories, or be in this one already.
-            second = request.start_time - request.start_time % r.SECOND
-            marks = takewhile(lambda mark: _parse_time(mark[1]) >= second, reversed(feed.list_key_times()))
-            return r.KeyChanges(index=min((index - 1 for index, _ in marks), default=store.index), loss=r.Reason.AGENT_DOWN.value)
-        transfers = feed.versions.list_transfers_after(after, prefixes)
-        loss = self._find_loss(after, is_complete=feed.versions.is_complete_after(after, prefixes))
-        versions = feed.versions.iterate_after(after, prefixes)
-        if (request.is_part and not after) or after + 1 in transfers:
-            rows: list[r.KeyRow] = []
-            if request.max_index and after and not loss:
-                # Another group may have recorded the move at a later index, and the recorder then continues there.
-                rows, _ = self._read_page(_select_continued(versions, after), min(transfers[1:], default=store.index + 1))
-            return r.KeyChanges(index=max(transfers, default=store.index), loss=r.Reason.KEYS_MOVED.value, rows=rows)
-        if loss:
-            return r.KeyChanges(index=store.index, loss=loss)
-        rows, end = self._read_page(versions, min(transfers, default=store.index + 1))
-        return r.KeyChanges(index=end - 1, rows=rows, has_more=end <= store.index, last_move=max(transfers, default=0))
-
-    def _read_page(self, versions: Iterable[KeyChange], end: int) -> tuple[list[r.KeyRow], int]:
-        """Return one page of rows for the versions before the index `end`, and the index at which the next page begins."""
-        rows: list[r.KeyRow] = []
-        size = 0
-        for index, changes in groupby(versions, lambda change: change.index):
-            if index >= end or len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
-                return rows, min(end, index)
-            for row in _describe_versions(changes, _parse_time(self._store.feed.find_key_time(index))):
-                rows.append(row)
-                size += len(row.key) + len(row.value or b"")
-        return rows, end
+        return reply
 
     async def list_keys(self, request: r.KeyValuesRequest) -> r.KeyValues:
-        await self._server.replica.finish_entry()
-        kv = self._store.kv
-        versions = self._store.feed.versions
-        rows: list[r.KeyRow] = []
-        size = 0
-        start = max(request.prefix, request.start)
-        prefixes = (request.prefix,)
-        index = request.state_index
-        # The page of a part ends where another Raft group serves the keys.
-        excluded, end = ([], kv.find_end(start)) if request.is_part else (kv.find_excluded(request.prefix), "")
-        loss = self._find_loss(index, is_complete=versions.is_complete_after(index, prefixes))
-        if loss := r.Reason.KEYS_MOVED.value if versions.list_transfers_after(index, prefixes) else loss:
-            index = self._store.index
-        # Reconstruct the values at `index`. If the recorder stored a later value, it could not add the versions before that value
-        # in their order.
-        former = {change.key: change.old for change in [*versions.iterate_after(index, prefixes)][::-1] if change.key >= start}
-        next_key = end if end.startswith(request.prefix) else ""
-        for key, _ in groupby(merge(self._iterate_keys(start), sorted(former))):
-            if not key.startswith(request.prefix) or (end and key >= end):
-                break
-            if len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
-                next_key = key
-                break
-            if entry := former[key] if key in former else kv.rows[key]:
-                rows.append(_describe_key(entry, r.FOUND))
-                size += len(entry.value or b"")
-        return r.KeyValues(index=index, loss=loss, rows=rows, next_key=next_key, excluded=excluded)
-
-    def _iterate_keys(self, start: str) -> Iterator[str]:
-        while (key := self._store.kv.ordered.first_key_from(start)) is not None:
-            yield key
-            start = key + "\0"
-
-    def _find_loss(self, after: int, *, is_complete: bool) -> str:
-        """Return the `Reason` why the changes after the index `after` are not available, or an empty text if they are."""
-        if not self._store.feed.started_at <= after <= self._store.index:
-            return r.Reason.SNAPSHOT.value
-        return "" if is_complete else r.Reason.TOO_MANY_CHANGES.value
+        return await self._reader.read(_list_keys, request)
 
     def _limit_wait(self, wait_ns: int) -> float:
         return self._server.blocking_queries.limit_wait(wait_ns / 1e9)
@@ -300,6 +194,123 @@ class ServerSource(ChangeSource):
         if request.is_part:
             return await self._server.dispatcher.call(r.SERVER_KEY_VALUES, request)
         return await super().list_keys(request)
+
+
+def _is_catalog_unchanged(store: StateStore, after: int) -> bool:
+    return after == store.index or store.read_last_change(with_keys=False).index <= after < store.index
+
+
+def _find_catalog_loss(store: StateStore, after: int) -> str:
+    return _find_loss(store, after, is_complete=store.feed.has_transitions_after(after))
+
+
+def _read_catalog(store: StateStore, request: r.CatalogChangesRequest) -> Steps[r.CatalogChanges]:
+    index = store.index
+    if loss := _find_catalog_loss(store, request.min_query_index):
+        return r.CatalogChanges(index=index, loss=loss, state=(yield from _describe_state(store)))
+    waiting = store.feed.list_transitions_after(request.min_query_index)
+    last_index = waiting[_PAGE_ROWS].index if len(waiting) > _PAGE_ROWS else index
+    page = list(takewhile(lambda transition: transition.index <= last_index, waiting))
+    has_more = last_index < index
+    state = (yield from _describe_state(store)) if request.wants_state and not has_more else None
+    changes = yield from _describe_transitions(page)
+    return r.CatalogChanges(index=last_index, has_more=has_more, changes=changes, state=state)
+
+
+def _read_objects(store: StateStore, after: int) -> Steps[r.ObjectChanges]:
+    index = store.index
+    changes = store.feed.list_objects_after(after)
+    if loss := _find_loss(store, after, is_complete=changes is not None):
+        return r.ObjectChanges(index=index, loss=loss)
+    rows = []
+    for change in changes or ():
+        rows.append(_describe_object(change))
+        yield
+    return r.ObjectChanges(index=index, rows=rows)
+
+
+def _read_versions(store: StateStore, request: r.KeyChangesRequest) -> r.KeyChanges:
+    """Return the next page of versions, or a loss.
+
+    A move of keys between Raft groups causes a loss. The page ends before the next move, so that the recorder gets all
+    versions up to it, and the gap is short.
+    """
+    feed = store.feed
+    after = request.min_query_index
+    prefixes = tuple(request.prefixes)
+    if request.start_time:
+        # Earlier values may have been erased from the histories, or be in this one already.
+        second = request.start_time - request.start_time % r.SECOND
+        marks = takewhile(lambda mark: _parse_time(mark[1]) >= second, reversed(feed.list_key_times()))
+        return r.KeyChanges(index=min((index - 1 for index, _ in marks), default=store.index), loss=r.Reason.AGENT_DOWN.value)
+    transfers = feed.versions.list_transfers_after(after, prefixes)
+    loss = _find_loss(store, after, is_complete=feed.versions.is_complete_after(after, prefixes))
+    versions = feed.versions.iterate_after(after, prefixes)
+    if (request.is_part and not after) or after + 1 in transfers:
+        rows: list[r.KeyRow] = []
+        if request.max_index and after and not loss:
+            # Another group may have recorded the move at a later index, and the recorder then continues there.
+            rows, _ = _read_page(store, _select_continued(versions, after), min(transfers[1:], default=store.index + 1))
+        return r.KeyChanges(index=max(transfers, default=store.index), loss=r.Reason.KEYS_MOVED.value, rows=rows)
+    if loss:
+        return r.KeyChanges(index=store.index, loss=loss)
+    rows, end = _read_page(store, versions, min(transfers, default=store.index + 1))
+    return r.KeyChanges(index=end - 1, rows=rows, has_more=end <= store.index, last_move=max(transfers, default=0))
+
+
+def _read_page(store: StateStore, versions: Iterable[KeyChange], end: int) -> tuple[list[r.KeyRow], int]:
+    """Return one page of rows for the versions before the index `end`, and the index at which the next page begins."""
+    rows: list[r.KeyRow] = []
+    size = 0
+    for index, changes in groupby(versions, lambda change: change.index):
+        if index >= end or len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
+            return rows, min(end, index)
+        for row in _describe_versions(changes, _parse_time(store.feed.find_key_time(index))):
+            rows.append(row)
+            size += len(row.key) + len(row.value or b"")
+    return rows, end
+
+
+def _list_keys(store: StateStore, request: r.KeyValuesRequest) -> r.KeyValues:
+    kv = store.kv
+    versions = store.feed.versions
+    rows: list[r.KeyRow] = []
+    size = 0
+    start = max(request.prefix, request.start)
+    prefixes = (request.prefix,)
+    index = request.state_index
+    # The page of a part ends where another Raft group serves the keys.
+    excluded, end = ([], kv.find_end(start)) if request.is_part else (kv.find_excluded(request.prefix), "")
+    loss = _find_loss(store, index, is_complete=versions.is_complete_after(index, prefixes))
+    if loss := r.Reason.KEYS_MOVED.value if versions.list_transfers_after(index, prefixes) else loss:
+        index = store.index
+    # Reconstruct the values at `index`. If the recorder stored a later value, it could not add the versions before that value
+    # in their order.
+    former = {change.key: change.old for change in [*versions.iterate_after(index, prefixes)][::-1] if change.key >= start}
+    next_key = end if end.startswith(request.prefix) else ""
+    for key, _ in groupby(merge(_iterate_keys(store, start), sorted(former))):
+        if not key.startswith(request.prefix) or (end and key >= end):
+            break
+        if len(rows) >= _PAGE_ROWS or size >= _PAGE_BYTES:
+            next_key = key
+            break
+        if entry := former[key] if key in former else kv.rows[key]:
+            rows.append(_describe_key(entry, r.FOUND))
+            size += len(entry.value or b"")
+    return r.KeyValues(index=index, loss=loss, rows=rows, next_key=next_key, excluded=excluded)
+
+
+def _iterate_keys(store: StateStore, start: str) -> Iterator[str]:
+    while (key := store.kv.ordered.first_key_from(start)) is not None:
+        yield key
+        start = key + "\0"
+
+
+def _find_loss(store: StateStore, after: int, *, is_complete: bool) -> str:
+    """Return the `Reason` why the changes after the index `after` are not available, or an empty text if they are."""
+    if not store.feed.started_at <= after <= store.index:
+        return r.Reason.SNAPSHOT.value
+    return "" if is_complete else r.Reason.TOO_MANY_CHANGES.value
 
 
 def _describe_transitions(transitions: Iterable[Transition]) -> Steps[r.CatalogRows]:
@@ -343,9 +354,11 @@ def _split_move(transition: Transition) -> Sequence[Transition]:
     return (replace(transition, new=None), replace(transition, old=None)) if len(names) > 1 else (transition,)
 
 
-def _describe_state(
-    nodes: dict[str, Node], services: dict[tuple[str, str], NodeService], checks: list[HealthCheck]
-) -> Steps[r.CatalogRows]:
+def _describe_state(store: StateStore) -> Steps[r.CatalogRows]:
+    """Return rows for the whole catalog as it is at the first step. Its records are immutable, so shallow copies are enough."""
+    nodes = dict(store.catalog.nodes.rows)
+    services = dict(store.catalog.services.rows)
+    checks = list(store.catalog.checks.rows.values())
     rows = r.CatalogRows()
     for node in nodes.values():
         rows.catalog.append(_describe_registration(node.node, node, r.FOUND, node.modify_index))
