@@ -11,6 +11,7 @@ from discovery.base.errors import DiscoveryError, InvalidRequest, NotFound
 from discovery.base.identifiers import fold
 from discovery.model.agentless import has_controller
 from discovery.model.authors import COMMAND_PREFIX
+from discovery.model.records import Node
 from discovery.model.rpc.requests import Empty, NodeSpecificRequest, QueryMeta
 from discovery.model.server_members import ALIVE, STATUS_NAMES, parse_capabilities
 from discovery.server.access.call import OPEN, Call, Rule
@@ -61,7 +62,7 @@ class _Commands:
 
     def __init__(self, server: ServerContext) -> None:
         self._replica = server.replica
-        self._store = server.store
+        self._reader = server.reader
         self._members = server.members
         self._authors = server.command_authors
         self._build_reply = server.build_reply
@@ -72,15 +73,17 @@ class _Commands:
         self._pending: dict[str, _PendingCommand] = {}
 
     async def send(self, request: a.SendRequest) -> a.CommandResult:
+        stored = await self._reader.read(lambda store: store.catalog.find_node(request.node))
         try:
             a.validate_command(request.command)
-            self._require_agent(request.node)
+            self._require_agent(request.node, stored)
         except DiscoveryError as error:
             return a.CommandResult(error=error.text, status=error.status)
         if len(self._pending) >= _MAX_PENDING:
             return a.CommandResult(error=f"{_MAX_PENDING} commands are waiting for their agents, try again later", status=429)
         row = a.StoredCommand(id=runtime.create_uuid(), node=fold(request.node), command=request.command, owner=request.owner)
-        abandoned = [each for each in self._store.feature(CommandState).table.rows if each not in self._pending]
+        command_ids = await self._reader.read(lambda store: list(store.feature(CommandState).table.rows))
+        abandoned = [each for each in command_ids if each not in self._pending]
         pending = self._pending[row.id] = _PendingCommand(request.node)
         self._authors[COMMAND_PREFIX + row.id] = authors.get_author()
         try:
@@ -92,12 +95,12 @@ class _Commands:
         finally:
             del self._pending[row.id], self._authors[COMMAND_PREFIX + row.id]
 
-    def _require_agent(self, node: str) -> None:
+    def _require_agent(self, node: str, stored: Node | None) -> None:
         """Raise `DiscoveryError` unless the node has a live agent that takes commands."""
         folded = fold(node)
         members = [member for member in self._members() if fold(member.name) == folded]
         if not members:
-            if (stored := self._store.catalog.find_node(node)) is None:
+            if stored is None:
                 raise NotFound(f'Unknown node "{node}"')
             step = _CHANGE_POD if has_controller(stored) else "Change it in the catalog instead."
             raise InvalidRequest(f'Node "{node}" has no agent that could execute the command. {step}')
@@ -118,7 +121,7 @@ class _Commands:
         return self._build_reply(QueryMeta, request, result.index)
 
     async def take(self, request: a.TakeRequest) -> a.TakenCommands:
-        rows = self._store.feature(CommandState).list_for_node(request.node).value
+        rows = await self._reader.read(lambda store: store.feature(CommandState).list_for_node(request.node).value)
         if rows:
             await self._replica.propose(a.AgentCommandChange([row.id for row in rows]))
         taken = []
